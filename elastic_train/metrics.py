@@ -544,6 +544,8 @@ class RunFold:
         since = next((wait.since for wait in slot.view.waits if wait.what == what), t)
         wait = Wait(what=what, reason=event.get("reason", ""), since=since)
         slot.view = replace(slot.view, waits=(*others, wait))
+        if slot.timeline.is_in("train"):
+            slot.timeline.move(t, event.get("waited_s", 0.0), "wait")
         slot.timeline.switch(t, slot.bucket)
 
     def _on_wait_ended(self, t: float, event: Record) -> None:
@@ -617,7 +619,7 @@ class RunFold:
             replica=replica,
             incarnation=failed + 1,
             cause=event["cause"],
-            detail=event.get("signal") or _last_line(event.get("error", "")),
+            detail=_detail(event),
             rank=event.get("rank"),
             step=event.get("step"),
             host=event.get("host", ""),
@@ -811,6 +813,11 @@ def _number(record: Record, name: str) -> float | None:
 def _distinct(donors: Iterable[int]) -> tuple[int, ...]:
     """Every rank of a joiner has a donor, and most often they all have the same."""
     return tuple(dict.fromkeys(donors))
+
+
+def _detail(failure: Record) -> str:
+    detail: str = failure.get("signal") or _last_line(failure.get("error", ""))
+    return f"{detail} (out of memory)" if failure.get("out_of_memory") else detail
 
 
 def _last_line(text: str) -> str:

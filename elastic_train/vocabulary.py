@@ -102,6 +102,7 @@ _REPLICA = {
             "cause": "",
             "error": "one line",
             "signal": "",
+            "out_of_memory": "true if the kernel sent the signal for want of memory",
             "traceback": "",
             "step": "",
             "detect_s": "seconds since the rank last ran any code",
@@ -113,7 +114,11 @@ _REPLICA = {
     "wait_started": Kind(
         "a rank, or its replica before it has ranks, has waited for some seconds for something outside the replica, "
         "and goes on waiting; again with each new `reason`, at most every 30 s",
-        {"what": "such as the data hub", "reason": "the last error, or how far it is; empty: neither is known"},
+        {
+            "what": "such as the data hub, or the quorum",
+            "reason": "the last error, or how far it is; empty: neither is known",
+            "waited_s": "so far",
+        },
     ),
     "wait_ended": Kind("that wait is over", {"what": "", "duration_s": ""}),
     "restart_scheduled": Kind(

@@ -8,27 +8,34 @@ Nothing here may start a thread or import Monarch, whose threads would be missin
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import json
 import logging
 import os
 import resource
 import select
+import shutil
 import signal
 import socket
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
+from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NoReturn
 
-from elastic_train.replica.rank_proxy import SERVER_VARIABLE, end_with
+from elastic_train.replica.rank_process import run_here
+from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, end_with, exit_file
 
 logger = logging.getLogger(__name__)
 
 _HELD_BACK = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """Signals that whole hosts or terminals are sent. The server ends with its parent."""
+_ORPHANED = signal.SIGRTMIN
+"""Comes when the parent has died, which then cannot remove the socket's folder."""
 _REQUEST_S = 20.0
 _DRIVERS = ("/dev/nvidia", "/dev/kfd", "/dev/dri")
 
@@ -40,11 +47,14 @@ def main() -> None:
     has accelerators (``yes`` or ``no``), and the modules to import.
     """
     _, path, parent, accelerators, *modules = sys.argv
-    end_with(int(parent))
+    signal.signal(_ORPHANED, lambda *_: _leave(Path(path).parent))
+    end_with(int(parent), _ORPHANED)
     signal.pthread_sigmask(signal.SIG_BLOCK, _HELD_BACK)
 
     # Collections during the imports would take a quarter of their time, and one in a fork would copy what all share.
     gc.disable()
+    if accelerators == "yes" and "rocm" in version("torch"):
+        bind_triton_to_its_llvm()
 
     from elastic_train.device import detect, fork_finds, unasked
 
@@ -57,13 +67,27 @@ def main() -> None:
     gc.enable()
     _settle_libraries()
     if not fork_finds(device):
-        logger.warning("a rank imports its libraries by itself, as its accelerator cannot be used in a fork")
+        os.environ[NOT_FORKED_VARIABLE] = "their accelerators cannot be used in a fork"
         os.environ[SERVER_VARIABLE] = ""
         os.execv(command[0], command)
-
-    from elastic_train.replica.rank_process import run_here
-
     run_here()
+
+
+def bind_triton_to_its_llvm() -> None:
+    """Load triton so that ROCm's LLVM cannot take the place of its own, which would crash the import.
+
+    Monarch does the same when it is imported. In a forked rank that is too late.
+    """
+    spec = find_spec("triton")
+    if spec is None or spec.origin is None or os.environ.get("MONARCH_SKIP_TRITON_DEEPBIND") == "1":
+        return
+    with suppress(OSError):
+        ctypes.CDLL(str(Path(spec.origin).parent / "_C" / "libtriton.so"), mode=os.RTLD_NOW | os.RTLD_DEEPBIND)
+
+
+def _leave(folder: Path) -> NoReturn:
+    shutil.rmtree(folder, ignore_errors=True)
+    os._exit(0)
 
 
 def _serve(path: Path) -> socket.socket:
@@ -99,6 +123,7 @@ def _become_rank(connection: socket.socket) -> list[str]:
     """Fork the rank that is asked for, and be its parent; returns in the rank alone, with the command of its proxy."""
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(_ORPHANED, signal.SIG_DFL)
         connection.settimeout(_REQUEST_S)
         _, descriptors, _, _ = socket.recv_fds(connection, 1, 3)
         with connection.makefile("rb") as lines:
@@ -166,6 +191,9 @@ def _be_parent(rank: int, connection: socket.socket) -> NoReturn:
     if all(descriptor != ended for descriptor, _ in waiting.poll()):
         os.kill(rank, signal.SIGKILL)
     _, status = os.waitpid(rank, 0)
+    if (path := exit_file(rank)) is not None:
+        with suppress(OSError), path.open("r+") as file:
+            file.write(str(status))
     _tell(connection, status=status)
     os._exit(0)
 

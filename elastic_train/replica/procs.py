@@ -13,6 +13,7 @@ from typing import Any
 from monarch.actor import default_bootstrap_cmd, this_host
 
 from elastic_train.futures import result, within
+from elastic_train.replica.rank_proxy import exit_file
 from elastic_train.replica.trainer_actor import NoticeActor, ProcessActor, WarmingActor
 from elastic_train.replica.watch.process_watch import ProcessId, ProcessWatch, end_all, is_alive
 
@@ -45,7 +46,7 @@ class Procs:
         """Wait until all of them run."""
         answers = await result(self.actor.identity.call())
         self.identities = [identity for _, identity in answers.items()]
-        self.watches = [ProcessWatch(identity) for identity in self.identities]
+        self.watches = [ProcessWatch(identity, exit_file(identity[0])) for identity in self.identities]
 
     @property
     def all_alive(self) -> bool:

@@ -10,19 +10,19 @@ import os
 import runpy
 import signal
 import sys
-from pathlib import Path
 from types import FrameType
 
 from elastic_train.replica import notice
-from elastic_train.replica.rank_proxy import SERVER_VARIABLE, NotForked, run_forked
+from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, NotForked, run_forked, server_socket
 
 
 def main() -> None:
     """Run the rank in a fork of this host's fork server; in this process if there is none."""
-    if server := os.environ.get(SERVER_VARIABLE):
+    if server := server_socket():
         try:
-            run_forked(Path(server))
+            run_forked(server)
         except NotForked as reason:
+            os.environ[NOT_FORKED_VARIABLE] = str(reason)
             sys.stderr.write(f"a rank imports its libraries by itself, which takes longer: {reason}\n")
     run_here()
 

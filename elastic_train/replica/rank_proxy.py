@@ -25,6 +25,8 @@ from typing import Any, BinaryIO, NoReturn
 
 SERVER_VARIABLE = "ELASTIC_TRAIN_FORK_SERVER"
 """Has the path of the fork server's socket, in all processes that may start ranks."""
+NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
+"""Has the reason, in a rank that had to import its libraries by itself."""
 
 _IMPORT_S = 120.0
 """How long the server's imports may take on a busy machine."""
@@ -36,6 +38,24 @@ _PR_SET_PDEATHSIG = 1
 
 class NotForked(Exception):
     """The fork server gave no process; the text says why."""
+
+
+def server_socket() -> Path | None:
+    """Return where this host's fork server listens once it is ready; None if there is no server."""
+    path = os.environ.get(SERVER_VARIABLE)
+    return Path(path) if path else None
+
+
+def is_importing() -> bool:
+    """Return whether there is a fork server that is not ready yet."""
+    server = server_socket()
+    return server is not None and server.parent.exists() and not server.exists()
+
+
+def exit_file(pid: int) -> Path | None:
+    """Return the file that gets the wait status of a forked rank, if its supervisor has made it."""
+    server = server_socket()
+    return None if server is None else server.with_name(f"{pid}.exit")
 
 
 def run_forked(server: Path) -> NoReturn:
@@ -66,17 +86,18 @@ def run_forked(server: Path) -> NoReturn:
     _end_by(signal.SIGKILL)
 
 
-def end_with(parent: int) -> None:
+def end_with(parent: int, by: int = signal.SIGKILL) -> None:
     """Let the kernel kill this process when its parent ends.
 
     Args:
         parent: its pid, from a moment when it surely lived.
+        by: the signal that it gets.
     """
-    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
+    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, by, 0, 0, 0) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     if os.getppid() != parent:
-        os.kill(os.getpid(), signal.SIGKILL)
+        os.kill(os.getpid(), by)
 
 
 def _connect(server: Path) -> socket.socket:

@@ -59,3 +59,12 @@ def test_a_rank_with_an_accelerator_is_forked_and_asks_for_it_itself(
     assert set(asked) == {pid}
     assert device == ["cuda", "cuda"]
     assert total == 1 << 20
+
+
+def test_triton_can_be_loaded_ahead_of_its_import() -> None:
+    program = (
+        "from elastic_train.replica.fork_server import bind_triton_to_its_llvm; bind_triton_to_its_llvm()\n"
+        "assert 'libtriton.so' in open('/proc/self/maps').read()\n"
+        "import triton"
+    )
+    subprocess.run([sys.executable, "-c", program], timeout=START_S, check=True)

@@ -17,7 +17,9 @@ import pytest
 
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.replica.fork_server import driver_files
-from elastic_train.replica.rank_proxy import SERVER_VARIABLE
+from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, exit_file, is_importing
+from elastic_train.replica.watch import process_watch
+from tests.waiting import wait_until
 
 GONE_S = 20
 LIBRARY = """
@@ -246,3 +248,32 @@ def test_the_server_sees_that_it_has_a_driver_open(tmp_path: Path) -> None:
     for number, file in enumerate(("/dev/null", "/dev/nvidiactl", "/dev/dri/renderD128", "socket:[7]")):
         (tmp_path / str(number)).symlink_to(file)
     assert sorted(driver_files(tmp_path)) == ["/dev/dri/renderD128", "/dev/nvidiactl"]
+
+
+def test_its_exit_status_is_known_where_the_kernel_does_not_tell(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_watch, "_GET_INFO", 0)
+    process = start(WAIT)
+    rank = begun(process)
+    watch = process_watch.ProcessWatch((rank.pid, rank.create_time()), exit_file(rank.pid))
+    assert watch.status() is None
+    rank.send_signal(signal.SIGUSR2)
+    process.wait(GONE_S)
+    assert watch.status() == signal.SIGUSR2
+    watch.close()
+    assert not exit_file(rank.pid).exists()
+
+
+def test_a_rank_that_is_not_forked_knows_why(start: Start) -> None:
+    process = start(f"import os; print(os.environ['{NOT_FORKED_VARIABLE}'])", env={"DEVICES": "2"})
+    assert "cannot be used in a fork" in process.communicate(timeout=GONE_S)[0]
+
+
+@pytest.mark.parametrize("module", ["light_library", "no_such_library"])
+def test_the_wait_for_imports_ends_whether_they_succeed_or_not(
+    forks: None, monkeypatch: pytest.MonkeyPatch, module: str
+) -> None:
+    monkeypatch.setenv(SERVER_VARIABLE, "")
+    supervisor = ForkSupervisor({}, accelerators=False, modules=[module])
+    assert is_importing()
+    with supervisor:
+        wait_until(lambda: not is_importing())

@@ -10,7 +10,10 @@ from typing import Any
 import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.metrics import RunFold
+from elastic_train.observe.words import victim
 from elastic_train.replica.rank import Incarnation, beacon_path
+from elastic_train.replica.watch import witness as module
 from elastic_train.replica.watch.beacon import Beacon, Phase
 from elastic_train.replica.watch.failure import ReplicaFailure
 from elastic_train.replica.watch.witness import Witness
@@ -23,6 +26,7 @@ class Process:
 
     def __init__(self, status: int | None = None, *, ended: bool = False) -> None:
         self._status = status
+        self.descriptor = -1
         self.ended = ended or status is not None
 
     def status(self) -> int | None:
@@ -131,10 +135,13 @@ def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnati
     assert (failure.cause, failure.rank, failure.doubt) == ("comm_error", 3, 2)
 
 
-def test_an_end_that_nobody_saw_is_one_all_the_same(incarnation: Incarnation) -> None:
+def test_an_end_without_an_exit_status_is_one_all_the_same(
+    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "TOLD_S", 0.1)
     failure = found(incarnation, Process(ended=True), Process())
     assert (failure.cause, failure.rank, failure.doubt) == ("proc_exit", 2, 1)
-    assert failure.error == "its process ended and nobody saw how"
+    assert failure.error == "its process ended with an unknown exit status"
 
 
 def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
@@ -171,3 +178,30 @@ def test_what_an_earlier_run_has_left_is_forgotten(incarnation: Incarnation) -> 
     witness.forget()
     assert not path.exists()
     assert (witness.last_step(), witness.silence_s(None)) == (0, 0.0)
+
+
+def test_an_exit_status_that_comes_late_is_waited_for(
+    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_SETTLE_S", 0.0)
+    dying = Process(ended=True)
+    dying.status = iter([None, None, None, signal.SIGKILL]).__next__
+    assert found(incarnation, Process(), dying).signal == "SIGKILL"
+
+
+@pytest.mark.parametrize(
+    ("status", "counted", "words"),
+    [
+        (signal.SIGKILL, True, "SIGKILL (out of memory)"),
+        (signal.SIGKILL, False, "SIGKILL"),
+        (signal.SIGSEGV, True, "SIGSEGV"),
+    ],
+)
+def test_a_kill_for_want_of_memory_is_told_as_that(
+    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch, status: int, counted: bool, words: str
+) -> None:
+    monkeypatch.setattr(module.OomWatch, "look", lambda watch: counted)
+    failure = found(incarnation, Process(), Process(status))
+    fold = RunFold.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
+    assert victim(fold.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
+    assert failure.error == f"killed by {words}"

@@ -22,6 +22,8 @@ class ReplicaFailure:
     error: str
     """One line."""
     signal: str | None = None
+    out_of_memory: bool | None = None
+    """True if the kernel sent the signal for want of memory."""
     traceback: str | None = None
     detect_s: float = 0.0
     """Seconds from the last sign of life to the detection."""

@@ -10,6 +10,9 @@ import re
 import signal
 from dataclasses import dataclass
 
+TOLD_S = 10.0
+"""How long it may take on a busy machine until the exit status of a process that has ended is known."""
+
 _KILLED = re.compile(r"Killed\(sig=(\d+)\)")
 _EXITED = re.compile(r"exited with non-zero code (-?\d+)")
 _CRASHED = re.compile(r"crashed_ranks=\[([\d, ]*)\]")

@@ -1,7 +1,8 @@
 """Sees how processes of this host end, also those of other parents.
 
 Trainer processes are children of Monarch's host agent, so nobody here may wait for them. A pidfd tells at once that a
-process has ended, and Linux 6.15 and later also how; on older kernels Monarch's supervision has to tell.
+process has ended, and Linux 6.15 and later also how. On older kernels the parent of a forked rank writes that into a
+file; of other processes Monarch's supervision has to tell.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import signal
 import struct
 import time
 from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
@@ -24,7 +27,7 @@ _EXIT_OFFSET = 60
 
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
-_LOOK_S = 0.02
+_LOOK_S = 0.005
 
 ProcessId = tuple[int, float]
 """Pid and creation time (unix seconds): together they name a process for good."""
@@ -67,25 +70,36 @@ async def end_all(processes: Collection[ProcessId]) -> None:
 class ProcessWatch:
     """Watches one process from when it is known until ``close``."""
 
-    def __init__(self, process: ProcessId) -> None:
+    def __init__(self, process: ProcessId, exit_file: Path | None = None) -> None:
+        """
+        Args:
+            exit_file: in which the process's parent leaves the wait status; it is made and removed here.
+        """
         self.process = process
+        self._exit_file = exit_file
+        if exit_file is not None:
+            with suppress(OSError):
+                exit_file.write_bytes(b"")
         try:
-            self._descriptor = os.pidfd_open(process[0])
+            self.descriptor = os.pidfd_open(process[0])
         except ProcessLookupError:
-            self._descriptor = -1
+            self.descriptor = -1
 
     @property
     def ended(self) -> bool:
         return not is_alive(self.process)
 
     def status(self) -> int | None:
-        """How the process ended, as ``os.waitpid`` gives it; None if it runs or the kernel does not tell."""
-        if self._descriptor < 0:
+        """How the process ended, as ``os.waitpid`` gives it; None if it runs or that is not known yet."""
+        if self._exit_file is not None:
+            with suppress(OSError, ValueError):
+                return int(self._exit_file.read_bytes())
+        if self.descriptor < 0:
             return None
         info = bytearray(_INFO_BYTES)
         struct.pack_into("=Q", info, 0, _WANTS_EXIT)
         try:
-            fcntl.ioctl(self._descriptor, _GET_INFO, info)
+            fcntl.ioctl(self.descriptor, _GET_INFO, info)
         except OSError:
             return None
         told = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
@@ -93,6 +107,25 @@ class ProcessWatch:
 
     def close(self) -> None:
         """Stop watching; a second call does nothing."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        if self._exit_file is not None:
+            self._exit_file.unlink(missing_ok=True)
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
+            self.descriptor = -1
+
+
+async def until_exit(watches: Collection[ProcessWatch], timeout_s: float) -> None:
+    """Return as soon as one of the processes has ended, or after the timeout."""
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    # Copies, since a watch may be closed meanwhile.
+    descriptors = [os.dup(watch.descriptor) for watch in watches if watch.descriptor >= 0]
+    try:
+        for descriptor in descriptors:
+            loop.add_reader(descriptor, ended.set)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await ended.wait()
+    finally:
+        for descriptor in descriptors:
+            loop.remove_reader(descriptor)
+            os.close(descriptor)

@@ -8,16 +8,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from elastic_train.clock import SystemClock
 from elastic_train.replica.rank import Incarnation, beacon_path
 from elastic_train.replica.watch.beacon import BeaconReader, Budgets, hang
 from elastic_train.replica.watch.failure import ReplicaFailure
-from elastic_train.replica.watch.process_end import ProcessEnd, crashed_ranks, of_process, of_status
-from elastic_train.replica.watch.process_watch import ProcessWatch
+from elastic_train.replica.watch.out_of_memory import OomWatch
+from elastic_train.replica.watch.process_end import TOLD_S, ProcessEnd, crashed_ranks, of_process, of_status
+from elastic_train.replica.watch.process_watch import ProcessWatch, until_exit
 
 _LOOK_S = 0.1
 _SETTLE_S = 1.5
 """A rank that lost a peer says so before the peer's own death is known; the cause is worth a moment's wait."""
-_ENDED_UNSEEN = "its process ended and nobody saw how"
+_ENDED_UNSEEN = "its process ended with an unknown exit status"
 
 
 class Witness:
@@ -33,6 +35,7 @@ class Witness:
         self._processes: Sequence[ProcessWatch] = ()
         self._reports: list[ReplicaFailure] = []
         self._ends: dict[int, ProcessEnd] = {}
+        self._memory = OomWatch(SystemClock())
         self.reported = asyncio.Event()
         """That a rank has said that it fails."""
 
@@ -70,7 +73,8 @@ class Witness:
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=words)
                 if sample is None and now - began > self._budgets.build_s:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process does not even begin")
-            await asyncio.sleep(_LOOK_S)
+            self._memory.look()
+            await until_exit(self._processes, _LOOK_S)
 
     async def cause(
         self, calls: Mapping[asyncio.Task[Any], int], first: asyncio.Future[ReplicaFailure]
@@ -81,7 +85,7 @@ class Witness:
             calls: of the ranks, by rank; at least one has failed, or something else shows that a rank has.
             first: what :meth:`first_failure` has found or will find.
         """
-        deadline = time.monotonic() + _SETTLE_S
+        began = time.monotonic()
         while True:
             found = [(0 if report.cause != "comm_error" else 2, report) for report in self._reports]
             for rank, process in zip(self._ranks, self._processes, strict=False):
@@ -96,9 +100,10 @@ class Witness:
                     found.append((0, self._of_end(rank, end)) if end else (3, self._of_call(rank, error)))
             doubt, best = min(found, key=lambda weighed: weighed[0])
             everybody_spoke = {report.rank for report in self._reports} == set(calls.values())
-            if doubt == 0 or everybody_spoke or time.monotonic() >= deadline:
+            patience_s = TOLD_S if best.error == _ENDED_UNSEEN else _SETTLE_S
+            if doubt == 0 or everybody_spoke or time.monotonic() - began >= patience_s:
                 return replace(best, doubt=doubt)
-            await asyncio.sleep(_LOOK_S / 2)
+            await asyncio.sleep(_LOOK_S / 10)
 
     def last_step(self) -> int:
         """The furthest that a rank was seen at."""
@@ -130,7 +135,10 @@ class Witness:
         )
 
     def _of_end(self, rank: int, end: ProcessEnd) -> ReplicaFailure:
-        return ReplicaFailure(cause=end.cause, rank=rank, step=self.last_step(), error=end.error, signal=end.signal)
+        failure = ReplicaFailure(cause=end.cause, rank=rank, step=self.last_step(), error=end.error, signal=end.signal)
+        if end.signal == "SIGKILL" and self._memory.look():
+            return replace(failure, error=f"{end.error} (out of memory)", out_of_memory=True)
+        return failure
 
 
 def one_line(error: BaseException) -> str:
