@@ -38,6 +38,9 @@ from elastic_train.config.titan_schema import (
     ValidationConfig,
 )
 
+_KNOWN_DEATH_MS = 300
+"""Three of torchft's heartbeats."""
+
 
 @section
 class OrchestratorConfig:
@@ -53,9 +56,9 @@ class OrchestratorConfig:
     """Hosts over which the ranks of one replica are spread, evenly: the first ones are on the first host."""
 
     start_timeout_s: Positive = 300.0
-    """How long the start waits for replicas to be ready; those that are not come later and get their state from a
-    peer. It waits as long again while fewer than lighthouse.min_replicas are ready and others have no hosts yet. A
-    replica that gets its first hosts and data late has the whole time from then on."""
+    """How long the start waits for replicas to be ready; those that are not go on building, and then get their state
+    from a peer. It waits as long again while fewer than lighthouse.min_replicas are ready and others have no hosts yet.
+    A replica that gets its first hosts and data late has the whole time from then on."""
 
     finish_timeout_s: Positive = 60.0
     """How long the others get once the first replica has trained to the end; with validation.enable,
@@ -88,11 +91,12 @@ class LighthouseConfig:
     """Fewest replicas that may go on together."""
 
     join_timeout_ms: PositiveInt = 600_000
-    """How long a quorum waits for replicas that live but have not asked for it; it must cover two intervals.
-    """
+    """How long a quorum waits for replicas that live but have not asked for it; it must cover two intervals. The
+    elastic engine waits on for a living member of the last sync, up to diloco.quorum_timeout_s."""
 
     heartbeat_timeout_ms: PositiveInt = 5000
-    """Silence after which a replica counts as dead, in the Lighthouse's eyes."""
+    """Silence after which a replica counts as dead. The elastic engine does not wait so long for one whose processes
+    were seen to end."""
 
     quorum_tick_ms: PositiveInt = 100
     """How often the Lighthouse looks whether a quorum is ready."""
@@ -477,6 +481,13 @@ class RunConfig:
                 return 1
         parts = self.orchestrator.replicas * self.orchestrator.hosts_per_replica
         return self.scheduler.replicas_per_host or -(-parts // max(1, len(self.scheduler.hosts)))
+
+    @property
+    def known_death_ms(self) -> int:
+        """How long a quorum still waits for a replica whose processes were seen to end (``lighthouse/relay.py``)."""
+        timeout_ms = self.lighthouse.heartbeat_timeout_ms
+        is_relayed = self.diloco.engine == "elastic" and not self.lighthouse.address
+        return min(timeout_ms, _KNOWN_DEATH_MS) if is_relayed else timeout_ms
 
     @property
     def finish_s(self) -> float:

@@ -53,6 +53,7 @@ from elastic_train.diloco.wire import Wire
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.directory import Directory, RegistryUnreachable
 from elastic_train.peer_ckpt.remains import Remains
+from elastic_train.peer_ckpt.roll import Member
 from elastic_train.peer_ckpt.shards import combine, hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
@@ -120,7 +121,7 @@ class ElasticEngine(OuterSync):
             memory=memory,
             on_shown=self._presence.holds,
         )
-        self._lookout = Lookout(control, lambda: self._peers.newest(self.outer_step + 1), trainee.waiting)
+        self._lookout = Lookout(control, lambda: self._peers.newest(self.outer_step + 1), self._waiting)
         self._adoption = Adoption(
             control=control,
             peers=self._peers,
@@ -209,6 +210,8 @@ class ElasticEngine(OuterSync):
         self.settled()
 
     def join(self) -> Sync:
+        # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
+        self._close_membership()
         self._be_found()
         healed = self._healed(0, None)
         if healed is None:
@@ -235,12 +238,18 @@ class ElasticEngine(OuterSync):
         self._interval.leave_out(steps, at_least=self._overlap_of(self.outer_step) + 1)
 
     def sync(self) -> Sync:
+        try:
+            return self._sync()
+        finally:
+            self._journal.wait_ended()
+
+    def _sync(self) -> Sync:
         # At the end of a run syncs follow each other without an inner step: what the last one left may still be copied.
         self._publication.finish()
         ahead, self._ahead = self._ahead, None
         if ahead is not None and self._recall() and (caught_up := self._catch_up(Offer.of(ahead))) is not None:
             return self._coming_back(caught_up)
-        began, attempt = time.monotonic(), 0
+        began, attempt, guarded_s = time.monotonic(), 0, 0.0
         while True:
             arrived = time.monotonic()
             flown = self._fly(began, anxious=attempt > 0)
@@ -249,6 +258,7 @@ class ElasticEngine(OuterSync):
             landed = self._land(flown)
             match landed.landing:
                 case Landing.COMMITTED:
+                    flown.wait_s += guarded_s
                     return self._commit(flown, landed)
                 case Landing.LEFT_OUT:
                     sync = self._after_left_out(flown, landed)
@@ -260,20 +270,22 @@ class ElasticEngine(OuterSync):
                 return self._coming_back(sync)
             self._judge_anew()
             guarded, cause = self._why(flown, landed)
-            attempt += not guarded
-            self._journal.retried(self.outer_step + 1, max(attempt, 1), cause, time.monotonic() - arrived)
+            if guarded:
+                if (sync := self._after_guarded(began, flown.rows)) is not None:
+                    return self._coming_back(sync)
+                guarded_s += time.monotonic() - arrived
+                continue
+            attempt += 1
+            self._journal.retried(self.outer_step + 1, attempt, cause, time.monotonic() - arrived)
             # Syncs fail for everybody at once. If all gave up at once, nobody would be left with the run's state.
             place = flown.formed.rank if flown.formed is not None else 0
             if self._control.any(attempt > self._config.max_retries + place):
                 raise SyncFailed(f"{attempt} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
-            if guarded and (sync := self._after_guarded()) is not None:
-                return self._coming_back(sync)
 
     def settled(self) -> None:
-        if self._seat is not None and self.outer_step == self._interval.schedule.outer_steps:
+        if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that makes the last sync again must not wait for this replica: it takes the state.
-            self._seat.shutdown()
-            self._seat = None
+            self._close_membership()
         self._publication.publish(self._ledger.header(self.outer_step))
         self._presence.show(self.outer_step, self._ledger.state_hash)
 
@@ -312,16 +324,18 @@ class ElasticEngine(OuterSync):
 
     def leave(self) -> None:
         self._lookout.stop()
-        if self._seat is not None:
-            self._seat.shutdown()
-            self._seat = None
+        self._close_membership()
         self._presence.leave()
 
     def close(self) -> None:
         self._lookout.stop()
         self._presence.close()
+        self._close_membership()
+
+    def _close_membership(self) -> None:
         if self._seat is not None:
             self._seat.shutdown()
+            self._seat = None
 
     def _be_found(self) -> None:
         """Register, as soon as there is a registry: it may be away for a while."""
@@ -339,6 +353,10 @@ class ElasticEngine(OuterSync):
         assert self._seat is not None, "the engine is a member from open_membership on"
         return self._seat
 
+    def _announce(self) -> None:
+        self._place.announce(self.outer_step)
+        self._presence.at_sync = True
+
     def _overlap_of(self, outer_step: int) -> int:
         """Inner steps beside the sync of the interval after ``outer_step``: none in the last one, for no later sync
         would take them in."""
@@ -350,7 +368,7 @@ class ElasticEngine(OuterSync):
         if self._interval.full:
             return
         self._contribution = mine = self._capture(store=True)
-        self._place.announce(self.outer_step)
+        self._announce()
         self._flight = Flight(self._place, self._wire, lambda: self._attempt(mine))
 
     def _capture(self, *, store: bool) -> Contribution:
@@ -415,7 +433,7 @@ class ElasticEngine(OuterSync):
         if self._contribution is None:
             self._contribution = self._capture(store=False)
         if self._flight is None:
-            self._place.announce(self.outer_step)
+            self._announce()
         if (caught_up := self._wait_for_quorum(began, anxious=anxious)) is not None:
             return self._coming_back(caught_up)
         self._trainee.alive()
@@ -461,13 +479,27 @@ class ElasticEngine(OuterSync):
             self._flight = Flight(self._place, self._wire, lambda: self._attempt(mine))
         return False
 
+    def _waiting(self) -> None:
+        self._journal.waits("the quorum", self._why_waiting)
+        self._trainee.waiting()
+
+    def _why_waiting(self) -> str:
+        slots = " ".join(map(str, self._peers.still_training(self._absent(()))))
+        if not slots:
+            return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
+        return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
+
+    def _absent(self, rows: Sequence[Row]) -> list[Member]:
+        """Return the members of the last commit that have no row; before the first commit, all replicas without one."""
+        present = {row.slot for row in rows}
+        return [member for member in self._ledger.members or self._peers.registered() if member[0] not in present]
+
     def _guard(self, rows: list[Row]) -> None:
         """No commit without a member of the last one that lives on here or further on: two would go their own ways."""
-        present = {row.slot for row in rows}
         if self._control.rank != 0:
             return
-        for slot, incarnation in self._ledger.members:
-            if slot in present or self._peers.is_dead(slot, incarnation):
+        for slot, incarnation in self._absent(rows):
+            if self._peers.is_dead(slot, incarnation):
                 continue
             there = self._peers.lives_on_at(slot, incarnation, self.outer_step)
             if there is not None:
@@ -475,6 +507,7 @@ class ElasticEngine(OuterSync):
 
     def _enters(self, number: int, rows: Sequence[Row]) -> None:
         """An attempt knows its quorum; called before any data, in the thread that flies it."""
+        self._journal.wait_ended()
         self._journal.quorum(number, [row.slot for row in rows])
         if self._join_is_due:
             self._join_is_due = False
@@ -499,6 +532,7 @@ class ElasticEngine(OuterSync):
         mine, interval = self._contribution, self._interval
         assert mine is not None
         self._contribution = self._voted = None
+        self._presence.at_sync = False
         counted = flown.counted
         outer_step = self.outer_step + 1
         self._ledger.commit(
@@ -577,10 +611,19 @@ class ElasticEngine(OuterSync):
             case _:
                 return self._fence("diverged", Diverged, flown.newest, counted)
 
-    def _after_guarded(self) -> Sync | None:
-        """Whom the guard waits for may have left further on, and come to no quorum any more. Waits a moment if not."""
-        offer = self._adoption.look(self.outer_step + 1, None)
-        return self._catch_up(offer) if offer is not None else None
+    def _after_guarded(self, began: float, rows: Sequence[Row]) -> Sync | None:
+        """Wait while a member that the quorum lacked still trains: the guard would stop each request before that.
+
+        Returns:
+            None: it is worth asking again. Else this replica has caught up with a peer that was ahead.
+        """
+        while (offer := self._adoption.look(self.outer_step + 1, None)) is None:
+            self._waiting()
+            if self._control.any(time.monotonic() > began + self._config.quorum_timeout_s):
+                raise SyncFailed("a member of the last sync did not reach this one within diloco.quorum_timeout_s")
+            if not self._control.any(self._control.rank == 0 and bool(self._peers.still_training(self._absent(rows)))):
+                return None
+        return self._catch_up(offer)
 
     def _after_abort(self, flown: Flown) -> Sync | None:
         """What was averaged may not be finite because an anchor that somebody subtracts from is not."""
@@ -632,7 +675,7 @@ class ElasticEngine(OuterSync):
         if self.outer_step < self._interval.schedule.outer_steps:
             # Those whose state it is may have formed groups without this replica.
             self._place.rebuild_group(broken=True)
-            self._place.announce(self.outer_step)
+            self._announce()
             self._early = True
             self._lookout.start(CALM_S)
         return sync

@@ -107,7 +107,7 @@ class Pilot:
         Args:
             fragments: in the order in which they sync, one in each outer step.
             guard: raises :class:`Guarded` if the members (their rows) must not commit.
-            on_quorum: told a quorum's number (for people) and its members' rows, before any data.
+            on_quorum: told a quorum's number (for people) and its members' rows, after the guard and before any data.
         """
         self._quorum = quorum
         self._count = count
@@ -147,7 +147,7 @@ class Pilot:
         flown.rows = [Row.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
         # By incarnation, for torchft's id of a replica stays the same when it is restarted.
         self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in flown.rows)
-        self._on_quorum(self._count.agree([row.id_base for row in flown.rows]), flown.rows)
+        number = self._count.agree([row.id_base for row in flown.rows])
         flown.standings = judge(flown.rows)
         foreign = [row.slot for row, s in zip(flown.rows, flown.standings, strict=True) if s is Standing.FOREIGN]
         if mine.row.slot in foreign:
@@ -158,6 +158,7 @@ class Pilot:
         if foreign:
             raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
         self._guard(flown.rows)
+        self._on_quorum(number, flown.rows)
 
     def _reduce(self, mine: Contribution, feedback: Feedback | None, flown: Flown) -> None:
         # Who is behind would bring another fragment; it passes on zeros for the one that the others sync.

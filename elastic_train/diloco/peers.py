@@ -159,6 +159,19 @@ class Peers:
         # One that left further on has a commit that must not be made a second time, in another way.
         return int(status["outer_step"]) if status["outer_step"] >= at_least + int(status["left"]) else None
 
+    def registered(self) -> list[Member]:
+        """Return the replicas that the registry knows, this one among them."""
+        return [(slot, entry.incarnation) for slot, entry in self._directory.peers().items()]
+
+    def still_training(self, members: Collection[Member]) -> list[int]:
+        """Return the slots of those members that answer and have not reached their next sync."""
+        known, slots = self._directory.peers(), []
+        for slot, incarnation in members:
+            status = self._client.status(known[slot].addresses[0]) if slot in known else None
+            if status and status["incarnation"] == incarnation and not (status["at_sync"] or status["left"]):
+                slots.append(slot)
+        return slots
+
     def confirms(self, offer: Offer) -> Member | None:
         """A donor of the offer that says itself that this is its state now; None if none does."""
         known = self._directory.peers()
@@ -327,7 +340,7 @@ def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
 
 
 def status_of(
-    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, answer: Answer
+    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: Answer
 ) -> Mapping[str, Any]:
     """What a replica says of itself, as ``Peers`` reads it. An outer step below 0: it has no state. One that has left
     gives its state, and commits nothing any more."""
@@ -337,5 +350,6 @@ def status_of(
         "outer_step": outer_step,
         "state_hash": state_hash,
         "left": left,
+        "at_sync": at_sync,
         **answer.as_mapping(),
     }

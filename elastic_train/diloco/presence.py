@@ -66,6 +66,8 @@ class Presence:
         self._journal = journal
         self._shown = (-1, 0)
         self._left = False
+        self.at_sync = False
+        """Whether the replica has asked for a quorum since its last commit."""
         self._telling = threading.Lock()
         self.server = PeerServer(
             identity.host,
@@ -133,6 +135,7 @@ class Presence:
             outer_step=outer_step,
             state_hash=state_hash,
             left=self._left,
+            at_sync=self.at_sync,
             answer=self._docket.answer(attempt, dead),
         )
 

@@ -40,6 +40,10 @@ class Formed:
     """This replica's place among them."""
 
 
+Rendezvous = Callable[[Formed, str], None]
+"""Called with a quorum and its store's address before a new group is set up; raises if that cannot succeed."""
+
+
 class FencedClient:
     """Stands before torchft's ManagerClient: makes quorum ids unique, and keeps the last answer.
 
@@ -52,12 +56,19 @@ class FencedClient:
     without a stamp was a commit, which left the others behind.
     """
 
-    def __init__(self, client: Any, *, draw: Callable[[], int] = lambda: secrets.randbits(_STAMP_BITS) | 1) -> None:
+    def __init__(
+        self,
+        client: Any,
+        rendezvous: Rendezvous | None = None,
+        *,
+        draw: Callable[[], int] = lambda: secrets.randbits(_STAMP_BITS) | 1,
+    ) -> None:
         """
         Args:
             draw: gives a new stamp, above 0 and of 38 bits at most.
         """
         self._client = client
+        self._rendezvous = rendezvous
         self._draw = draw
         self._key = 0
         self._seen: tuple[int, tuple[str, ...]] | None = None
@@ -79,11 +90,14 @@ class FencedClient:
         )
         members = tuple(answer.replica_ids)
         seen = (answer.quorum_id, members)
+        before = self._key
         if seen != self._seen or answer.max_step > step:
             text = repr((seen, answer.max_step)).encode()
             self._key = int.from_bytes(hashlib.blake2b(text, digest_size=7).digest(), "big")
             self._seen = seen
         self.formed = Formed(key=self._key, number=answer.quorum_id, replica_ids=members, rank=answer.replica_rank)
+        if self._key != before and self._rendezvous is not None:
+            self._rendezvous(self.formed, answer.store_address)
         answer.quorum_id = self._key
         answer.max_step &= (1 << _STEP_BITS) - 1
         return answer
@@ -92,10 +106,13 @@ class FencedClient:
 class QuorumSeat:
     """The requests of one rank. All ranks of a replica announce together."""
 
-    def __init__(self, manager: Manager) -> None:
+    def __init__(
+        self, manager: Manager, rendezvous: Rendezvous | None = None, on_shutdown: Callable[[], None] = lambda: None
+    ) -> None:
         """``manager`` is in asynchronous quorum mode, without state functions: it never heals anybody."""
         self._manager = manager
-        self._client = FencedClient(manager._client)
+        self._client = FencedClient(manager._client, rendezvous)
+        self._on_shutdown = on_shutdown
         manager._client = self._client
         self._request: concurrent.futures.Future[None] | None = None
         # The others may have had this replica's last incarnation in their group, under the same id.
@@ -150,6 +167,7 @@ class QuorumSeat:
     def shutdown(self) -> None:
         """Leave: no heartbeat from here on."""
         self._manager.shutdown(wait=False)
+        self._on_shutdown()
 
 
 class QuorumCount:

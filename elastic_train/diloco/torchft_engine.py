@@ -140,6 +140,8 @@ class TorchftEngine(OuterSync):
         self._manager.start_quorum()
 
     def join(self) -> Sync:
+        # A replica that was late at the cold start has the step of one that needs no state.
+        self._manager.load_state_dict({"step": 0, "batches_committed": 0})
         self._prepare()
         return self.sync()
 

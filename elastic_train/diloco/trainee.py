@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Protocol
 
@@ -62,6 +62,12 @@ class SyncJournal(Protocol):
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
         """A quorum and its members (slots) are known."""
+
+    def waits(self, what: str, explain: Callable[[], str]) -> None:
+        """The replica waits for ``what``, or still does. ``explain`` finds out why, in any thread."""
+
+    def wait_ended(self) -> None:
+        """It does not wait any more, if it did. Called from any thread."""
 
     def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
         """An attempt at ``outer_step`` failed, and is made again."""

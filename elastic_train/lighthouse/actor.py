@@ -11,9 +11,10 @@ from typing import Any
 import psutil
 from monarch.actor import Actor, concurrent_endpoint
 
-from elastic_train.config import LighthouseConfig
+from elastic_train.config import RunConfig
 from elastic_train.lighthouse.native import load_native
 from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.relay import HeartbeatRelay
 from elastic_train.peer_ckpt.roll import Roll
 from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_log import print_to
@@ -45,14 +46,16 @@ class LighthouseActor(Actor):
     Where ``lighthouse.address`` names a Lighthouse that somebody else runs, only the registry is started.
     """
 
-    def __init__(self, config: LighthouseConfig, token: str, tls: Tls | None, log: Path) -> None:
+    def __init__(self, config: RunConfig, token: str, tls: Tls | None, log: Path) -> None:
         """
         Args:
             token: what a request to the registry must show.
             tls: how the registry is reached; None: in plain text.
         """
         print_to(log)
-        self._config = config
+        self._config = config.lighthouse
+        self._timeout_ms = config.known_death_ms
+        self._relay: HeartbeatRelay | None = None
         self._token = token
         self._tls = tls
         self._server: Any = None
@@ -72,6 +75,8 @@ class LighthouseActor(Actor):
         config = self._config
         self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
         lighthouse = config.address or self._start_lighthouse(ports.lighthouse)
+        if self._timeout_ms < config.heartbeat_timeout_ms:
+            self._relay = HeartbeatRelay(lighthouse, self._registry.alive)
         process = (os.getpid(), psutil.Process().create_time())
         return Listening(lighthouse=lighthouse, registry=self._registry.url, process=process)
 
@@ -83,6 +88,8 @@ class LighthouseActor(Actor):
     @concurrent_endpoint
     async def shut_down(self) -> None:
         """Stop listening."""
+        if self._relay is not None:
+            self._relay.close()
         if self._registry is not None:
             self._registry.close()
         if self._server is not None:
@@ -95,6 +102,6 @@ class LighthouseActor(Actor):
             min_replicas=config.min_replicas,
             join_timeout_ms=config.join_timeout_ms,
             quorum_tick_ms=config.quorum_tick_ms,
-            heartbeat_timeout_ms=config.heartbeat_timeout_ms,
+            heartbeat_timeout_ms=self._timeout_ms,
         )
         return f"http://{config.host}:{self._server.address().rpartition(':')[2]}"

@@ -43,6 +43,8 @@ class Registry:
         self._roll = roll or Roll()
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
+        self._heartbeats: dict[int, tuple[int, str, float]] = {}
+        """By slot: incarnation, torchft's id, and until when it counts as alive."""
         self._guard = threading.Lock()
 
     @property
@@ -63,6 +65,22 @@ class Registry:
         """Note that no process of an incarnation is left, nor of one before it."""
         with self._guard:
             self._roll = self._roll.with_end(slot, incarnation)
+
+    def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
+        """Count a replica as alive for so long from now, unless its end becomes known."""
+        with self._guard:
+            if not self._roll.is_dead(slot, incarnation):
+                self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
+
+    def alive(self) -> list[str]:
+        """Return torchft's ids of the replicas that count as alive."""
+        with self._guard:
+            now = self._clock.monotonic()
+            return [
+                replica_id
+                for slot, (incarnation, replica_id, until) in self._heartbeats.items()
+                if now < until and not self._roll.is_dead(slot, incarnation)
+            ]
 
     def retired(self, slot: int) -> None:
         """Note that a replica has been given up for good."""
@@ -141,7 +159,7 @@ class Registry:
 
 class RegistryServer:
     """A registry at ``GET /roll``, and at ``POST /register``, ``/ended``, ``/retired``, ``/held``, ``/taken``, each of
-    which answers with the whole roll, and ``POST /donors``, which answers with the donors chosen.
+    which answers with the whole roll, ``POST /donors``, which answers with the donors chosen, and ``POST /heartbeat``.
     """
 
     def __init__(
@@ -172,6 +190,10 @@ class RegistryServer:
         """``http://host:port``; with ``tls``: ``https://host:port``."""
         return self._server.address
 
+    def alive(self) -> list[str]:
+        """As ``Registry.alive``."""
+        return self._registry.alive()
+
     def close(self) -> None:
         """Stop listening; a second call does nothing."""
         self._server.close()
@@ -191,6 +213,11 @@ class RegistryServer:
                     self._held(_told(exchange))
                 case "POST", "/taken":
                     self._registry.taken(*_member(_told(exchange)))
+                case "POST", "/heartbeat":
+                    told = _told(exchange)
+                    self._registry.heartbeat(*_member(told), _text(told, "id"), _number(told, "valid_ms"))
+                    exchange.answer({})
+                    return
                 case "POST", "/donors":
                     exchange.answer(self._registry.donors(_wish(_told(exchange))).to_json())
                     return

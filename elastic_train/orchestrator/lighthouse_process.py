@@ -13,13 +13,11 @@ from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.orchestrator.slot import RunContext
 from elastic_train.peer_ckpt.roll import Roll
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.replica.watch.process_end import ProcessEnd, of_process, of_status
+from elastic_train.replica.watch.process_end import TOLD_S, ProcessEnd, of_process, of_status
 from elastic_train.replica.watch.process_watch import ProcessWatch, kill_process
 
 _LOOK_S = 0.1
 _STOP_S = 10.0
-_TOLD_S = 1.5
-"""How long the kernel, or Monarch, may take to tell how the process has ended."""
 
 
 class LighthouseProcess:
@@ -37,7 +35,7 @@ class LighthouseProcess:
         self._actor: Any = self._mesh.spawn(
             "lighthouse",
             LighthouseActor,
-            run.config.lighthouse,
+            run.config,
             run.token,
             tls_of(run.config.peer_ckpt),
             run.folder.lighthouse_log,
@@ -76,13 +74,15 @@ class LighthouseProcess:
         try:
             while not serving.done() and not (watch is not None and watch.ended):
                 await asyncio.wait({serving}, timeout=_LOOK_S)
-            for _ in range(round(_TOLD_S / _LOOK_S)):
+            for _ in range(round(TOLD_S / _LOOK_S)):
                 if watch is not None and (status := watch.status()) is not None:
                     return of_status(status)
                 if serving.done() and (end := of_process(str(serving.exception()))):
                     return end
+                if serving.done() and not (watch is not None and watch.ended):
+                    break
                 await asyncio.sleep(_LOOK_S)
-            said = str(serving.exception()) if serving.done() else "its process is gone, and nobody saw how"
+            said = str(serving.exception()) if serving.done() else "its process is gone, with an unknown exit status"
             return ProcessEnd(cause="exception", error=said)
         finally:
             serving.cancel()

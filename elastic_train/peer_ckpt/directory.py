@@ -86,6 +86,18 @@ class Directory:
             return False
         return True
 
+    def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
+        """Have a replica counted as alive for so long from now; 0: no longer. A lost one is not sent again."""
+        body = {"slot": slot, "incarnation": incarnation, "id": replica_id, "valid_ms": valid_ms}
+        try:
+            self._ask("/heartbeat", body, timeout_s=_LOOK_S)
+        except RequestFailed as error:
+            logger.debug("replica %d's heartbeat did not reach the registry: %s", slot, error)
+
+    def vacant(self) -> set[int]:
+        """Return the slots whose replica has ended and has no successor yet; none if the registry does not answer."""
+        return set(self._known.ended) - set(self._known.peers) if self.refresh() else set()
+
     def retired(self, slot: int) -> bool:
         """Say that a replica has been given up for good; False if nobody heard it.
 

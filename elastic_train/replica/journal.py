@@ -6,13 +6,15 @@ Rank 0 writes. Where it needs the other ranks' part (hashes, donors), every rank
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
+from elastic_train.clock import SystemClock
 from elastic_train.diloco.control import ControlGroup
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.trainee import Source
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
+from elastic_train.replica.watch.wait_log import WaitLog
 
 PROGRESS_S = 1.0
 """Between two words on a transfer."""
@@ -26,6 +28,7 @@ class Journal:
     def __init__(self, events: EventWriter, control: ControlGroup) -> None:
         self._events = events
         self._control = control
+        self._waits = WaitLog(events, SystemClock())
         self._speaks = control.rank == 0
         self._last_quorum: tuple[int, list[int]] | None = None
         self._failures = 0
@@ -37,6 +40,15 @@ class Journal:
         if self._speaks and quorum != self._last_quorum:
             self._events.emit("quorum_changed", quorum_id=number, participants=quorum[1])
         self._last_quorum = quorum
+
+    def waits(self, what: str, explain: Callable[[], str]) -> None:
+        """The replica waits, or still does; written once, if it lasts."""
+        if self._speaks:
+            self._waits.begin(what, explain)
+
+    def wait_ended(self) -> None:
+        """It does not wait any more, if it did."""
+        self._waits.end()
 
     def committed(self, sync: Sync, *, step: int, anchor_hash: str) -> None:
         """An outer step was committed."""

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,6 +28,7 @@ from torchft.process_group import ProcessGroup, ProcessGroupGloo, ProcessGroupNC
 from elastic_train.config import ConfigError, DilocoConfig
 from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
+from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.replica.rank import Incarnation
 
 logger = logging.getLogger(__name__)
@@ -52,6 +55,12 @@ class Quorum:
 def slot_of(replica_id: str) -> int:
     """The slot in a torchft replica id (``replica_<slot>:<what tells the run, or the Manager>``)."""
     return int(replica_id.partition(":")[0].removeprefix("replica_"))
+
+
+def ended_among(directory: Directory, replica_ids: Sequence[str]) -> list[str]:
+    """Return the ids of those replicas that the registry knows to have ended."""
+    vacant = {_name_of(slot) for slot in directory.vacant()}
+    return [replica_id for replica_id in replica_ids if replica_id.partition(":")[0] in vacant]
 
 
 def _name_of(slot: int) -> str:
@@ -157,6 +166,11 @@ class Seat:
     run: str = ""
     """What tells the run from others that ask the same Lighthouse, and from itself before it went back to a durable
     snapshot: of what the Lighthouse knows of those who died then, nothing may count for those who begin anew."""
+
+    @property
+    def replica_id(self) -> str:
+        """torchft's id of the replica under the elastic engine, the same in all incarnations."""
+        return f"{_name_of(self.slot)}:{self.run}"
 
     @classmethod
     def of(cls, incarnation: Incarnation, *, rank: int, ranks: int) -> Seat:
@@ -300,11 +314,39 @@ def introduce(seat: Seat, config: DilocoConfig) -> bool:
     makes sure that it has heard of this replica before anybody is released.
     """
     try:
-        _heartbeat(seat, config, f"{_name_of(seat.slot)}:{seat.run}")
+        _heartbeat(seat, config, seat.replica_id)
     except Exception as error:
         logger.debug("the Lighthouse does not answer: %s", error)
         return False
     return True
+
+
+class RegistryHeartbeat:
+    """Keeps a replica alive in the registry, which passes that on to the Lighthouse (``lighthouse/relay.py``)."""
+
+    _PER_TIMEOUT = 5
+
+    def __init__(self, directory: Directory, seat: Seat, incarnation: int, timeout_ms: int) -> None:
+        self._beat = partial(directory.heartbeat, seat.slot, incarnation, seat.replica_id)
+        self._timeout_ms = timeout_ms
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)
+
+    def start(self) -> None:
+        """Send the first heartbeat now, and the others from a thread."""
+        self._beat(self._timeout_ms)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Tell the registry that the replica has left; nothing if it was not started."""
+        self._stopped.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stopped.wait(self._timeout_ms / 1000 / self._PER_TIMEOUT):
+            self._beat(self._timeout_ms)
+        self._beat(0)
 
 
 def _introduce(seat: Seat, config: DilocoConfig, store: dist.TCPStore) -> None:

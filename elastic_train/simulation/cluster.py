@@ -317,6 +317,8 @@ class Cluster:
         self._own_s.pop(slot, None)
         replica.interrupt()
         beats_s = self._config.lighthouse.heartbeat_timeout_ms / 1000 + (unnoticed_s if kind.beats else 0.0)
+        if kind.cause != "host_lost" and not self._rhythm.is_lockstep:
+            beats_s = min(beats_s, unnoticed_s + self._config.known_death_ms / 1000)
         roster.leave(env.now, replica, beats_until=env.now + beats_s)
         replica.lives = False
         replica.way_back = env.process(self._return(replica, kind, step, unnoticed_s))

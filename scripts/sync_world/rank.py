@@ -6,6 +6,7 @@ import os
 import time
 import traceback
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -23,8 +24,11 @@ from elastic_train.diloco.fragments import split
 from elastic_train.diloco.peers import Transfers
 from elastic_train.diloco.presence import Identity
 from elastic_train.diloco.quorum import QuorumSeat
+from elastic_train.diloco.rendezvous import await_members
 from elastic_train.events import LineFile
+from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.process_log import print_to
+from elastic_train.replica.membership import ended_among
 from scripts.sync_world.board import Board, Stage
 from scripts.sync_world.model import build
 from scripts.sync_world.spec import HOST, Place, WorldSpec
@@ -224,4 +228,5 @@ def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Proces
         # Before the release, so that nobody's first quorum forms without this replica.
         client = LighthouseClient(place.lighthouse, connect_timeout=connect)
         client.heartbeat(store.get(REPLICA_ID_KEY).decode(), connect)
-    return QuorumSeat(manager)
+    ended = partial(ended_among, Directory(place.registry, place.token))
+    return QuorumSeat(manager, partial(await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s))

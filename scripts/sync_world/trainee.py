@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -156,6 +156,12 @@ class WorldJournal:
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
         self._diary.tell("quorum", number=number, participants=sorted(participants))
+
+    def waits(self, what: str, explain: Callable[[], str]) -> None:
+        """A world's commits tell how long it waited."""
+
+    def wait_ended(self) -> None:
+        """As ``waits``."""
 
     def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
         self._diary.tell("sync_retried", outer_step=outer_step, attempt=attempt, cause=cause, duration_s=duration_s)

@@ -32,6 +32,7 @@ from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.shards import load_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.controls import Alone
+from tests.waiting import wait_until
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
@@ -117,17 +118,14 @@ class Seat(QuorumSeat):
 
 
 class Journal:
-    """Notes what it is told, and lets the test act on it."""
+    """Notes what it is told."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []
-        self.on_retry: Callable[[], None] = lambda: None
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         def note(*values: Any) -> None:
             self.told.append((name, *values))
-            if name == "retried":
-                self.on_retry()
 
         return note
 
@@ -432,37 +430,37 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
 
 
-def test_nobody_goes_on_without_a_peer_that_lives_on() -> None:
+@pytest.mark.parametrize("intervals_before", [0, 1])
+def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before: int) -> None:
     with world(2, replace(CONFIG, max_retries=0)) as run:
-        run.interval()
+        for _ in range(intervals_before):
+            run.interval()
         one, two = run.replicas
         one.train(1.0)
         two.train(1.0)
-        retries = 0
-
-        def retried() -> None:
-            # More often than attempts may fail.
-            nonlocal retries
-            retries += 1
-            if retries == 3:
-                run.lighthouse.expect(0, 1)
-                arrived.set()
-
-        arrived = threading.Event()
-        one.journal.on_retry = retried
+        one.journal.told.clear()
         run.lighthouse.expect(0)
 
         def sync(replica: Replica) -> Sync:
             if replica is two:
-                assert arrived.wait(TIMEOUT_S)
+                _, _, explain = wait_until(lambda: one.journal.of("waits")[2:])[0]
+                assert explain() == "replica 1 has not reached the sync"
+                run.lighthouse.expect(0, 1)
             return replica.sync()
 
         syncs = run.each(sync)
 
         assert [sync.participants for sync in syncs] == [(0, 1)] * 2
-        causes = {told[3] for told in one.journal.of("retried")}
-        assert causes == {"replica 1 is not in this quorum and lives on at outer step 1"}
+        assert one.journal.of("retried", "quorum") == [("quorum", intervals_before + 2, [0, 1])]
         assert one.anchor_hash() == two.anchor_hash()
+
+
+def test_the_wait_for_a_peer_that_lives_on_has_a_bound() -> None:
+    with world(2, replace(CONFIG, quorum_timeout_s=0.1)) as run:
+        run.lighthouse.expect(0)
+        run.replicas[0].train(1.0)
+        with pytest.raises(SyncFailed, match="did not reach this one"):
+            run.replicas[0].sync()
 
 
 def test_a_peer_that_has_left_is_not_waited_for_and_still_gives_its_state() -> None:

@@ -35,7 +35,7 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
         ),
         (7.5, (0, 1, 2), "Ready: replicas 0 1 2 are there."),
         (
-            9.0,
+            8.25,
             (1, 2),
             "Not yet: replica 0 has failed, and may still be alive to the Lighthouse. Replicas 1 2 wait.",
         ),
@@ -45,6 +45,7 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
             "Not yet: it comes at step 60, and replica 2 trains towards it, the last at step 40. Replica 1 waits. "
             "The quorum does not wait for replica 0.",
         ),
+        (9.0, (1, 2), "Ready: replicas 1 2 are there. The quorum does not wait for replica 0."),
         (12.0, (1, 2), "Ready: replicas 1 2 are there."),
         (20.0, (), "No quorum follows: the run has succeeded."),
     ],

@@ -50,6 +50,7 @@ class Replica:
             outer_step=self.outer_step,
             state_hash=self.state_hash,
             left=self.left,
+            at_sync=False,
             answer=answer,
         )
         return {**told, **self.nonsense}

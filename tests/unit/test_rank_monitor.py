@@ -88,9 +88,9 @@ def test_a_wait_is_told_once_it_lasts_and_again_when_there_is_news(
         assert [after(4.0), after(1.0), after(60.0)] == [0, 1, 1]
         assert [after(1.0, "503"), after(1.0, "429"), after(30.0), after(60.0)] == [2, 2, 3, 3]
     assert told(tmp_path) == [
-        {"event": "wait_started", "what": HUB, "reason": ""},
-        {"event": "wait_started", "what": HUB, "reason": "503"},
-        {"event": "wait_started", "what": HUB, "reason": "429"},
+        {"event": "wait_started", "what": HUB, "reason": "", "waited_s": 5.0},
+        {"event": "wait_started", "what": HUB, "reason": "503", "waited_s": 66.0},
+        {"event": "wait_started", "what": HUB, "reason": "429", "waited_s": 97.0},
         {"event": "wait_ended", "what": HUB, "duration_s": 157.0},
     ]
 

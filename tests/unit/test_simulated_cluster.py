@@ -30,22 +30,23 @@ def test_one_that_dies_in_time_costs_the_others_at_most_a_step_when_it_joins():
     assert (struck.failures, struck.fewest, struck.most) == (1, 3, 4)
 
 
-def test_one_that_dies_right_before_a_sync_is_waited_for_until_its_heartbeats_are_old():
+def test_one_that_dies_right_before_a_sync_is_waited_for_until_its_end_is_known():
     # Its standby is not warm yet, so it does not come back in the meantime.
     run = simulated([Strike(t=19, replica=1, kind="kill")], steps=20)
-    assert run.seconds == pytest.approx(10 + 19 + 5, abs=0.2)
+    assert run.seconds == pytest.approx(10 + 19 + 1.3, abs=0.2)
     assert run.steps == 20
 
 
-def test_one_that_is_back_before_that_ends_the_wait():
-    run = simulated([Strike(t=59, replica=1, kind="kill")], steps=60, transfer_s=0.5, restart_s=0.5)
+def test_one_that_is_back_before_its_heartbeats_are_old_ends_the_wait():
+    external = config(lighthouse=LighthouseConfig(address="http://lighthouse:1"))
+    run = simulated([Strike(t=59, replica=1, kind="kill")], of=external, steps=60, transfer_s=0.5, restart_s=0.5)
     assert 10 + 59 + 2 <= run.seconds <= 10 + 59 + 3 + 0.2
 
 
 def test_a_sync_in_which_one_dies_is_made_again_and_nothing_is_lost():
     run = simulated([Strike(t=21, replica=1, kind="kill")], steps=20, sync_s=4.0)
-    # After one second of it; then five until the dead one's heartbeats are old; then the whole sync.
-    assert run.seconds == pytest.approx(10 + 20 + 1 + 5 + 4, abs=0.2)
+    # After one second of it; then 1.3 until the Lighthouse knows of the death; then the whole sync.
+    assert run.seconds == pytest.approx(10 + 20 + 1 + 1.3 + 4, abs=0.2)
     assert run.useful_s == pytest.approx(3 * 20)
 
 

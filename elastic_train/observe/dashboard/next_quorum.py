@@ -103,7 +103,7 @@ def _standing(
     if view.state in _AWAY:
         stretches = history.fold.stretches(slot)
         since = stretches[-1].start if stretches else history.fold.started_t or 0.0
-        silent_s = 0.0 if config is None else config.lighthouse.heartbeat_timeout_ms / 1000
+        silent_s = 0.0 if config is None else config.known_death_ms / 1000
         is_missed = now is not None and now - since < silent_s and quorum is not None and slot in quorum.participants
         text = f"waits for {view.waits[0].what}" if view.waits else _AWAY[view.state]
         return Standing(replica=slot, part="missed" if is_missed else "away", text=text, since=since)

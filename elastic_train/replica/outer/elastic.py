@@ -6,10 +6,12 @@ import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from torchft.manager import MANAGER_ADDR_KEY
 
 from elastic_train.config import digest
 from elastic_train.diloco.elastic import ElasticEngine
@@ -18,6 +20,8 @@ from elastic_train.diloco.fragments import split
 from elastic_train.diloco.peers import Transfers
 from elastic_train.diloco.presence import Identity
 from elastic_train.diloco.quorum import QuorumSeat
+from elastic_train.diloco.rendezvous import await_members
+from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.peer_ckpt.outage import Outage
 from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.shared_memory import open_memory
@@ -26,7 +30,7 @@ from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.durable.content import OuterContent
 from elastic_train.replica.durable.outer import into_flat
-from elastic_train.replica.membership import Seat, introduce, make_manager, wire_device
+from elastic_train.replica.membership import RegistryHeartbeat, Seat, ended_among, introduce, make_manager, wire_device
 from elastic_train.replica.state import counters, load_counters, load_moments, moments
 from elastic_train.replica.titan import fixes
 from elastic_train.replica.watch.beacon import Phase
@@ -99,19 +103,6 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
 
     trainee = ElasticTrainee(trainer)
 
-    def make_seat() -> QuorumSeat:
-        seat = Seat.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
-        _await_lighthouse(trainer, trainee, seat)
-        return QuorumSeat(
-            make_manager(
-                seat,
-                config=config.diloco,
-                min_replicas=config.lighthouse.min_replicas,
-                store=store,
-                group=group,
-            )
-        )
-
     return ElasticEngine(
         Identity(
             slot=incarnation.slot,
@@ -138,11 +129,37 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
         control=trainer.control,
         group=group,
         wire_device=wires_at,
-        make_seat=make_seat,
+        make_seat=partial(_make_seat, trainer, trainee, group, store),
         trainee=trainee,
         journal=trainer.journal,
         memory=memory,
         remains=remains,
+    )
+
+
+def _make_seat(
+    trainer: ElasticTrainer, trainee: ElasticTrainee, group: ProcessGroup, store: dist.TCPStore
+) -> QuorumSeat:
+    """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
+    incarnation, config = trainer.incarnation, trainer.run_config
+    seat = Seat.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
+    if seat.rank == 0:
+        # A replica that was late at the start had a Manager before, which its other ranks must not find.
+        store.delete_key(MANAGER_ADDR_KEY)
+    _await_lighthouse(trainer, trainee, seat)
+    directory = Directory(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+    heartbeat = RegistryHeartbeat(directory, seat, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
+    if seat.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
+        heartbeat.start()
+    return QuorumSeat(
+        make_manager(seat, config=config.diloco, min_replicas=config.lighthouse.min_replicas, store=store, group=group),
+        partial(
+            await_members,
+            rank=seat.rank,
+            ended=partial(ended_among, directory),
+            timeout_s=config.diloco.connect_timeout_s,
+        ),
+        heartbeat.stop,
     )
 
 
@@ -151,10 +168,12 @@ def _await_lighthouse(trainer: ElasticTrainer, trainee: ElasticTrainee, seat: Se
     without it."""
     diloco = trainer.run_config.diloco
     end, outage = time.monotonic() + diloco.quorum_timeout_s, Outage("the Lighthouse", logger)
+    trainer.journal.waits("the Lighthouse", lambda: f"{seat.lighthouse} does not answer")
     while True:
         heard = trainer.rank == 0 and introduce(seat, diloco)
         if trainer.control.word([int(heard)]).heard()[0]:
             outage.is_over()
+            trainer.journal.wait_ended()
             return
         outage.goes_on(seat.lighthouse)
         trainee.alive()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -21,6 +21,7 @@ class _Wait:
 
     what: str
     began: float
+    explain: Callable[[], str] | None
     reason: str = ""
     told_at: float | None = None
     told_reason: str = ""
@@ -45,14 +46,23 @@ class WaitLog:
         if self._wait is not None:
             yield
             return
-        self._wait = _Wait(what=what, began=self._clock.monotonic())
-        if self._watch is None:
-            self._watch = threading.Thread(target=self._look_on, name="waits", daemon=True)
-            self._watch.start()
+        self.begin(what)
         try:
             yield
         finally:
-            self._end()
+            self.end()
+
+    def begin(self, what: str, explain: Callable[[], str] | None = None) -> None:
+        """Begin a wait for ``what``, unless one goes on.
+
+        Args:
+            explain: finds out the reason. It is called once, in another thread, if the wait lasts long enough.
+        """
+        with self._lock:
+            self._wait = self._wait or _Wait(what=what, began=self._clock.monotonic(), explain=explain)
+            if self._watch is None:
+                self._watch = threading.Thread(target=self._look_on, name="waits", daemon=True)
+                self._watch.start()
 
     def news(self, reason: str) -> None:
         """Set why the present wait goes on, or how far it is."""
@@ -62,18 +72,25 @@ class WaitLog:
 
     def look(self) -> None:
         """Write what is due about the present wait."""
+        wait = self._wait
+        if wait is None or self._clock.monotonic() - wait.began < _TOLD_AFTER_S:
+            return
+        if wait.explain is not None and wait.told_at is None:
+            # Outside the lock: it may use the network.
+            wait.reason = wait.explain()
         with self._lock:
-            wait, now = self._wait, self._clock.monotonic()
-            if wait is None or now - wait.began < _TOLD_AFTER_S:
+            now = self._clock.monotonic()
+            if wait is not self._wait:
                 return
             if wait.told_at is not None:
                 is_new = wait.reason != wait.told_reason
                 if not is_new or (wait.told_reason and now - wait.told_at < _NEWS_EVERY_S):
                     return
             wait.told_at, wait.told_reason = now, wait.reason
-            self._events.emit("wait_started", what=wait.what, reason=wait.reason)
+            self._events.emit("wait_started", what=wait.what, reason=wait.reason, waited_s=round(now - wait.began, 3))
 
-    def _end(self) -> None:
+    def end(self) -> None:
+        """End the present wait, if there is one."""
         with self._lock:
             wait, self._wait = self._wait, None
             if wait is not None and wait.told_at is not None:
