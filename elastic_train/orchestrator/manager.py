@@ -188,7 +188,6 @@ class OrchestrationManager:
         while True:
             try:
                 await slot.pump()
-                # Not again and again: every call costs this process memory for ever, about a kilobyte (Monarch 0.7).
                 await slot.has_news(_NEWS_S)
             except Exception:
                 logger.exception("replica %d: merging its events failed, and is tried again", slot.slot)

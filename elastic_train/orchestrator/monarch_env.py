@@ -1,18 +1,24 @@
 """How Monarch is set up: the only place that writes its environment.
 
-Monarch finds a dead process by polling, and its defaults take ten seconds and more. Every variable must be set before
-monarch is imported, here and so, by inheritance, in every process that it starts.
+Every variable must be set before monarch is imported, here and so, by inheritance, in every process that it starts.
+
+Monarch finds a dead process by polling, and 0.7 keeps about 2.5 kB of each poll of each mesh for ever. So it polls
+often only where nothing else tells of a death.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import MutableMapping
 
 from elastic_train.name_service import be_impatient
 
+POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
+RARELY = "25s"
+
 SETTINGS = {
-    "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY": "500ms",
+    POLL: "2s",
     # Silence that Monarch takes for death. A process that ends is seen at once and one that is stopped by its beacon,
     # so these only have to find what is left, and must not take a process on a loaded machine for a dead one.
     "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "30s",
@@ -30,11 +36,26 @@ SETTINGS = {
 }
 
 
-def configure(environ: MutableMapping[str, str] = os.environ) -> None:
-    """Set Monarch's timeouts, and that of its processes for names; what somebody has set already stays."""
+def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool = False) -> None:
+    """Set Monarch's timeouts, and that of its processes for names; what is set already stays.
+
+    Args:
+        is_local: whether all processes of the run are on this host.
+    """
+    if is_local and _kernel_tells_exit_status():
+        environ.setdefault(POLL, RARELY)
     be_impatient(environ)
     for name, value in SETTINGS.items():
         environ.setdefault(name, value)
+
+
+def configure_for_ranks(environ: MutableMapping[str, str] = os.environ) -> None:
+    """Set how often a ReplicaActor's ranks are polled: it needs that only for unforked ranks on an old kernel."""
+    environ[POLL] = RARELY if _kernel_tells_exit_status() else "5s"
+
+
+def _kernel_tells_exit_status() -> bool:
+    return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
 
 
 def trainer_environment(*, replicas: int, procs: int, cores: int, interface: str) -> dict[str, str]:

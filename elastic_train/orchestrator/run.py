@@ -32,6 +32,7 @@ from elastic_train.replica.data.preparation import mended_notes, prepare
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.replica.data.sources import check_dataset, check_tokenizer
 from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.weights.beginning import find_beginning
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 from elastic_train.replica.weights.tokenizer import copy_tokenizer
@@ -91,7 +92,7 @@ def run(
             f"{config.training.steps}: no snapshot is written but the last state"
         )
     reserved = runfolder.reserve(config, name, run_dir)
-    with _fork_server(config, runfolder.RunFolder(reserved)):
+    with _fork_server(config, runfolder.RunFolder(reserved), view):
         try:
             data, data_notes = _ready_data(config, snapshot, view.progress)
         except BaseException:
@@ -101,7 +102,7 @@ def run(
         folder = runfolder.create(config, name, reserved)
         (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
         copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
-        monarch_env.configure()
+        monarch_env.configure(is_local=config.scheduler.kind == "local")
         view.start()
         try:
             with stderr_to(folder.controller_log):
@@ -111,9 +112,10 @@ def run(
 
 
 @contextmanager
-def _fork_server(config: RunConfig, folder: runfolder.RunFolder) -> Iterator[None]:
+def _fork_server(config: RunConfig, folder: runfolder.RunFolder, view: View) -> Iterator[None]:
     """Import what the ranks on this machine need, beside all else that comes before their start."""
-    if config.scheduler.kind != "local":
+    # A program that starts many runs may have one server for all.
+    if config.scheduler.kind != "local" or server_socket() is not None:
         yield
         return
     environment = monarch_env.trainer_environment(
@@ -127,6 +129,7 @@ def _fork_server(config: RunConfig, folder: runfolder.RunFolder) -> Iterator[Non
         folder.fork_server_log.open("ab") as log,
         ForkSupervisor(environment, accelerators=present, output=log.fileno()),
     ):
+        view.progress("importing PyTorch, torchtitan and torchft, once for all ranks")
         yield
 
 

@@ -12,6 +12,8 @@ import signal
 import threading
 from typing import Any
 
+from elastic_train.orchestrator.monarch_env import configure_for_ranks
+
 
 def serving_command(python: str = "") -> Any:
     """How Monarch is to start such a process.
@@ -22,7 +24,7 @@ def serving_command(python: str = "") -> Any:
     from monarch.actor import default_bootstrap_cmd
 
     command = default_bootstrap_cmd()
-    command.args = ["-m", "elastic_train.orchestrator.serving_process"]
+    command.args = ["-P", "-m", "elastic_train.orchestrator.serving_process"]
     if python:
         command.program = python
     return command
@@ -33,6 +35,7 @@ def main() -> None:
     # In the main thread and so, by inheritance, in all that are started from now on.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     threading.Thread(target=_take, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
+    configure_for_ranks()
     runpy.run_module("monarch._src.actor.bootstrap_main", run_name="__main__", alter_sys=True)
 
 

@@ -10,7 +10,7 @@ import contextlib
 import logging
 import os
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -261,8 +261,8 @@ class ReplicaSlot:
             return
         try:
             await troupe.segment_grows(self._offsets, within_s)
-        except SupervisorLost as error:
-            logger.info("replica %d: nobody tells of news: %s", self.slot, error)
+        except (SupervisorLost, TimeoutError) as error:
+            logger.info("replica %d: its ReplicaActor sends no news: %s", self.slot, error)
 
     def _take(self, written: SegmentPart, part: int = 0) -> None:
         self._offsets[part] = written.offsets
@@ -451,17 +451,18 @@ class ReplicaSlot:
             self._incarnation = incarnation = replace(incarnation, joining=generation.barrier.released)
         generation.barrier.let_start(self.slot)
         self._run.turns.starts(self.slot)
-        start = troupe.start(incarnation)
-        failure: ReplicaFailure | None = await (start if incarnation.joining else self._unless_too_late(start))
-        if failure is not None:
+        if (failure := await troupe.start(incarnation)) is not None:
             return failure
         self.apply(Trigger.READY)
-        if not incarnation.joining:
-            generation.holders.add(self.slot)
-            await generation.barrier.arrive(self.slot)
-            if self.slot not in generation.barrier.released_slots:
-                return self._too_late()
-            self.apply(Trigger.RELEASED)
+        if incarnation.joining:
+            return await troupe.train()
+        if generation.barrier.released:
+            text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
+            self._run.log.emit("note", text=text)
+            return await troupe.train(late=True)
+        generation.holders.add(self.slot)
+        await generation.barrier.arrive(self.slot)
+        self.apply(Trigger.RELEASED)
         return await troupe.train()
 
     async def _save_what_nobody_else_holds(self) -> None:
@@ -505,25 +506,6 @@ class ReplicaSlot:
         )
         environment |= find(os.environ).share(self.slot, settings.procs_per_replica)
         return tuple(environment.items())
-
-    async def _unless_too_late(self, start: Awaitable[ReplicaFailure | None]) -> ReplicaFailure | None:
-        """Wait for a start that the cold start waits for; the release without this slot makes it a failure."""
-        starting = asyncio.ensure_future(start)
-        released = asyncio.ensure_future(self._generation.barrier.wait())
-        try:
-            await asyncio.wait({starting, released}, return_when=asyncio.FIRST_COMPLETED)
-            if starting.done():
-                return starting.result()
-        finally:
-            released.cancel()
-            if not starting.done():
-                starting.cancel()
-        return self._too_late()
-
-    def _too_late(self) -> ReplicaFailure:
-        """The cold start went on without this slot, which now has to come as a joiner."""
-        error = f"not ready within orchestrator.start_timeout_s = {self._run.config.orchestrator.start_timeout_s}"
-        return self._logged(ReplicaFailure(cause="start_timeout", rank=None, step=0, error=error))
 
     def _ensure_troupe(self) -> Troupe:
         if self._troupe is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +21,7 @@ from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.rank import Incarnation
 from elastic_train.replica.watch.failure import ReplicaFailure
-from elastic_train.replica.watch.process_end import ProcessEnd, of_process, of_status
+from elastic_train.replica.watch.process_end import TOLD_S, ProcessEnd, of_process, of_status
 from elastic_train.replica.watch.process_watch import ProcessWatch
 
 logger = logging.getLogger(__name__)
@@ -30,8 +31,8 @@ _ANSWER_S = 10.0
 """How long a supervisor that is not busy may take to answer."""
 _STARTED_S = 120.0
 """How long its process may take to start."""
-_TOLD_S = 1.5
-"""How long the kernel, or Monarch, may take to tell how a process has ended."""
+_HOST_S = 1.5
+"""How much later than its actor a host may show to be lost."""
 
 
 class SupervisorLost(Exception):
@@ -82,9 +83,15 @@ class Supervisor:
                 clock=clock,
             )
             self._host_lost = asyncio.ensure_future(self._host.lost())
+            self._host_lost.add_done_callback(lambda _: self._receiving.cancel())
         self.host_name = host.name
         self._watch: ProcessWatch | None = None
         self._getting_known = asyncio.Lock()
+        self._reply_port, replies = Channel[tuple[int, Any]].open()
+        self._numbers = itertools.count()
+        self._requests: dict[int, asyncio.Future[Any]] = {}
+        self._receiving = asyncio.ensure_future(self._receive(replies))
+        """Goes on until the actor is known to be gone."""
 
     @property
     def heard_at(self) -> float | None:
@@ -114,6 +121,34 @@ class Supervisor:
         """
         return await asyncio.wait_for(self.ask(endpoint, *arguments), _ANSWER_S)
 
+    async def ask_often(self, method: str, *arguments: Any, takes_s: float = 0.0) -> Any:
+        """As ``ask_soon``, for what is asked several times a second and takes the actor ``takes_s`` at most.
+
+        All replies come to one port. Monarch 0.7 opens a port for each call, and keeps over a kilobyte of it for ever.
+        """
+        number, reply = next(self._numbers), asyncio.get_running_loop().create_future()
+        self._requests[number] = reply
+        try:
+            if not self._receiving.done():
+                self._actor.reply_at.broadcast(self._reply_port, number, method, *arguments)
+            async with asyncio.timeout(takes_s + _ANSWER_S):
+                await asyncio.wait({reply, self._receiving}, return_when=asyncio.FIRST_COMPLETED)
+            if reply.done():
+                return reply.result()
+        except TimeoutError:
+            raise
+        except Exception as error:
+            raise SupervisorLost(None, repr(error)) from error
+        finally:
+            del self._requests[number]
+        raise SupervisorLost(None, "its process has ended")
+
+    async def _receive(self, replies: PortReceiver[tuple[int, Any]]) -> None:
+        while True:
+            number, answer = await result(replies.recv())
+            if (reply := self._requests.get(number)) is not None:
+                (reply.set_exception if isinstance(answer, Exception) else reply.set_result)(answer)
+
     async def prepare(self, incarnation: Incarnation) -> int | ReplicaFailure:
         """``ReplicaActor.prepare``, which is also told which part it is and how its ranks address it."""
         answer: int | ReplicaFailure = await self.ask("prepare", self._told(incarnation), self._actor)
@@ -136,6 +171,7 @@ class Supervisor:
 
     async def stop(self) -> None:
         """End the actor's process."""
+        self._receiving.cancel()
         if self._watch is not None:
             self._watch.close()
         if self._host_lost is not None:
@@ -154,12 +190,12 @@ class Supervisor:
             await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
             if work.done():
                 return work.result()
-            raise SupervisorLost(await self._end(""), "its process has ended")
+            raise SupervisorLost(await self._end(work), "its process has ended")
         except SupervisorLost:
             raise
         except Exception as error:
             text = str(error).strip()
-            raise SupervisorLost(await self._end(text), text.splitlines()[-1] if text else repr(error)) from error
+            raise SupervisorLost(await self._end(work), text.splitlines()[-1] if text else repr(error)) from error
         finally:
             work.cancel()
             gone.cancel()
@@ -173,20 +209,28 @@ class Supervisor:
         while self._watch is None or not self._watch.ended:
             await asyncio.sleep(_LOOK_S)
 
-    async def _end(self, report: str) -> ProcessEnd | None:
-        """How the process ended, by the kernel or by Monarch's report; None if it runs, or nobody saw."""
+    async def _end(self, call: asyncio.Future[Any]) -> ProcessEnd | None:
+        """Return how the process ended, after a call has failed or can get no answer; None if it runs."""
+        end = await self._find_end(call)
+        if end is not None:
+            self._receiving.cancel()
+        return end
+
+    async def _find_end(self, call: asyncio.Future[Any]) -> ProcessEnd | None:
         if self._host_lost is not None:
             # Monarch may hear of it first.
-            await asyncio.wait({self._host_lost}, timeout=_TOLD_S)
+            await asyncio.wait({self._host_lost}, timeout=_HOST_S)
             if self._host_lost.done() and not self._host_lost.cancelled():
                 return ProcessEnd(
                     cause="host_lost", error=f"is lost with its host {self.host_name}: {self._host_lost.result()}"
                 )
-        if self._watch is not None:
-            for _ in range(round(_TOLD_S / _LOOK_S)):
-                if (status := self._watch.status()) is not None:
-                    return of_status(status)
-                if not self._watch.ended:
-                    break
-                await asyncio.sleep(_LOOK_S)
-        return of_process(report)
+        for _ in range(round(TOLD_S / _LOOK_S)):
+            if self._watch is not None and (status := self._watch.status()) is not None:
+                return of_status(status)
+            # Before Linux 6.15 only Monarch knows, which is the parent.
+            if call.done() and (end := of_process(str(call.exception()))):
+                return end
+            if self._watch is None or not self._watch.ended:
+                break
+            await asyncio.sleep(_LOOK_S)
+        return None

@@ -117,12 +117,12 @@ class Troupe:
             await self._say("replica_ready")
         return None
 
-    async def train(self) -> Ending | ReplicaFailure:
-        """Train to the end of the run, or until the replica is to leave."""
+    async def train(self, late: bool = False) -> Ending | ReplicaFailure:
+        """Train to the end of the run, or until the replica is to leave; ``late`` as for ``ReplicaActor``."""
         heeding = asyncio.ensure_future(self._heed_warnings())
         try:
             # All ranks of a replica end alike: they leave by a common word.
-            endings = await self._together([part.ask("train") for part in self._parts])
+            endings = await self._together([part.ask("train", late) for part in self._parts])
         finally:
             heeding.cancel()
             await asyncio.gather(heeding, return_exceptions=True)
@@ -147,7 +147,7 @@ class Troupe:
 
     async def read_segment(self, part: int, offsets: tuple[int, int]) -> SegmentPart:
         """What the processes of a part have written after that."""
-        written: SegmentPart = await self._parts[part].ask_soon("read_segment", offsets)
+        written: SegmentPart = await self._parts[part].ask_often("read_segment", offsets)
         return written
 
     async def segment_grows(self, offsets: Sequence[tuple[int, int]], within_s: float) -> None:
@@ -156,7 +156,7 @@ class Troupe:
         for number, part in enumerate(self._parts):
             # What still waits for one part when another had news waits on: it must not be asked again each time.
             if number not in self._growing:
-                growing = part.ask("segment_grows", offsets[number], within_s)
+                growing = part.ask_often("segment_grows", offsets[number], within_s, takes_s=within_s)
                 self._growing[number] = asyncio.ensure_future(growing)
         done, _ = await asyncio.wait(self._growing.values(), return_when=asyncio.FIRST_COMPLETED)
         self._growing = {number: task for number, task in self._growing.items() if task not in done}

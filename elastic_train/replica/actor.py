@@ -40,6 +40,7 @@ from elastic_train.replica.rank import (
     stacks_folder,
     supervisor_log_path,
 )
+from elastic_train.replica.rank_proxy import is_importing
 from elastic_train.replica.standby import Standby, StandbyState, take_furthest
 from elastic_train.replica.trainer_actor import TrainerActor
 from elastic_train.replica.watch.failure import PREEMPTED, ReplicaFailure
@@ -101,6 +102,9 @@ class ReplicaActor(Actor):
         self._standbys: dict[int, Standby] = {}
         """By their numbers, from 0 to ``recovery.standbys`` - 1."""
         self._memory = MemoryFiles()
+        self._fired = frozenset[str]()
+        self._fired_until = 0
+        """How far the segment was searched for faults: a restart must not take longer as the log grows."""
         self._last_cause = ""
         """Of the failure that was seen last."""
         self._orphans: list[ProcessId] = []
@@ -208,13 +212,13 @@ class ReplicaActor(Actor):
             await asyncio.wait({self._starting})
 
     @concurrent_endpoint
-    async def train(self) -> Ending | ReplicaFailure:
+    async def train(self, late: bool) -> Ending | ReplicaFailure:
         """Train to the end of the run, or until the replica is to leave. Unless it failed, its processes still hold the
-        state."""
+        state. A replica that is ``late`` for the cold start takes a peer's state first."""
         heeding = asyncio.ensure_future(self._heed_warnings())
         try:
             # All ranks of a replica end alike: they leave by a common word.
-            answers = await self._on_all_ranks("train")
+            answers = await self._on_all_ranks("train", late)
             return answers if isinstance(answers, ReplicaFailure) else answers[0]
         finally:
             heeding.cancel()
@@ -295,13 +299,19 @@ class ReplicaActor(Actor):
         return bool(await result(self._procs.actor.slice(gpus=place).arm.call_one(spec)))
 
     @concurrent_endpoint
+    async def reply_at(self, replies: Port[tuple[int, Any]], number: int, method: str, *arguments: Any) -> None:
+        """Send what a method returns or raises to a port, with the number of the request (``Supervisor.ask_often``)."""
+        try:
+            replies.send((number, await getattr(self, method)(*arguments)))
+        except Exception as error:
+            replies.send((number, error))
+
     async def segment_grows(self, offsets: tuple[int, int], within_s: float) -> None:
         """Returns once this replica's processes have written more than that, at the latest after so many seconds."""
         deadline = time.monotonic() + within_s
         while self._segment.sizes == offsets and time.monotonic() < deadline:
             await asyncio.sleep(_LOOK_S)
 
-    @concurrent_endpoint
     async def read_segment(self, offsets: tuple[int, int]) -> SegmentPart:
         """Hand over what this replica's processes wrote to their host's disk."""
         events, events_offset = read_records(self._segment.events, offsets[0])
@@ -384,8 +394,12 @@ class ReplicaActor(Actor):
 
     def _fired_here(self) -> frozenset[str]:
         """Faults that acted on this host, also one that the controller cannot know of: it ended its messenger."""
-        events = read_all(self._segment.events)
-        return frozenset(event["spec"] for event in events if event["event"] == "fault_injected")
+        while True:
+            events, offset = read_records(self._segment.events, self._fired_until)
+            if offset == self._fired_until:
+                return self._fired
+            self._fired_until = offset
+            self._fired |= {event["spec"] for event in events if event["event"] == "fault_injected"}
 
     # -- one incarnation -------------------------------------------------------------------------------------------
 
@@ -449,6 +463,7 @@ class ReplicaActor(Actor):
         procs = await take_furthest(self._standbys.values())
         warm = procs is not None
         if procs is None:
+            await self._await_imports(incarnation)
             procs = self._start_procs(incarnation, "cold")
         self._procs = procs
         if not warm:
@@ -459,6 +474,14 @@ class ReplicaActor(Actor):
         first_rank = None if incarnation.is_whole else incarnation.ranks.start
         self._events(incarnation).emit("procs_started", **_named(procs), standby=warm, first_rank=first_rank)
         self._trainers = procs.mesh.spawn("trainer", TrainerActor, incarnation, self._handle)
+
+    async def _await_imports(self, incarnation: Incarnation) -> None:
+        """Wait for the fork server. Monarch gives a process 30 s to come up, and a cold file system takes minutes."""
+        if not is_importing():
+            return
+        with WaitLog(self._events(incarnation), SystemClock()).waiting("PyTorch to be imported"):
+            while is_importing():
+                await asyncio.sleep(_LOOK_S / 5)
 
     def _start_procs(self, incarnation: Incarnation, purpose: str) -> Procs:
         self._meshes += 1

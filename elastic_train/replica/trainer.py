@@ -189,8 +189,11 @@ class ElasticTrainer(Trainer):
     def engine(self, engine: OuterSync) -> None:
         self._engine = engine
 
-    def run(self) -> Ending:
+    def run(self, late: bool = False) -> Ending:
         """Train from wherever the quorum stands to the last step of the run, or until this replica is to leave.
+
+        Args:
+            late: it was built for a cold start that went on without it, so it takes a peer's state.
 
         Raises:
             NoPeerState: a joiner could not get a peer's state.
@@ -200,6 +203,7 @@ class ElasticTrainer(Trainer):
         self.beacon.moved(Phase.BUILD)
         if self.incarnation.joining:
             self._make_engine()
+        if self.incarnation.joining or late:
             self._join()
         else:
             self.engine.enter()
@@ -271,6 +275,7 @@ class ElasticTrainer(Trainer):
         load_weights(self.model_parts, folder, spec.state_dict_adapter(self.model_config, None) if in_hf else None)
 
     def _join(self) -> None:
+        self.has_state = False
         try:
             sync = self.engine.join()
         except NoPeerState as error:

@@ -27,6 +27,7 @@ from elastic_train.replica.background import behind_others
 from elastic_train.replica.data import monitor
 from elastic_train.replica.ending import Ending
 from elastic_train.replica.rank import Incarnation, SegmentPaths, beacon_path, rank_log_path, stack_answer_path
+from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
 from elastic_train.replica.watch.beacon import Beacon
 from elastic_train.replica.watch.process_watch import ProcessId
 from elastic_train.replica.watch.rank_monitor import RankMonitor
@@ -66,13 +67,13 @@ class TrainerActor(Actor):
             self._build(port)
 
     @endpoint
-    def train(self) -> Ending:
+    def train(self, late: bool) -> Ending:
         """Train to the end of the run, or until the replica is to leave."""
         with self._reporting():
             assert self._trainer is not None, "build comes first"
             notice.here().heed(True)
             try:
-                return self._trainer.run()
+                return self._trainer.run(late)
             finally:
                 notice.here().heed(False)
 
@@ -115,6 +116,8 @@ class TrainerActor(Actor):
         events = EventWriter(
             paths.events, SystemClock(), replica=incarnation.slot, incarnation=incarnation.number, rank=rank
         )
+        if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
+            events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
         beacon = Beacon(beacon_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
         plan = faults.FaultPlan(
             (spec for spec in map(FaultSpec.parse, incarnation.config.faults.at) if str(spec) not in incarnation.fired),

@@ -1,10 +1,19 @@
+import os
 import re
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from elastic_train.orchestrator.monarch_env import SETTINGS, configure, trainer_environment
+from elastic_train.orchestrator.monarch_env import (
+    POLL,
+    RARELY,
+    SETTINGS,
+    configure,
+    configure_for_ranks,
+    trainer_environment,
+)
 
 
 def duration(text: str) -> timedelta:
@@ -27,7 +36,7 @@ def test_a_name_server_that_does_not_answer_is_not_waited_for_long() -> None:
 
 
 def test_the_watchdog_waits_longer_than_what_it_watches() -> None:
-    at = {name.removeprefix("HYPERACTOR_MESH_"): duration(text) for name, text in SETTINGS.items()}
+    at = {name.removeprefix("HYPERACTOR_MESH_"): duration(text) for name, text in (SETTINGS | {POLL: RARELY}).items()}
 
     watched = ("SUPERVISION_POLL_FREQUENCY", "GET_ACTOR_STATE_MAX_IDLE", "GET_PROC_STATE_MAX_IDLE")
     assert at["SUPERVISION_WATCHDOG_TIMEOUT"] >= sum((at[name] for name in watched), timedelta())
@@ -51,3 +60,16 @@ def test_ranks_on_a_host_share_its_cores(replicas: int, procs: int, cores: int, 
 def test_gloo_takes_the_interface_that_is_known() -> None:
     assert environment()["GLOO_SOCKET_IFNAME"] == "lo"
     assert "GLOO_SOCKET_IFNAME" not in environment(interface="")
+
+
+@pytest.mark.parametrize(
+    ("kernel", "is_local", "polls"),
+    [("6.15.0", True, ("25s", "25s")), ("7.0.1-x", False, ("2s", "25s")), ("6.8.0-51-generic", True, ("2s", "5s"))],
+)
+def test_monarch_polls_often_only_where_nothing_else_tells_of_a_death(monkeypatch, kernel, is_local, polls) -> None:
+    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=kernel))
+    controller = {}
+    configure(controller, is_local=is_local)
+    actor = dict(controller)
+    configure_for_ranks(actor)
+    assert (controller[POLL], actor[POLL]) == polls

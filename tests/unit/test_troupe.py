@@ -59,6 +59,9 @@ class Actor:
             return SegmentPart(events=[], metrics=[], offsets=arguments[0])
         return True
 
+    async def ask_often(self, method: str, *arguments: Any, takes_s: float = 0.0) -> Any:
+        return await (self.ask if takes_s else self.ask_soon)(method, *arguments)
+
     async def prepare(self, incarnation: Incarnation) -> Any:
         return await self.ask("prepare", incarnation.number)
 
