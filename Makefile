@@ -60,6 +60,8 @@ endif
 $(INSTALLED): pyproject.toml constraints.txt | $(TORCH_PIN)
 	@echo "installing elastic_train beside $$(cat $(TORCH_PIN)); this takes a minute or two"
 	$(BIN)/python -m pip install --quiet -c constraints.txt -c $(TORCH_PIN) -e '.[dev]'
+	@# pip compiles no editable package, and images often forbid Python to keep what it compiles.
+	@$(BIN)/python -m compileall -q elastic_train scripts
 	@touch $@
 
 run: $(INSTALLED)
@@ -95,7 +97,7 @@ docs-site: $(INSTALLED)
 
 clean:
 	rm -rf build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
-	find elastic_train tests -name __pycache__ -type d -prune -exec rm -rf {} +
+	find elastic_train scripts tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean
 	rm -rf $(VENV)

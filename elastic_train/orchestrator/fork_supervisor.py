@@ -23,7 +23,14 @@ logger = logging.getLogger(__name__)
 
 _TRIES = 3
 _GONE_S = 10.0
-OF_RANKS = ("elastic_train.replica.trainer", "elastic_train.replica.meeting", "elastic_train.store")
+OF_RANKS = (
+    "elastic_train.replica.trainer",
+    "elastic_train.replica.meeting",
+    "elastic_train.replica.watch.causes",
+    "elastic_train.replica.watch.rank_monitor",
+    "elastic_train.replica.watch.stacks",
+    "elastic_train.store",
+)
 """What every rank imports."""
 
 

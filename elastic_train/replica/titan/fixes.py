@@ -8,8 +8,10 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
+import torch
 import torch.distributed as dist
 import torchtitan.tools.utils as titan_utils
 from torch.distributed import distributed_c10d
@@ -26,6 +28,31 @@ titan_utils.device_module = DEVICE.module
 if not hasattr(dist, "set_timeout"):
     # torchtitan 0.3.0 calls a function that torch has from 2.14 on; before, it had this private name.
     dist.set_timeout = distributed_c10d._set_pg_timeout  # type: ignore[attr-defined]
+
+
+def _import_without_compiler(module: str) -> None:
+    """Import a module whose ``torch.compile`` calls wait until their functions are used."""
+    compile_now = torch.compile
+
+    def compile_later(function: Callable[..., Any], **options: Any) -> Callable[..., Any]:
+        compiled = functools.cache(lambda: compile_now(function, **options))
+
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return compiled()(*args, **kwargs)
+
+        return call
+
+    torch.compile = compile_later  # type: ignore[assignment]
+    try:
+        import_module(module)
+    finally:
+        torch.compile = compile_now
+
+
+if DEVICE.kind == "cpu":
+    # It compiles flex attention, which a CPU does not train with. The compiler is a fifth of all imports.
+    _import_without_compiler("torchtitan.models.common.attention")
 
 
 def _takes_microbatches(step: Callable[..., Any]) -> Callable[..., Any]:
