@@ -32,7 +32,16 @@ class LaunchedRun(MarkedProcess):
         self.run_dir = run_dir
         self._event_offset = 0
         self._events: list[Record] = []
-        command = [sys.executable, "-m", "elastic_train", "run", str(config_path(config)), "--run_dir", str(run_dir)]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "elastic_train",
+            "run",
+            str(config_path(config)),
+            "--run_dir",
+            str(run_dir),
+        ]
         super().__init__([*prefix, *command, *flags], run_dir.parent / f"{run_dir.name}.console")
 
     def wait_for_event(self, name: str, timeout_s: float, where: Callable[[Record], bool] = lambda _: True) -> Record:
@@ -66,5 +75,5 @@ class LaunchedRun(MarkedProcess):
 
     def command(self, name: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Another command of the command line about this run, as from a second terminal."""
-        command = [sys.executable, "-m", "elastic_train", name, str(self.run_dir), *flags]
+        command = [sys.executable, "-P", "-m", "elastic_train", name, str(self.run_dir), *flags]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -61,7 +61,7 @@ def look(within_s: float) -> Probe:
         ProbeFailed: they do not answer in time, or end the process.
     """
     try:
-        said = ask([sys.executable, "-m", "elastic_train.doctor.probe"], within_s)
+        said = ask([sys.executable, "-P", "-m", "elastic_train.doctor.probe"], within_s)
     except NoAnswer as silence:
         raise ProbeFailed(f"a process that imports the libraries and asks for accelerators: {silence}") from silence
     if said.code:

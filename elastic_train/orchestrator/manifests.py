@@ -127,7 +127,7 @@ def _job(config: RunConfig, metadata: Object) -> Object:
     container: Object = {
         "name": _CONTROLLER,
         **image,
-        "command": [config.scheduler.python or "python3", "-m", "elastic_train", "run", f"{_MOUNT}/{_FILE}"],
+        "command": [config.scheduler.python or "python3", "-P", "-m", "elastic_train", "run", f"{_MOUNT}/{_FILE}"],
         "env": [
             objects.from_field(POD_NAME_VARIABLE, "metadata.name"),
             objects.from_field(POD_UID_VARIABLE, "metadata.uid"),

@@ -75,7 +75,7 @@ def _forget(folder: Path, name: str) -> None:
 
 def _script(config: RunConfig, name: str, folder: Path, resume: Path | None) -> str:
     command = [
-        *(config.scheduler.python or sys.executable, "-m", "elastic_train", "controller-job"),
+        *(config.scheduler.python or sys.executable, "-P", "-m", "elastic_train", "controller-job"),
         str(_config_file(folder, name)),
         *("--run_dir", str(folder)),
         *(("--resume", str(resume.absolute())) if resume else ()),

@@ -32,7 +32,7 @@ async def prepare_apart(data: RunData, progress: Callable[[str], None]) -> None:
     Raises:
         DataNotReady: it failed.
     """
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", __name__, stdin=PIPE, stdout=PIPE)
+    process = await asyncio.create_subprocess_exec(sys.executable, "-P", "-m", __name__, stdin=PIPE, stdout=PIPE)
     assert process.stdin is not None
     assert process.stdout is not None
     problem = ""

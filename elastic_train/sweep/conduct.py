@@ -28,7 +28,7 @@ class Conducted:
 
 def command(config: Path, run_dir: Path) -> tuple[str, ...]:
     """What runs one point, as a person would run it."""
-    return (sys.executable, "-m", "elastic_train", "run", str(config), "--run_dir", str(run_dir))
+    return (sys.executable, "-P", "-m", "elastic_train", "run", str(config), "--run_dir", str(run_dir))
 
 
 def conduct(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console) -> Conducted:

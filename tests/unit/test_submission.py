@@ -42,8 +42,8 @@ def test_the_folder_of_a_submitted_run_has_its_config_and_its_script(
     assert load_config(folder / "my run.toml", {}, {}).config == config
     assert scripts == [(folder / "submit.sh").read_text()]
     words = shlex.split(scripts[0].splitlines()[-1])
-    assert words[:5] == ["exec", sys.executable, "-m", "elastic_train", "controller-job"]
-    assert words[5:] == [f"{folder}/my run.toml", "--run_dir", str(folder), "--resume", f"{tmp_path}/old"]
+    assert words[:6] == ["exec", sys.executable, "-P", "-m", "elastic_train", "controller-job"]
+    assert words[6:] == [f"{folder}/my run.toml", "--run_dir", str(folder), "--resume", f"{tmp_path}/old"]
     assert "#SBATCH --job-name=elastic-train-my-run\n" in scripts[0]
     # 60 s to drain, and a minute for the end of the run.
     assert "#SBATCH --signal=B:USR1@120\n" in scripts[0]
@@ -61,7 +61,7 @@ def test_to_show_the_script_writes_nothing(config: RunConfig, scripts: list[str]
 def test_the_job_runs_the_interpreter_of_the_hosts(config: RunConfig, tmp_path: Path) -> None:
     elsewhere = replace(config, scheduler=replace(config.scheduler, python="/opt/env/bin/python"))
     shown = submission.describe(elsewhere, name="a", run_dir=tmp_path, resume=None)
-    assert "\nexec /opt/env/bin/python -m elastic_train controller-job " in shown
+    assert "\nexec /opt/env/bin/python -P -m elastic_train controller-job " in shown
 
 
 def test_a_folder_that_holds_a_run_is_refused_before_it_is_submitted(

@@ -79,9 +79,9 @@ def test_a_point_is_run_by_the_real_command_line_with_its_own_config(grid, folde
     monkeypatch.setitem(sys.modules, orchestrator.__name__, orchestrator)
     point = grid.points[1]
     interpreter, *words = conducting.command(folder.config(point), folder.next_run(point))
-    assert (interpreter, words[:2]) == (sys.executable, ["-m", "elastic_train"])
+    assert (interpreter, words[:3]) == (sys.executable, ["-P", "-m", "elastic_train"])
     with pytest.raises(SystemExit) as ended:
-        main(words[2:])
+        main(words[3:])
     assert ended.value.code == 0
     ((config, given),) = taken
     assert config == point.config

@@ -35,7 +35,7 @@ class WithDashboard(LiveView):
     def _open(self, run_dir: str) -> None:
         # In a session of its own: an interrupt from the keyboard is for the run, which takes a while to end.
         self._server = server = subprocess.Popen(
-            [sys.executable, "-m", "elastic_train", "dashboard", run_dir, *self._where, "--while_open"],
+            [sys.executable, "-P", "-m", "elastic_train", "dashboard", run_dir, *self._where, "--while_open"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

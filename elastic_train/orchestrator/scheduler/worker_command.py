@@ -23,6 +23,7 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
     orchestrator = config.orchestrator
     return [
         config.scheduler.python or sys.executable,
+        "-P",
         "-m",
         "elastic_train.orchestrator.scheduler.host_worker",
         *way,

@@ -337,7 +337,7 @@ class _Workers:
         """Let this thread's process convert a part."""
         process = getattr(self._local, "process", None)
         if process is None:
-            command = [sys.executable, "-m", "elastic_train.replica.data.conversion"]
+            command = [sys.executable, "-P", "-m", "elastic_train.replica.data.conversion"]
             # In a group of its own, Ctrl-C reaches this process alone, which then ends it.
             process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8", process_group=0
