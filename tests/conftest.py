@@ -130,10 +130,12 @@ def _is_over(process: psutil.Process) -> bool:
 
 
 def _is_python_helper(process: psutil.Process) -> bool:
-    """multiprocessing's resource tracker and fork server live as long as the test process that uses them."""
+    """multiprocessing's resource tracker, its fork server and ours live as long as the test process that uses them."""
     try:
         command = " ".join(process.cmdline())
-        return process.ppid() == os.getpid() and ("resource_tracker" in command or "forkserver" in command)
+        return process.ppid() == os.getpid() and any(
+            name in command for name in ("resource_tracker", "forkserver", "fork_server")
+        )
     except psutil.Error:
         return False
 

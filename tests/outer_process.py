@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 import signal
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, Sync
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
 from elastic_train.peer_ckpt.shards import export_tensors, load_tensors
 from elastic_train.replica.membership import ReplicaManager
+from scripts.sync_world import world
 from tests.outer import member
 
 Arrays = dict[str, np.ndarray]
@@ -33,7 +33,7 @@ class ReplicaProcess:
     """The test's end of it."""
 
     def __init__(self, address: str, slot: int, config: DilocoConfig) -> None:
-        context = multiprocessing.get_context("spawn")
+        context = world.context()
         self._connection, theirs = context.Pipe()
         self.process = context.Process(target=_serve, args=(theirs, address, slot, config), daemon=True)
         self.process.start()

@@ -17,18 +17,26 @@ START_S = 120
 GONE_S = 15
 
 
-def test_a_controller_is_reached_from_no_other_machine_and_takes_everything_with_it_when_killed(launch: Launch) -> None:
-    run = launch("llama3_tiny.toml", "--orchestrator.replicas", "2", "--training.steps", "10000")
+def test_a_controller_is_reached_from_no_other_machine_and_takes_everything_with_it_when_killed(
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for library in ("datasets", "psutil", "torch"):
+        (tmp_path / f"{library}.py").write_text("raise SystemExit('a file of the user took the place of a library')")
+    monkeypatch.chdir(tmp_path)
+    run = launch("llama3_tiny.toml", "--orchestrator.replicas", "2", "--training.steps", "10000", own_server=True)
     # By then everybody has met everybody.
     run.wait_for_event("sync_committed", START_S)
     living = run.processes()
     assert len(living) >= 6
     listening = [c.laddr for p in living for c in p.net_connections(kind="inet") if c.status == psutil.CONN_LISTEN]
     assert {where.ip for where in listening} == {"127.0.0.1"}, "a run on one machine is reached from no other"
+    (server,) = {word for process in living for word in process.cmdline() if word.endswith("fork.sock")}
+    assert "importing PyTorch" in run.console.read_text()
     os.kill(run.process.pid, signal.SIGKILL)
     run.process.wait()
     _, left = psutil.wait_procs([p for p in living if p.pid != run.process.pid], timeout=GONE_S)
     assert left == []
+    assert not Path(server).parent.exists()
 
 
 def test_without_a_lighthouse_that_can_be_kept_a_run_ends_and_says_so(launch: Launch) -> None:

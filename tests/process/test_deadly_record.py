@@ -60,7 +60,7 @@ def test_a_record_that_kills_its_reader_twice_is_skipped(
     (tmp_path / "site" / "sitecustomize.py").write_text(SITECUSTOMIZE)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")]))
 
-    run = launch("llama3_tiny.toml", *FLAGS, "--training.dataset", str(data))
+    run = launch("llama3_tiny.toml", *FLAGS, "--training.dataset", str(data), own_server=True)
     assert run.wait(END_S) == 0, run.tail()
 
     record = f"{data}, record {DEADLY}"

@@ -33,7 +33,7 @@ def facts_of(snapshot: Path) -> dict[str, object]:
 
 @pytest.mark.timeout(3 * END_S)
 def test_the_replicas_leave_at_their_next_sync_and_a_run_goes_on_from_there(launch: Launch) -> None:
-    run = launch("llama3_tiny.toml", *FLAGS, name="first")
+    run = launch("llama3_tiny.toml", *FLAGS, name="first", own_server=True)
     for slot in (0, 1):
         run.wait_for_event("first_step", END_S, lambda event, slot=slot: event["replica"] == slot)  # type: ignore[misc]
     # To all of them at once, as schedulers do; the controller first, which else starts others for those who leave.

@@ -1,12 +1,14 @@
 """One case of every kind of fault, in runs of three replicas that must not notice more than they have to."""
 
+import os
 import signal
+from pathlib import Path
 
 import pytest
 
 from elastic_train.events import Record
 from scripts.launched_run import LaunchedRun
-from tests.process.conftest import Launch
+from tests.process.conftest import LEISURELY, Launch
 from tests.process.logs import check_the_states, named
 
 END_S = 280
@@ -42,7 +44,7 @@ def stacks_of(run: LaunchedRun, failure: Record) -> str:
 @pytest.mark.timeout(3 * END_S)
 def test_whatever_happens_to_a_replica_it_comes_back_and_the_others_notice_nothing(launch: Launch) -> None:
     run = launch(
-        "llama3_tiny.toml", "--training.steps", "100000", "--diloco.sync_every", "10",
+        "llama3_tiny.toml", "--training.steps", "100000", *LEISURELY,
         "--recovery.silence_timeout_s", "5", "--recovery.forgive_after_s", "1",
     )  # fmt: skip
     for slot in range(3):
@@ -86,9 +88,9 @@ def test_whatever_happens_to_a_replica_it_comes_back_and_the_others_notice_nothi
 @pytest.mark.timeout(2 * END_S)
 def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_go_on(launch: Launch) -> None:
     # The reduction must have more than one bucket, or it is over when the first is.
-    buckets = ("--model.flavor", "debugmodel", "--diloco.bucket_mb", "1")
+    buckets = ("--model.flavor", "debugmodel", "--diloco.bucket_mb", "1", "--diloco.sync_every", "3")
     patient = ("--recovery.silence_timeout_s", "20", "--diloco.timeout_s", "5")
-    fault = ("--training.steps", "100000", "--faults.at", '["2.0@25/reduce:stop"]')
+    fault = ("--training.steps", "100000", "--faults.at", '["2.0@5/reduce:stop"]')
     run = launch("llama3_tiny.toml", *buckets, *patient, *fault)
     run.wait_for_event("joined", END_S)
     run.process.send_signal(signal.SIGTERM)
@@ -108,3 +110,26 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_
         assert retried
         assert [e["participants"] for e in committed] == [[0, 1]]
         assert retried[0]["t"] < committed[0]["t"]
+
+
+# Python imports it at the start of each process.
+OLD_KERNEL = """
+import os
+from elastic_train.replica.watch import process_watch
+
+process_watch._GET_INFO = 0
+names = os.uname()
+os.uname = lambda: os.uname_result((*names[:2], "5.15.0", *names[3:]))
+"""
+
+
+def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    faults = ("--faults.at", '["0.0@2:segfault", "1.0@2:replica_actor", "2.0@2:lighthouse"]')
+    run = launch("llama3_tiny.toml", "--training.steps", "100000", *LEISURELY, *faults)
+    run.wait_until(lambda: len(named(run, "failure_detected", "lighthouse_lost")) >= 3, END_S)
+    signals = {e.get("replica"): e.get("signal") for e in named(run, "failure_detected", "lighthouse_lost")}
+    assert signals == {0: "SIGSEGV", 1: "SIGKILL", None: "SIGKILL"}

@@ -17,6 +17,7 @@ from scripts.launched_run import LaunchedRun
 from scripts.marked_process import MarkedProcess
 from scripts.namespaces import HostNetwork, command_in
 from tests import ssh
+from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
 
 END_S = 300
@@ -53,7 +54,7 @@ def launch(network: HostNetwork, shells: list[MarkedProcess], tmp_path: Path) ->
         hosts = ", ".join(f'"{host.host}"' for host in network.hosts)
         scheduler = ("--scheduler.kind", "ssh", "--scheduler.hosts", f"[{hosts}]", "--scheduler.ssh_command", shell)
         replicas = ("--orchestrator.replicas", "2", "--training.steps", "100000", "--recovery.standby", "false")
-        words = [*scheduler, *replicas, *flags]
+        words = [*scheduler, *replicas, *LEISURELY, *flags]
         run = LaunchedRun("llama3_tiny.toml", tmp_path / "run", words, prefix=command_in(network.middle.name))
         runs.append(run)
         return run
@@ -118,7 +119,7 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
 ) -> None:
     network.lose(0, 0.03)
     network.slow_down(1, 20)
-    run = launch(*SOON, "--diloco.sync_every", "10")
+    run = launch(*SOON)
     run.wait_until(lambda: sum(event["replica"] == 0 for event in named(run, "sync_committed")) >= 3, END_S)
     assert named(run, "failure_detected", "allocation_lost", "fenced") == []
     for replica in (0, 1):

@@ -10,6 +10,7 @@ from scripts.launched_run import LaunchedRun
 from scripts.namespaces import HostNetwork, command_in
 from tests.kube_api import KubeApi, kube_api, wait_until
 from tests.kubelet import Kubelet
+from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
 
 END_S = 300
@@ -44,7 +45,9 @@ def run(api: KubeApi, kubelet: Kubelet, network: HostNetwork, tmp_path: Path) ->
         "recovery.standby": "false",
     }
     words = [word for key, value in flags.items() for word in (f"--{key}", value)]
-    started = LaunchedRun("llama3_tiny.toml", tmp_path / "run", words, prefix=command_in(network.middle.name))
+    started = LaunchedRun(
+        "llama3_tiny.toml", tmp_path / "run", [*words, *LEISURELY], prefix=command_in(network.middle.name)
+    )
     yield started
     assert not started.end()
 

@@ -30,7 +30,7 @@ def strike(run: LaunchedRun, replica: int, kind: str) -> None:
 def test_one_that_is_killed_or_hangs_comes_back_also_while_a_replica_does(launch: Launch) -> None:
     run = launch(
         "llama3_tiny.toml", "--orchestrator.replicas", "2", "--training.steps", "100000",
-        "--lighthouse.silence_timeout_s", "3",
+        "--lighthouse.silence_timeout_s", "3", "--diloco.sync_every", "5",
     )  # fmt: skip
     wait_for_commit(run, 2)
     os.kill(named(run, "lighthouse_started")[0]["pid"], signal.SIGKILL)

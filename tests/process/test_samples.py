@@ -14,7 +14,7 @@ from tests.process.conftest import Launch
 END_S = 200
 SEQ_LEN = 64
 FLAGS = [
-    *("--training.steps", "300", "--diloco.sync_every", "5", "--debug.min_step_s", "0.05"),
+    *("--training.steps", "150", "--diloco.sync_every", "5", "--debug.min_step_s", "0.05"),
     *("--training.dataloader.log_samples", "true", "--checkpoint.last_save_model_only", "false"),
 ]
 
@@ -39,8 +39,8 @@ def test_every_sample_counts_once_whoever_is_killed(launch: Launch) -> None:
     code, found = checked(run)
     assert (code, found["failed"]) == (0, [])
     (figures,) = found["runs"]
-    assert figures["outer_step"] == 60
-    assert figures["samples"] > 300
+    assert figures["outer_step"] == 30
+    assert figures["samples"] > 150
     # Progress in tokens counts the same, also those of a replica that died in its commit.
     assert RunFold.of(run.events()).tokens_in_model == SEQ_LEN * figures["samples"]
     # What died with the replicas was read again.

@@ -22,7 +22,7 @@ from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, Job
 from elastic_train.orchestrator.scheduler.slurm import SlurmQueue
 from scripts.launched_run import LaunchedRun, config_path
 from scripts.slurm_testbed import NODES, SlurmTestbed, TestbedFailed
-from tests.process.conftest import Launch
+from tests.process.conftest import LEISURELY, Launch
 from tests.process.logs import check_the_states, named
 from tests.waiting import wait_until
 
@@ -32,7 +32,7 @@ SLURM_S = 120
 WAITS = ("sh", "-c", "echo $SLURM_NODEID $SLURMD_NODENAME $TOKEN; exec sleep 600")
 RUN = (
     *("--scheduler.kind", "slurm", "--scheduler.poll_s", "1", "--orchestrator.replicas", "2"),
-    *("--training.steps", "100000", "--diloco.sync_every", "10", "--recovery.standby", "false"),
+    *("--training.steps", "100000", *LEISURELY, "--recovery.standby", "false"),
 )
 
 

@@ -144,8 +144,8 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
     )  # fmt: skip
     run.wait_for_event("first_step", END_S, lambda event: event["replica"] == 0)
     ranks = [pid for slot in (0, 1) for pid in named(run.events(), "procs_started", replica=slot)[0]["pids"]]
-    # Not the one that speaks for its replica; and the ReplicaActors, the Lighthouse and the fork server, which leave it
-    # alone. The proxies of the other ranks would pass it on.
+    # Not the one that speaks for its replica; and the ReplicaActors and the Lighthouse, which leave it alone.
+    # The proxies of the other ranks would pass it on.
     others = [each for each in run.processes() if "elastic_train.replica.rank_process" not in each.cmdline()]
     told = [ranks[1], *(each.pid for each in others if each.pid not in (*ranks, run.process.pid))]
     assert len(told) >= 4
@@ -182,7 +182,7 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
     assert {event["tokens"] for event in named(events, "validated")} == {2 * 2 * 2 * 64}
     assert named(events, "lighthouse_lost") == []
     assert {name: found for name, found in violations(events).items() if found} == {}
-    assert len({tuple(e["participants"]) for e in named(events, "sync_committed")}) == 2
+    assert named(events, "sync_committed", replica=0, incarnation=2)[0]["participants"] == [0, 1]
     pids = [pid for event in named(events, "procs_started", replica=0) for pid in event["pids"]]
     assert len(set(pids)) == 6
 

@@ -1,0 +1,78 @@
+"""Which replicas a run waits for, and which it does not."""
+
+import fcntl
+import os
+import signal
+
+import psutil
+import pytest
+from torchft.coordination import LighthouseServer
+
+from tests.process.conftest import LEISURELY, Launch
+from tests.process.logs import check_the_states, named
+
+END_S = 120
+ENDLESS = ("--training.steps", "100000", *LEISURELY)
+TORCHFT = ("--diloco.engine", "torchft", "--diloco.weighting", "uniform", "--peer_ckpt.transport", "http")
+
+
+def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) -> None:
+    # Each of these timeouts is longer than the test waits.
+    patient = ("--lighthouse.heartbeat_timeout_ms", "400000", "--diloco.connect_timeout_s", "400")
+    patient += ("--diloco.timeout_s", "500", "--recovery.hang_timeout_s", "2000")
+    for_good = ("--recovery.restarts_in_place", "0", "--recovery.reallocations", "0")
+    faults = ("--faults.at", '["2.0@9:kill", "1.0@15/quorum:kill"]')
+    run = launch("llama3_tiny.toml", "--training.steps", "20", "--diloco.sync_every", "5", *patient, *for_good, *faults)
+    assert run.wait(END_S) == 0, run.tail()
+    check_the_states(run)
+    commits = [event["participants"] for event in named(run, "sync_committed") if event["replica"] == 0]
+    assert commits == [[0, 1, 2], [0, 1], [0], [0]]
+
+
+def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
+    launch: Launch, request: pytest.FixtureRequest
+) -> None:
+    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=200, heartbeat_timeout_ms=60_000)
+    request.addfinalizer(server.shutdown)
+    impatient = ("--lighthouse.address", f"http://127.0.0.1:{server.address().rpartition(':')[2]}")
+    short = ("--training.steps", "10", "--diloco.sync_every", "10", "--orchestrator.procs_per_replica", "2")
+    # Its rank 0 lives on and answers, but gets no further.
+    held_up = ("--faults.at", '["2.1@8:stop"]', "--recovery.silence_timeout_s", "60")
+    run = launch("llama3_tiny.toml", *impatient, *short, *held_up)
+    for slot in (0, 1):
+        run.wait_for_event("wait_started", END_S, lambda event, slot=slot: event["replica"] == slot)
+    os.kill(run.wait_for_event("procs_started", END_S, lambda event: event["replica"] == 2)["pids"][1], signal.SIGCONT)
+    assert run.wait(END_S) == 0, run.tail()
+    assert [event["participants"] for event in named(run, "quorum_changed", "sync_committed")] == [[0, 1, 2]] * 6
+    assert named(run, "sync_retried") == []
+    waits = sorted((event["replica"], event["what"], event["reason"]) for event in named(run, "wait_started"))
+    assert waits == [(slot, "the quorum", "replica 2 has not reached the sync") for slot in (0, 1)]
+    assert len(named(run, "wait_ended")) == 2
+
+
+@pytest.mark.parametrize("flags", [("--orchestrator.procs_per_replica", "2"), TORCHFT], ids=["elastic", "torchft"])
+def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
+    launch: Launch, fork_server: psutil.Process, flags: tuple[str, ...]
+) -> None:
+    fork_server.suspend()
+    try:
+        run = launch(
+            "llama3_tiny.toml", *ENDLESS, *flags, "--orchestrator.replicas", "2", "--orchestrator.start_timeout_s", "20"
+        )
+        run.wait_for_event("run_started", END_S)
+        # The rank cannot open its log before the pipe has a reader, as on a file system that hangs.
+        log = run.run_dir / "logs" / "replica_1" / "rank_0.log"
+        log.parent.mkdir(exist_ok=True)
+        os.mkfifo(log)
+    finally:
+        fork_server.resume()
+    assert run.wait_for_event("sync_committed", END_S)["participants"] == [0]
+    with log.open("rb") as pipe:
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1 << 20)
+        joined = run.wait_for_event("sync_committed", END_S, lambda event: event["replica"] == 1)
+        run.process.send_signal(signal.SIGTERM)
+        assert run.wait(END_S) == 130, run.tail()
+    check_the_states(run)
+    assert (joined["incarnation"], joined["participants"]) == (0, [0, 1])
+    assert [event["replica"] for event in named(run, "heal_finished")] == [1]
+    assert named(run, "failure_detected") == []
