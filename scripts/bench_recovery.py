@@ -78,9 +78,7 @@ def bench_recovery(
     phases                        seconds from the SIGKILL to each milestone
     survivor_wait_median_s,       the longest that a peer waited for the quorum of the sync in which the
     survivor_wait_worst_s         replica came back
-    survivor_outage_wait_worst_s  the same at the syncs in which it was missing: a peer's death is known
-                                  to the Lighthouse only when its heartbeats have been missing for
-                                  lighthouse.heartbeat_timeout_ms
+    survivor_outage_wait_worst_s  the same at the syncs in which it was missing
 
     \b
     heal_s                        of the transfer of a state (median_s, worst_s)

@@ -41,11 +41,9 @@ _FORGIVING = (
     *("--recovery.silence_timeout_s", "5"),
     *("--recovery.backoff_max_s", "2"),
     *("--lighthouse.heartbeat_timeout_ms", "2000"),
-    *("--recovery.standbys", "2"),
 )
 """Faults at this rate would use up any budget that is meant for a cluster, where they come every few hours, and a wait
-for the heartbeats of a dead replica, or for the processes of one that is struck again before its next standby is made,
-that is a trifle there would be most of what is lost here."""
+for a replica that hangs, a trifle there, would be most of what is lost here."""
 _START_S = 300.0
 _LOOK_S = 0.2
 _END_S = 180.0
