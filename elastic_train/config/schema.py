@@ -264,7 +264,7 @@ class RecoveryConfig:
 
     standby: bool = True
     """Keep processes with everything imported beside each replica, which take over when its own have failed. They take
-    host memory (about 0.6 GiB for each rank) and none of an accelerator."""
+    host memory (little if they are forked, else about 0.6 GiB for each rank) and none of an accelerator."""
 
     standbys: PositiveInt = 1
     """How many standbys a replica has; with more than one, failures may come faster than standbys are made."""

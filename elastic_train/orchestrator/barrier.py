@@ -1,6 +1,6 @@
 """The cold start: replicas that are ready wait here and are released together.
 
-Whoever starts after the release is a joiner: it gets its state from a peer, never from scratch.
+A replica that is ready after the release is a joiner: it gets its state from a peer, never from scratch.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ _PROCESS_BYTES = 2_000_000_000
 _CPU_PROCESS_BYTES = 800_000_000
 """The same on a machine without accelerators, whose libraries are smaller."""
 _STANDBY_BYTES = 640_000_000
-"""Measured: processes of a standby, for each rank (docs/architecture.md)."""
+"""Measured, for each rank of a standby at worst: on a host where ranks cannot be forked (docs/architecture.md)."""
 
 
 @dataclass(frozen=True, kw_only=True)
