@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from monarch.actor import Channel, PortReceiver
+from monarch.actor import ActorError, Channel, PortReceiver
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
@@ -211,6 +211,9 @@ class Supervisor:
 
     async def _end(self, call: asyncio.Future[Any]) -> ProcessEnd | None:
         """Return how the process ended, after a call has failed or can get no answer; None if it runs."""
+        if call.done() and isinstance(call.exception(), ActorError):
+            # The actor itself has answered. An exit status in its error is that of a rank.
+            return None
         end = await self._find_end(call)
         if end is not None:
             self._receiving.cancel()
