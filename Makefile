@@ -5,8 +5,8 @@
 #   VENV           where the environment lives
 #   ELASTIC_TORCH  the torch to use, decided before anything else could choose one and kept from then on:
 #                    torch==2.13.0   from pip's index (the default: the version of constraints.txt);
-#                    any requirement, wheel or pip options, for a build of the same version for one's own
-#                    accelerator: ELASTIC_TORCH='torch==2.13.0 --index-url https://...';
+#                    any requirement, wheel or pip options, for a build of 2.13 to 2.16 for one's own
+#                    accelerator: ELASTIC_TORCH='torch==2.14.1 --index-url https://...';
 #                    system          the one that PYTHON already has, as in a vendor's container image.
 #                  Read when the environment is made: `make distclean` before changing it.
 #   CONFIG, ARGS   what `make run` trains, and further flags: ARGS='--training.steps 50'
@@ -28,12 +28,13 @@ INSTALLED := $(VENV)/installed.stamp
 MAKEFLAGS += --no-builtin-rules
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help venv run test lint format types imports docs docs-check docs-site clean distclean
+.PHONY: help venv run test test-exchange lint format types imports docs docs-check docs-site clean distclean
 
 help:
 	@echo "make venv       make $(VENV) and install elastic_train with its tools into it"
 	@echo "make run        train $(CONFIG)"
 	@echo "make test       lint, types, import layers, docs, then every test"
+	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"
 	@echo "make docs       write the references of config and events anew"
@@ -59,7 +60,10 @@ endif
 
 $(INSTALLED): pyproject.toml constraints.txt | $(TORCH_PIN)
 	@echo "installing elastic_train beside $$(cat $(TORCH_PIN)); this takes a minute or two"
-	$(BIN)/python -m pip install --quiet -c constraints.txt -c $(TORCH_PIN) -e '.[dev]'
+	@# Another version of torch brings its own triton.
+	@if grep -qxF "$$(cut -d+ -f1 $(TORCH_PIN))" constraints.txt; then cat constraints.txt; \
+	  else grep -vE '^(torch|triton)==' constraints.txt; fi > $(VENV)/constraints.txt
+	$(BIN)/python -m pip install --quiet -c $(VENV)/constraints.txt -c $(TORCH_PIN) -e '.[dev]'
 	@# pip compiles no editable package, and images often forbid Python to keep what it compiles.
 	@$(BIN)/python -m compileall -q elastic_train scripts
 	@touch $@
@@ -70,6 +74,9 @@ run: $(INSTALLED)
 # pytest comes last: its closing line is the verdict.
 test: lint types imports docs-check
 	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+
+test-exchange: $(INSTALLED)
+	$(BIN)/python -m pytest -n $(WORKERS) tests/exchange $(addprefix tests/unit/test_,wire.py flight.py channel.py) $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

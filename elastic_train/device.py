@@ -89,20 +89,33 @@ def page_lock(address: int, size: int) -> None:
     torch.cuda.check_error(failure)
 
 
+def page_unlock(address: int) -> None:
+    """Undo ``page_lock``, before the memory is unmapped."""
+    torch.cuda.cudart().cudaHostUnregister(address)  # type: ignore[no-untyped-call]
+
+
+def new_stream(device: torch.device) -> torch.cuda.Stream | None:
+    """Return a stream for ``side_stream``. A CPU has none."""
+    return torch.cuda.Stream(device) if device.type == "cuda" else None  # type: ignore[no-untyped-call]
+
+
 @contextmanager
-def side_stream(device: torch.device, *, after_main: bool = True) -> Iterator[None]:
+def side_stream(
+    device: torch.device, *, after_main: bool = True, stream: torch.cuda.Stream | None = None
+) -> Iterator[None]:
     """Work of a thread on ``device`` beside what its main thread does there; nothing special on the CPU.
 
     A new thread has the first accelerator as its own. On the way out what was begun inside is finished.
 
     Args:
         after_main: what the main thread began before is waited for; not needed for memory that it has never used.
+        stream: None: a new one.
     """
-    if device.type != "cuda":
+    stream = stream or new_stream(device)
+    if stream is None:
         yield
         return
     torch.cuda.set_device(device)
-    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
     if after_main:
         stream.wait_stream(torch.cuda.default_stream(device))
     with torch.cuda.stream(stream):

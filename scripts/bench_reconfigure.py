@@ -107,8 +107,7 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
     import torch.distributed as dist
     from torch.distributed.distributed_c10d import AllreduceOptions
 
-    from elastic_train.device import Device
-    from elastic_train.replica.membership import make_group
+    from elastic_train.exchange.group import Group
 
     torch.set_num_threads(1)
     bound = timedelta(seconds=_CONNECT_S)
@@ -116,7 +115,7 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
     if store is not None:
         pipe.send(store.port)
     port = pipe.recv()
-    group = make_group("gloo", Device("cpu"), _CONNECT_S)
+    group = Group(connect_s=_CONNECT_S, timeout_s=_CONNECT_S)
     process, warm, took = psutil.Process(), None, []
     for number in range(times):
         began = time.monotonic()

@@ -89,7 +89,8 @@ def bench_sync(
 
     With --json the last line has: cases (each with millions, replicas, methods, growth_mib), long (null if left out),
     rounds, bucket_mb, cores, load (of the machine before, 1 minute), failed (why the figures cannot be trusted, empty
-    if they can).
+    if they can). It ends with two figures of the largest case with two replicas: ratio (a sync without compression
+    against plain sockets that carry its bytes each way at once, plain_s of the case) and int8_ratio (against none).
 
     Exit code 0: measured; 1: a case failed, or memory grew; 2: wrong use; 130: interrupted.
     """
@@ -124,6 +125,7 @@ def bench_sync(
             figures["failed"] += grown(name, figures["long"]["growth_mib"], _LONG_BUCKET_BYTES)
         except (ReplicaFailed, MemoryError) as error:
             figures["failed"].append(f"{name}: {error}")
+    figures |= headline(figures["cases"])
     if as_json:
         click.echo(json.dumps(figures))
     else:
@@ -145,13 +147,28 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
         # Twice: only then does error feedback have all its memory.
         warm = [replicas.sync(method) for _ in range(_WARM_UP_ROUNDS) for method in METHODS]
         syncs: dict[str, list[Sequence[TimedSync]]] = {method: [] for method in METHODS}
+        plain_s = []
         for turn in range(rounds):
+            plain_s.append(replicas.plain_s())
             for method in in_turn(METHODS, turn):
                 syncs[method].append(replicas.sync(method))
     measured = [sync for method in METHODS for sync in syncs[method]]
     return {
+        "plain_s": statistics.median(plain_s),
         "methods": compare({method: method_figures(syncs[method], errors[method]) for method in METHODS}),
         "growth_mib": growth([[s.peak_rss for s in sync] for sync in (*warm, *measured)], since=len(warm) - 1),
+    }
+
+
+def headline(cases: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
+    """Return the ratios of the largest case with two replicas; None without one."""
+    case = max((case for case in cases if case["replicas"] == 2), key=lambda case: case["millions"], default=None)
+    if case is None:
+        return {"ratio": None, "int8_ratio": None}
+    methods = case["methods"]
+    return {
+        "ratio": round(methods["none"]["seconds"] / case["plain_s"], 2),
+        "int8_ratio": methods["int8"]["seconds_ratio"],
     }
 
 
@@ -259,6 +276,8 @@ def _show(figures: Mapping[str, Any]) -> None:
                 names, growth_mib = ["", ""], ""
             table.add_section()
         show_table(table)
+    if figures["ratio"] is not None:
+        click.echo(f"The largest sync of two replicas takes {figures['ratio']:.2f} times as long as plain sockets.")
     if figures["long"] is not None:
         long = figures["long"]
         click.echo(

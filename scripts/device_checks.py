@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any, cast
@@ -12,9 +12,8 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 from torch import nn
-from torchft.process_group import ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL
 
-from elastic_train.device import side_stream
+from elastic_train.device import detect, side_stream
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.diloco.flat import FlatFragment, flatten
 from elastic_train.diloco.outer import OuterOptimizer
@@ -22,6 +21,9 @@ from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_ha
 from elastic_train.diloco.reduce import Feedback, Reducer
 from elastic_train.diloco.trainee import Trainee
 from elastic_train.diloco.wire import Wire
+from elastic_train.exchange.communicator import Library
+from elastic_train.exchange.group import Group
+from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.peer_ckpt.channel import Channels, library_of
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer
@@ -84,9 +86,9 @@ def check_reduce_gloo(device: torch.device) -> dict[str, Any]:
     """
     errors = {}
     for method in METHODS:
-        with _gloo_wires(2) as wires:
+        with _wires(2) as wires:
             anchors = _synced(wires, method, device)
-        with _gloo_wires(2) as wires:
+        with _wires(2) as wires:
             on_cpu = _synced(wires, method, _CPU)
         _same(anchors[0], anchors[1], f"{method}: the anchors of both ranks")
         _same(anchors[0], on_cpu[0], f"{method}: the anchor with parameters on the CPU")
@@ -104,9 +106,8 @@ def check_reduce_nccl(device: torch.device) -> dict[str, Any]:
     Raises:
         CheckFailed: what comes back is not what was sent.
     """
-    nccl = device.type != "cpu"
-    group = ProcessGroupNCCL(timeout=_bound()) if nccl else ProcessGroupGloo(timeout=_bound())
-    with _stored(1, lambda rank: group, device) as [wire]:
+    library = None if device.type == "cpu" else accelerator_library(detect().kind, device)
+    with _wires(1, library, device) as [wire]:
         numbers = torch.arange(1000.0, device=device)
         total = numbers.clone()
         wire.all_reduce(total)
@@ -122,7 +123,7 @@ def check_reduce_nccl(device: torch.device) -> dict[str, Any]:
         with ThreadPoolExecutor(1) as pool:
             pool.submit(_reduce_beside, wire, total).result(_TIMEOUT_S)
         _same(total, numbers, "all-reduce in a side stream")
-    return {"group": type(group).__name__}
+    return {"group": "ProcessGroupGloo" if library is None else "ProcessGroupNCCL"}
 
 
 def check_publication(device: torch.device) -> dict[str, Any]:
@@ -427,16 +428,12 @@ def _reduce_beside(wire: Wire, tensor: torch.Tensor) -> None:
         wire.all_reduce(tensor)
 
 
-def _gloo_wires(world: int) -> contextlib.AbstractContextManager[list[Wire]]:
-    return _stored(world, lambda rank: ProcessGroupGloo(timeout=_bound()), _CPU)
-
-
 @contextlib.contextmanager
-def _stored(world: int, make: Callable[[int], ProcessGroup], device: torch.device) -> Iterator[list[Wire]]:
+def _wires(world: int, library: Library | None = None, device: torch.device = _CPU) -> Iterator[list[Wire]]:
     """``world`` connected wires in this process, until the end of the context."""
     store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False, timeout=_bound())
-    groups = [make(rank) for rank in range(world)]
-    wires = [Wire(group, device, _TIMEOUT_S) for group in groups]
+    groups = [Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S, library=library, device=device) for _ in range(world)]
+    wires = [Wire(group) for group in groups]
 
     def connect(rank: int) -> None:
         groups[rank].configure(f"{_HOST}:{store.port}/check", str(rank), rank, world)

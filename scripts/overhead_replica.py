@@ -183,7 +183,7 @@ class _Stage:
         ours = self._trainer.engine
         self._trainer.incarnation = replace(incarnation, lighthouse=lighthouses[1])
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
-        group = make_group("gloo", fixes.DEVICE, config.diloco.timeout_s)
+        group = make_group(config.diloco, fixes.DEVICE, self._trainer.device)
         stock = make_stock_engine(self._trainer, group, self._store)
         self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: stock, PLAIN: _alone(self._trainer.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)

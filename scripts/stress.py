@@ -117,6 +117,7 @@ class NameList(click.ParamType[tuple[str, ...]]):
     help="Strike worlds of the outer sync alone instead of runs: plain, fsdp (2 ranks a replica), fragments "
     "(overlapped), joiner (another replica comes in beside the fault).",
 )
+@click.option("--nccl_like", is_flag=True, help="With --worlds: over a group that fails as NCCL does, instead of gloo.")
 @click.option(
     "--transfers",
     type=NameList("troubles", (ALL, *TROUBLES)),
@@ -153,6 +154,7 @@ def stress(
     out: Path | None,
     keep: bool,
     worlds: tuple[str, ...],
+    nccl_like: bool,
     transfers: tuple[str, ...],
     durable: tuple[str, ...],
     repeats: int,
@@ -178,7 +180,7 @@ def stress(
     real groups, and one of them takes one fault (kill, stop or comms) at a point, rank and outer step that are drawn
     from the seed. A world passes if all replicas finish with the state that a computation in float64 expects, and no
     survivor has lost a token. Only --first_seed, --repeat, --out, --keep and --json apply; results are written to
-    OUT/worlds.jsonl.
+    OUT/worlds.jsonl, or with --nccl_like OUT/worlds_nccl_like.jsonl.
 
     With --transfers one to three joiners fetch a state from one to three donors at the same time, all in real
     processes, and one trouble comes after a number of bytes that is drawn from the seed. A trial passes if every
@@ -199,8 +201,12 @@ def stress(
     folder = out or Path("outputs") / time.strftime("stress-%Y%m%d-%H%M%S")
     if (bool(worlds), bool(transfers), bool(durable)).count(True) > 1:
         raise click.UsageError("--worlds, --transfers and --durable are tests of their own: ask for one of them")
+    if nccl_like and not worlds:
+        raise click.UsageError("--nccl_like needs --worlds")
     if worlds:
-        return _stress_worlds(worlds, range(first_seed, first_seed + repeats), folder, keep=keep, as_json=as_json)
+        return _stress_worlds(
+            worlds, range(first_seed, first_seed + repeats), folder, keep=keep, nccl_like=nccl_like, as_json=as_json
+        )
     if transfers:
         troubles = tuple(TROUBLES) if ALL in transfers else transfers
         return _stress_transfers(troubles, range(first_seed, first_seed + repeats), folder, as_json=as_json)
@@ -259,14 +265,17 @@ def _run(seed: int, kinds: Sequence[str], gap_steps: int, target: Target, folder
     return Result(seed=seed, faults=tuple(map(str, plan.faults)), outcome=outcome)
 
 
-def _stress_worlds(families: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, as_json: bool) -> int:
+def _stress_worlds(
+    families: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, nccl_like: bool, as_json: bool
+) -> int:
     # They load torch, which nobody needs who asks for help.
     from scripts.sync_world import trials as worlds
 
     def make(family: str, seed: int) -> Trial:
-        return worlds.make(family, seed, folder, keep=keep)
+        return worlds.make(family, seed, folder, keep=keep, nccl_like=nccl_like)
 
-    trials, interrupted = repeat(families, seeds, folder / worlds.RESULTS, make=make, tell=_tell_trial)
+    results = worlds.NCCL_LIKE_RESULTS if nccl_like else worlds.RESULTS
+    trials, interrupted = repeat(families, seeds, folder / results, make=make, tell=_tell_trial)
     return _conclude(trials, "families", "worlds", folder, interrupted=interrupted, as_json=as_json)
 
 

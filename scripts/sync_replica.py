@@ -12,8 +12,10 @@ import multiprocessing
 import os
 import resource
 import signal
+import socket
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
@@ -24,7 +26,6 @@ import psutil
 import torch
 import torch.distributed as dist
 from torch import nn
-from torchft.process_group import ProcessGroupGloo
 
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.flat import FlatFragment
@@ -35,6 +36,8 @@ from elastic_train.diloco.quorum import Formed, QuorumCount, QuorumSeat
 from elastic_train.diloco.reduce import Feedback, Reducer
 from elastic_train.diloco.weights import shares
 from elastic_train.diloco.wire import Wire
+from elastic_train.exchange.group import Group
+from elastic_train.peer_ckpt.shards import raw_bytes
 from scripts import children
 
 METHODS = ("none", "bf16", "int8", "int4")
@@ -137,6 +140,10 @@ class Replicas:
             raise ReplicaFailed(f"{method}: the replicas computed different candidates")
         return syncs
 
+    def plain_s(self) -> float:
+        """Seconds in which plain sockets carry the parameters' bytes from each replica to the next, all at once."""
+        return max(self._ask("plain"))
+
     def end(self) -> None:
         """End all processes, whatever they do."""
         children.end(self.processes, self._ends)
@@ -213,7 +220,7 @@ class _Replica:
     """The other end: parameters, outer state and a pilot for each compression."""
 
     def __init__(self, address: str, rank: int, world: int, numel: int, bucket_bytes: int) -> None:
-        group = ProcessGroupGloo(timeout=timedelta(seconds=_CONNECT_S))
+        group = Group(connect_s=_CONNECT_S, timeout_s=_OPERATION_S)
         group.configure(address, str(rank), rank, world)
         sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
         # From zero, the first pseudo-gradient is what they lose, to the last bit.
@@ -221,7 +228,7 @@ class _Replica:
         self._fragment = FlatFragment(self._parameters, device=_CPU, pin_memory=False)
         # All compressions share it, because it is large. Each adds what another left, which costs the same.
         self._feedback = Feedback()
-        self._wire = Wire(group, _CPU, _OPERATION_S)
+        self._wire = Wire(group)
         tokens = [1000 * (place + 2) for place in range(world)]
         self._moves = moves_of(rank, sizes[0])
         self._all_moves = [moves_of(place, sizes[0]) for place in range(world)]
@@ -251,6 +258,8 @@ class _Replica:
         match order, *arguments:
             case "train", *_:
                 return self._train()
+            case "plain", *_:
+                return self._plain_s()
             case "check", method:
                 return self._check(method)
             case "sync", method:
@@ -284,6 +293,20 @@ class _Replica:
             rss=psutil.Process().memory_info().rss,
             peak_rss=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
         )
+
+    def _plain_s(self) -> float:
+        with socket.create_server((_HOST, 0)) as server:
+            ports = self._wire.gather_rows([server.getsockname()[1]])
+            outgoing = socket.create_connection((_HOST, ports[self._wire.rank - 1][0]))
+            with outgoing, server.accept()[0] as incoming, ThreadPoolExecutor(1) as pool:
+                began, room = time.perf_counter(), raw_bytes(self._fragment.candidate.anchor)
+                sending = pool.submit(outgoing.sendall, raw_bytes(self._fragment.committed.anchor))
+                while room:
+                    if not (received := incoming.recv_into(room)):
+                        raise ConnectionError("the peer is gone")
+                    room = room[received:]
+                sending.result()
+                return time.perf_counter() - began
 
     def _fly(self, method: str) -> Flown:
         flown = self._pilots[method].fly(self._mine, None if method == "none" else self._feedback)

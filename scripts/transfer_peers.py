@@ -31,9 +31,10 @@ import torch
 
 from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.client import Donor, PeerClient
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.http import MeteredHTTPTransport
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import combine, hash_tensors, raw_bytes
+from elastic_train.peer_ckpt.shards import combine, raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from scripts import children
 from scripts.namespaces import enter

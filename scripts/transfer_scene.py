@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 import torch
 
 from elastic_train.peer_ckpt.client import Donor, PeerClient, TransferFailed
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from scripts.meddler import Act, Meddler
 from scripts.transfer_peers import PeerFailed, answer_of, peer_context, telling

@@ -13,12 +13,12 @@ from torch import nn
 from torchft.coordination import LighthouseServer
 
 from elastic_train.config import DilocoConfig
-from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
+from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.http import MeteredHTTPTransport
-from elastic_train.replica.membership import Healing, Quorum, ReplicaManager, Seat, make_group, make_stock_manager
+from elastic_train.replica.membership import Healing, Quorum, ReplicaManager, Seat, make_stock_manager
 
 HOST = "127.0.0.1"
 OUTER = DilocoConfig(sync_every=2, outer_lr=0.7, outer_momentum=0.9, timeout_s=5.0, quorum_timeout_s=60.0)
@@ -76,7 +76,7 @@ def member(
         config=config,
         min_replicas=1,
         store=store,
-        group=make_group("gloo", Device("cpu"), config.timeout_s),
+        group=Group(connect_s=config.timeout_s, timeout_s=config.timeout_s),
         healing=Healing(
             transport=transport,
             transfer_timeout_s=20.0,

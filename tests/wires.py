@@ -11,9 +11,9 @@ from typing import TypeVar
 import pytest
 import torch
 import torch.distributed as dist
-from torchft.process_group import ProcessGroupGloo
 
 from elastic_train.diloco.wire import Wire
+from elastic_train.exchange.group import Group
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 20.0
@@ -44,8 +44,8 @@ def members(world: int, *, timeout_s: float = TIMEOUT_S) -> Iterator[Members]:
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(world) as pool:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
         store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=TIMEOUT_S))
-        groups = [ProcessGroupGloo(timeout=timedelta(seconds=TIMEOUT_S)) for _ in range(world)]
-        wires = [Wire(group, CPU, timeout_s) for group in groups]
+        groups = [Group(connect_s=TIMEOUT_S, timeout_s=timeout_s) for _ in range(world)]
+        wires = [Wire(group) for group in groups]
         joined = Members(wires, pool)
 
         def connect(rank: int) -> None:

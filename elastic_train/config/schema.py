@@ -162,16 +162,17 @@ class DilocoConfig:
     takes 16 bytes there for each parameter of a rank."""
 
     backend: Literal["auto", "gloo", "nccl"] = "auto"
-    """What replicas talk over: nccl (RCCL on AMD), gloo, or what fits the device."""
+    """What carries the data between replicas: gloo through host memory, which auto means on every device, or nccl (RCCL
+    on AMD), which on CUDA needs torch 2.14 or newer."""
 
     timeout_s: Positive = 60.0
-    """Bound on one operation between replicas."""
+    """Bound on one operation between replicas; the first one of a new group includes the set-up of NCCL or RCCL."""
 
     quorum_timeout_s: Positive = 3600.0
     """Bound on the wait for a quorum; a request is meant to stay pending, so it is long."""
 
     connect_timeout_s: Positive = 10.0
-    """Bound on connecting to the Lighthouse or to a peer's manager."""
+    """Bound on connecting to the Lighthouse or to a peer's manager, and on the set-up of gloo between replicas."""
 
     quorum_retries: Count = 36000
     """How often a request to the Lighthouse that failed is repeated, as while that restarts; with the elastic engine it

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from elastic_train.diloco.control import ControlGroup
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
+from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.flight import Contribution
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.ledger import Ledger, parts_of
@@ -20,9 +21,10 @@ from elastic_train.diloco.peers import NO_OFFER, Offer, Peers, by_slot
 from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_hash
 from elastic_train.diloco.trainee import Source, SyncJournal, Trainee
 from elastic_train.peer_ckpt.client import Fetched, TransferFailed, Unwanted
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.roll import Member
-from elastic_train.peer_ckpt.shards import combine, hash_tensors
+from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -197,7 +199,7 @@ class Adoption:
         if witness_slot == _NOBODY:
             logger.info("no peer is at outer step %d any more, which this host's memory has", offer.outer_step)
             return None
-        rank_hash = _proved(snapshot, len(self._ledger.fragments))
+        rank_hash = _proved(snapshot, self._ledger.fragments)
         self._trainee.alive()
         rows = self._control.gather([int(rank_hash is not None), rank_hash or 0])
         if not all(row[0] for row in rows) or combine([row[1] for row in rows]) != offer.state_hash:
@@ -228,7 +230,7 @@ class Adoption:
         fetched, rank_hash, primary, moved_on = None, 0, (-1, -1), False
         try:
             fetched = transfer.result()
-            rank_hash = combine([part.hash() for part in parts_of(fetched.snapshot, len(self._ledger.fragments))])
+            rank_hash = combine([part.hash() for part in parts_of(fetched.snapshot, self._ledger.fragments)])
             primary = (fetched.primary.slot, fetched.primary.incarnation) if INNER in sections else primary
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             moved_on = isinstance(error, Unwanted)
@@ -258,7 +260,7 @@ class _Found:
     """Slot that says so."""
 
 
-def _proved(snapshot: Snapshot, fragments: int) -> int | None:
+def _proved(snapshot: Snapshot, fragments: Sequence[FlatFragment]) -> int | None:
     """The hash of this rank's outer state, if everything in the snapshot is what its header says; else None."""
     try:
         rank_hash = combine([part.hash() for part in parts_of(snapshot, fragments)])

@@ -22,7 +22,8 @@ from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.flight import Flown
 from elastic_train.diloco.metadata import Row, Standing
 from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.wire import Wire, WireError
+from elastic_train.diloco.wire import Wire
+from elastic_train.exchange.communicator import ExchangeError
 
 _OUTCOMES = (Outcome.COMMIT, Outcome.ABORT, Outcome.UNSETTLED)
 _NOT_YET = -1
@@ -145,7 +146,7 @@ class Agreement:
         self._at_point("vote")
         try:
             votes = [Vote.from_ints(row) for row in self._wire.gather_rows(mine.to_ints())]
-        except WireError:
+        except ExchangeError:
             self._wire.abort()
             return [], None
         return votes, count(votes, flown.standings)

@@ -15,7 +15,6 @@ from dataclasses import replace
 
 import torch
 import xxhash
-from torchft.process_group import ProcessGroup
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.adoption import Adoption
@@ -50,6 +49,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.trainee import SyncJournal, Trainee
 from elastic_train.diloco.weights import weighted_mean
 from elastic_train.diloco.wire import Wire
+from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.directory import Directory, RegistryUnreachable
 from elastic_train.peer_ckpt.remains import Remains
@@ -74,8 +74,7 @@ class ElasticEngine(OuterSync):
         schedule: OuterSchedule,
         fragments: Sequence[FlatFragment],
         control: ControlGroup,
-        group: ProcessGroup,
-        wire_device: torch.device,
+        group: Group,
         make_seat: Callable[[], QuorumSeat],
         trainee: Trainee,
         journal: SyncJournal,
@@ -86,7 +85,6 @@ class ElasticEngine(OuterSync):
         Args:
             fragments: of this rank's parameters, in the order in which they sync.
             group: the reconfigurable group that ``make_seat``'s manager configures.
-            wire_device: where tensors must be for ``group``.
             make_seat: makes the manager; from then on the replica heartbeats, and others wait for it.
             memory: where ``fragments`` lie and copies are made, for the next incarnation to find; None: in ordinary
                 memory.
@@ -100,7 +98,7 @@ class ElasticEngine(OuterSync):
         self._journal = journal
         self._interval = Interval(schedule)
         self._ledger = Ledger(fragments, control, quorums_before=identity.quorums_before)
-        self._wire = Wire(group, wire_device, config.timeout_s, on_operation=trainee.alive)
+        self._wire = Wire(group, pin_memory=fragments[0].pin_memory, on_operation=trainee.alive)
         self._feedback = [Feedback() if config.compression != "none" else None for _ in fragments]
         directory, docket = Directory(identity.registry, identity.token, tls=identity.tls), Docket()
         self._peers = Peers(
@@ -417,7 +415,9 @@ class ElasticEngine(OuterSync):
         """The pseudo-gradient as it is now, in a buffer that is made once: one fragment is in flight at a time."""
         if self._stored is None or self._stored.numel() < fragment.numel:
             largest = max(fragment.numel for fragment in self._ledger.fragments)
-            self._stored = torch.empty(largest, dtype=torch.float32, device=self._wire.device)
+            self._stored = torch.empty(
+                largest, dtype=torch.float32, device=self._wire.device, pin_memory=self._wire.pin_memory
+            )
         stored = self._stored[: fragment.numel]
         fragment.pseudo_gradient(stored)
         return stored

@@ -13,13 +13,11 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 import torch
-import xxhash
 from torch import nn
 
 from elastic_train.peer_ckpt.client import Allocate
-from elastic_train.peer_ckpt.shards import StateMismatch, local, raw_bytes
-
-_PIECE = 1 << 24
+from elastic_train.peer_ckpt.hashing import BlockHash, device_blocks, host_blocks
+from elastic_train.peer_ckpt.shards import StateMismatch, combine, local
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,14 +26,17 @@ class OuterState:
 
     anchor: torch.Tensor
     momentum: torch.Tensor
+    hash_blocks: BlockHash = host_blocks
+    """The one that suits the device on which the run keeps its anchors, also for a copy elsewhere."""
 
     def hash(self) -> int:
-        """Signed 64-bit hash of both (xxh3)."""
-        digest = xxhash.xxh3_64()
-        for tensor in (self.anchor, self.momentum):
-            for start in range(0, tensor.numel(), _PIECE):
-                digest.update(raw_bytes(tensor[start : start + _PIECE].to("cpu")))
-        return int.from_bytes(digest.digest(), "big", signed=True)
+        """Signed 64-bit hash of both."""
+        return combine(self.hashes(slice(None)))
+
+    def hashes(self, span: slice) -> list[int]:
+        """Return the part of the hash that a range contributes. The range begins at a block."""
+        pairs = zip(self.hash_blocks(self.anchor[span]), self.hash_blocks(self.momentum[span]), strict=True)
+        return [value for pair in pairs for value in pair]
 
 
 class FlatFragment:
@@ -58,6 +59,8 @@ class FlatFragment:
         """Names, local shapes and types, in order: the same on the same rank of every replica."""
         self._starts = [0, *accumulate(view.numel() for view in self._views)]
         self.numel = self._starts.pop()
+        self.parameter_device = self._views[0].device if self._views else device
+        self.pin_memory = pin_memory
         pin = pin_memory and device.type == "cpu"
 
         def flat() -> torch.Tensor:
@@ -65,8 +68,9 @@ class FlatFragment:
                 return allocate((self.numel,), torch.float32).zero_()
             return torch.zeros(self.numel, dtype=torch.float32, device=device, pin_memory=pin)
 
-        self.committed = OuterState(anchor=flat(), momentum=flat())
-        self.candidate = OuterState(anchor=flat(), momentum=flat())
+        hash_blocks = host_blocks if device.type == "cpu" else device_blocks
+        self.committed = OuterState(anchor=flat(), momentum=flat(), hash_blocks=hash_blocks)
+        self.candidate = OuterState(anchor=flat(), momentum=flat(), hash_blocks=hash_blocks)
         self.read_parameters(self.committed.anchor)
 
     @torch.no_grad()
@@ -78,12 +82,17 @@ class FlatFragment:
     @torch.no_grad()
     def pseudo_gradient(self, out: torch.Tensor, start: int = 0) -> None:
         """Anchor minus parameters, for the range that begins at ``start``, into ``out``, float32 ``[n]``."""
-        self.read_parameters(out, start)
-        # In pieces, for one that comes from another device needs memory there.
-        for at in range(0, out.numel(), _PIECE):
-            part = out[at : at + _PIECE]
+        for view, at, piece in self._pieces(start, start + out.numel()):
+            part, parameters = out[at : at + piece.stop - piece.start], view[piece]
             anchor = self.committed.anchor[start + at : start + at + part.numel()]
-            torch.sub(anchor.to(part.device), part, out=part)
+            # An operand of another device or type passes through ``out``, so that it needs no memory of its own.
+            if anchor.device == part.device:
+                is_alike = (parameters.device, parameters.dtype) == (part.device, part.dtype)
+                torch.sub(anchor, parameters if is_alike else part.copy_(parameters), out=part)
+            elif parameters.device == part.device:
+                part.copy_(anchor).sub_(parameters)
+            else:
+                part.copy_(anchor - parameters)
 
     @torch.no_grad()
     def is_finite(self) -> bool:

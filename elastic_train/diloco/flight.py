@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 import torch
 
 from elastic_train.device import side_stream
+from elastic_train.diloco.buckets import CandidateWriter, run_stages
 from elastic_train.diloco.engine import FaultHook, ForeignReplica
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.metadata import Row, Standing, judge
@@ -117,7 +118,6 @@ class Pilot:
         self._fragments = fragments
         self._weighting = weighting
         self._bucket_numel = max(bucket_bytes // 4, 1)
-        self._bucket = torch.empty(0)
         self._at_point = at_point
         self._guard = guard
         self._on_quorum = on_quorum
@@ -153,7 +153,8 @@ class Pilot:
         if mine.row.slot in foreign:
             raise ForeignReplica(
                 f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
-                f"({sorted({row.slot for row in flown.rows} - set(foreign))}): start all replicas from one config"
+                f"({sorted({row.slot for row in flown.rows} - set(foreign))}), or another kind of device or version of "
+                "torch (see its log): start all replicas from one config and one installation"
             )
         if foreign:
             raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
@@ -166,43 +167,33 @@ class Pilot:
         counted = [standing is Standing.OK for standing in flown.standings]
         weights = shares([row.weight_tokens for row in flown.rows], counted, self._weighting)  # type: ignore[arg-type]
         counts = flown.standing is Standing.OK
-        total = (mine.progress if counts else torch.zeros_like(mine.progress)).to(self._wire.device, copy=True)
-        self._wire.all_reduce(total)
-        flown.progress = total.cpu()
-        committed, candidate = fragment.committed, fragment.candidate
-        for number, start in enumerate(range(0, fragment.numel, self._bucket_numel)):
-            stop = min(start + self._bucket_numel, fragment.numel)
-            bucket = self._buffer(min(self._bucket_numel, fragment.numel))[: stop - start]
+        total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
+        self._wire.all_reduce(total, metadata=True)
+        flown.progress = total
+        writer = CandidateWriter(self._outer, fragment)
+
+        def fill(bucket: torch.Tensor, start: int) -> None:
             if not counts:
                 bucket.zero_()
             elif mine.stored is not None:
-                bucket.copy_(mine.stored[start:stop])
+                bucket.copy_(mine.stored[start : start + bucket.numel()])
             else:
                 fragment.pseudo_gradient(bucket, start)
+
+        def reduce(bucket: torch.Tensor, start: int) -> None:
             self._reducer.reduce(bucket, weights, feedback=feedback, at=start)
-            if number == 0:
+            if start == 0:
                 self._at_point("reduce")
-            if counts:
-                anchor = committed.anchor[start:stop]
-                self._outer.step(
-                    bucket.to(anchor.device),
-                    anchor,
-                    committed.momentum[start:stop],
-                    anchor_out=candidate.anchor[start:stop],
-                    momentum_out=candidate.momentum[start:stop],
-                )
+
+        step = writer.step if counts else lambda bucket, start: None
+        run_stages(self._wire, fragment, self._bucket_numel, fill, reduce, step)
         if fragment.numel == 0:
             self._at_point("reduce")
+        if not writer.is_finite:
+            # What was finite in the metadata is not so in the data, of this replica or of a peer.
+            raise NonFiniteMean("the average of the pseudo-gradients is not finite")
         if counts:
-            if not bool(torch.isfinite(candidate.anchor.sum() + candidate.momentum.sum())):
-                # What was finite in the metadata is not so in the data, of this replica or of a peer.
-                raise NonFiniteMean("the average of the pseudo-gradients is not finite")
-            flown.candidate = candidate.hash()
-
-    def _buffer(self, numel: int) -> torch.Tensor:
-        if self._bucket.numel() < numel:
-            self._bucket = torch.empty(numel, dtype=torch.float32, device=self._wire.device)
-        return self._bucket
+            flown.candidate = writer.hash
 
 
 class Flight:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from elastic_train.diloco.control import ControlGroup
@@ -73,7 +74,7 @@ class Ledger:
         Raises:
             StateMismatch: the sizes differ.
         """
-        parts = parts_of(snapshot, len(self.fragments))
+        parts = parts_of(snapshot, self.fragments)
         for index, (fragment, part) in enumerate(zip(self.fragments, parts, strict=True)):
             fragment.load(part.anchor, part.momentum, carry=index in carried)
         header = snapshot.header
@@ -97,7 +98,7 @@ class Ledger:
         }
 
 
-def parts_of(snapshot: Snapshot, fragments: int) -> list[OuterState]:
+def parts_of(snapshot: Snapshot, fragments: Sequence[FlatFragment]) -> list[OuterState]:
     """The outer state of each fragment in a peer's snapshot.
 
     Raises:
@@ -105,6 +106,6 @@ def parts_of(snapshot: Snapshot, fragments: int) -> list[OuterState]:
     """
     tensors = snapshot.sections[OUTER]
     return [
-        OuterState(anchor=tensors[f"{index}.anchor"], momentum=tensors[f"{index}.momentum"])
-        for index in range(fragments)
+        replace(fragment.committed, anchor=tensors[f"{index}.anchor"], momentum=tensors[f"{index}.momentum"])
+        for index, fragment in enumerate(fragments)
     ]

@@ -42,7 +42,7 @@ class OuterOptimizer:
             d: the averaged pseudo-gradient (anchor minus parameters). Overwritten.
             anchor: only read.
             momentum: only read; zeros before the first step.
-            anchor_out: receives anchor'. Shares no memory with the others.
+            anchor_out: receives anchor'. It may be ``d``, and shares no memory with the others.
             momentum_out: receives m'. Shares no memory with the others.
 
         All are flat float32 tensors of one size, on one device.

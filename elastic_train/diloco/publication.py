@@ -16,8 +16,9 @@ import torch
 from elastic_train.device import side_stream
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.trainee import Trainee
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import combine, export_tensors, hash_tensors
+from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
@@ -195,4 +196,4 @@ class Publication:
 
 def whole_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:
     """Of all tensors that a joiner's rank takes over: its outer state's hash, and its live moments."""
-    return combine([rank_hash, hash_tensors(export_tensors(moments.items()))])
+    return combine([rank_hash, hash_tensors(moments)])

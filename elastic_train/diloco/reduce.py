@@ -107,8 +107,6 @@ class Reducer:
         self._padded = Scratch(torch.float32)
         self._sum = Scratch(torch.float32)
         self._decoded = Scratch(torch.float32)
-        self._outgoing = Scratch(torch.uint8)
-        self._incoming = Scratch(torch.uint8)
 
     @torch.no_grad()
     def reduce(
@@ -131,7 +129,7 @@ class Reducer:
 
         Raises:
             ValueError: the number of weights is not that of the members.
-            WireError: a peer failed; what ``bucket`` holds is undefined.
+            ExchangeError: a peer failed; what ``bucket`` holds is undefined.
         """
         wire = self._wire
         if len(weights) != wire.world:
@@ -159,13 +157,13 @@ class Reducer:
         self, codec: Codec, bucket: torch.Tensor, weights: Sequence[float], feedback: Feedback | None, at: int
     ) -> None:
         wire, size = self._wire, codec.encoded_size(bucket.numel())
-        outgoing = self._outgoing.take(size, wire.device)
+        outgoing = wire.buffer("outgoing", size, torch.uint8)
         codec.encode(bucket, outgoing)
         if feedback is not None:
             self._subtract(codec, outgoing, bucket)
             feedback.sent.hold(bucket, at)
-        incoming = self._incoming.take(wire.world * size, wire.device).view(wire.world, size)
-        wire.all_gather(outgoing, out=incoming.unbind())
+        incoming = wire.buffer("incoming", wire.world * size, torch.uint8).view(wire.world, size)
+        wire.all_gather(outgoing, out=incoming)
         self._add_up(codec, incoming, weights, bucket)
 
     def _reduce_by_parts(
@@ -179,8 +177,8 @@ class Reducer:
         padded[:numel].copy_(bucket)
         padded[numel:].zero_()
         parts = padded.view(wire.world, part)
-        outgoing = self._outgoing.take(wire.world * size, wire.device).view(wire.world, size)
-        incoming = self._incoming.take(wire.world * size, wire.device).view(wire.world, size)
+        outgoing = wire.buffer("outgoing", wire.world * size, torch.uint8).view(wire.world, size)
+        incoming = wire.buffer("incoming", wire.world * size, torch.uint8).view(wire.world, size)
         for values, encoded in zip(parts, outgoing, strict=True):
             codec.encode(values, encoded)
             if feedback is not None:
@@ -196,7 +194,7 @@ class Reducer:
         if feedback is not None:
             self._subtract(codec, outgoing[0], total)
             feedback.summed.hold(total, at)
-        wire.all_gather(outgoing[0], out=incoming.unbind())
+        wire.all_gather(outgoing[0], out=incoming)
         for values, encoded in zip(parts, incoming, strict=True):
             codec.decode(encoded, values)
         bucket.copy_(padded[:numel])

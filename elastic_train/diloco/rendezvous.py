@@ -1,6 +1,6 @@
 """Waits until all members of a quorum are there, before they set up their process group.
 
-The set-up itself cannot be interrupted. A member that died after its request would cost the others its whole timeout.
+A set-up without a member that died after its request would hold a thread until its timeout, and name no member.
 """
 
 from __future__ import annotations

@@ -32,11 +32,11 @@ from elastic_train.diloco.engine import (
 )
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.shards import (
     combine_hashes,
     export_optimizer,
     export_tensors,
-    hash_tensors,
     load_optimizer,
     load_tensors,
 )

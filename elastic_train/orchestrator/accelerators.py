@@ -14,6 +14,7 @@ from pathlib import Path
 from elastic_train.config import EnvironmentProblem
 
 _NVIDIA_DEVICES = "nvidia[0-9]*"
+_ROCR = "ROCR_VISIBLE_DEVICES"
 _AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 
 
@@ -60,12 +61,27 @@ def find(
     variable = "HIP_VISIBLE_DEVICES" if amd else "CUDA_VISIBLE_DEVICES"
     if (torch_version or version("torch")).endswith("+cpu"):
         return Accelerators(variable, ())
-    if variable in environ:
-        return Accelerators(
-            variable, tuple(name for name in environ[variable].split(",") if name.strip() not in ("", "-1"))
-        )
+    # HIP reads CUDA's variable if its own is not set.
+    for name in (variable, "CUDA_VISIBLE_DEVICES"):
+        if name in environ:
+            ids = _listed(environ[name])
+            if amd and _ROCR in environ:
+                # Batch systems set both to the same numbers, although HIP counts among those that ROCr has left.
+                left = _numbered(len(_listed(environ[_ROCR])))
+                ids = left if ids == _listed(environ[_ROCR]) else tuple(each for each in ids if each in left)
+            return Accelerators(variable, ids)
+    if amd and _ROCR in environ:
+        return Accelerators(variable, _numbered(len(_listed(environ[_ROCR]))))
     count = sum(1 for node in nodes.glob("*") if _is_gpu(node)) if amd else len(list(devices.glob(_NVIDIA_DEVICES)))
-    return Accelerators(variable, tuple(map(str, range(count))))
+    return Accelerators(variable, _numbered(count))
+
+
+def _listed(value: str) -> tuple[str, ...]:
+    return tuple(name.strip() for name in value.split(",") if name.strip() not in ("", "-1"))
+
+
+def _numbered(count: int) -> tuple[str, ...]:
+    return tuple(map(str, range(count)))
 
 
 def _is_gpu(node: Path) -> bool:

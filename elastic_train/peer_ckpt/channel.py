@@ -23,9 +23,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL
 
-from elastic_train.device import side_stream
+from elastic_train.device import detect, side_stream
+from elastic_train.exchange.communicator import Collective, Operation
+from elastic_train.exchange.group import Group, Pending
+from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.peer_ckpt.parts import Part, views
 from elastic_train.store import open_store
 
@@ -36,7 +38,9 @@ PIECE_BYTES = 4 << 20
 CHECKSUMS = "application/x-checksums"
 """What kind of answer says that a part comes over a channel."""
 _AHEAD = 4
-"""Operations that are under way at the same time."""
+"""Operations that are started before the first one is waited for."""
+_NCCL_BOUND_S = 60.0
+"""The set-up of NCCL is part of the first operation, and may take so long."""
 _LONGEST_S = 30.0
 _GREETING = 0x5A
 _CHANNELS = 64
@@ -120,22 +124,19 @@ class Channel:
         """
         self._device = device
         self._peer = JOINER if rank == DONOR else DONOR
-        self._bound_s = invitation.bound_s
         self._store = store
         self._on_close: Callable[[], None] | None = on_close
-        self._under_way: deque[tuple[dist.Work, torch.Tensor, memoryview]] = deque()
+        self._under_way: deque[tuple[Pending, torch.Tensor, memoryview]] = deque()
         self._staging: torch.Tensor | None = None
         self._turn = 0
-        make = ProcessGroupGloo if device.type == "cpu" else ProcessGroupNCCL
-        self._group: ProcessGroupGloo | ProcessGroupNCCL | None = None
+        self._group: Group | None = None
         with self._closed_on_failure():
             if library_of(device) != invitation.library:
                 raise ChannelBroken(f"the other side has {invitation.library}, this one {library_of(device)}")
-            group = self._group = make(timeout=timedelta(seconds=self._bound_s / 2))
+            group = self._group = _make_group(device, invitation.bound_s)
             host = f"[{invitation.host}]" if ":" in invitation.host else invitation.host
             with _told("no channel could be made"):
                 group.configure(f"{host}:{invitation.port}/{invitation.secret}", str(rank), rank, 2)
-                group.set_timeout(timedelta(seconds=self._bound_s))
                 if device.type != "cpu":
                     self._staging = torch.empty((_AHEAD, PIECE_BYTES), dtype=torch.uint8, device=device)
             self._greet(rank)
@@ -153,11 +154,11 @@ class Channel:
         with self._closed_on_failure():
             for piece in content:
                 if len(self._under_way) == _AHEAD:
-                    self._finish()
+                    self._finish(is_sent=True)
                     sent()
                 self._begin(piece, is_sent=True)
             while self._under_way:
-                self._finish()
+                self._finish(is_sent=True)
                 sent()
 
     def receive(
@@ -176,7 +177,7 @@ class Channel:
 
         def finish() -> None:
             announced()
-            arrived(self._finish())
+            arrived(self._finish(is_sent=False))
 
         with self._closed_on_failure():
             for piece in into:
@@ -188,11 +189,10 @@ class Channel:
 
     def close(self) -> None:
         """End it, from the thread that uses it; a second call does nothing."""
-        # Only what is let go of is certain not to be written to.
         self._under_way.clear()
         group, self._group = self._group, None
         if group is not None:
-            group.abort(errored=False)
+            group.abort()
         self._store = self._staging = None
         on_close, self._on_close = self._on_close, None
         if on_close is not None:
@@ -201,7 +201,7 @@ class Channel:
     def _greet(self, rank: int) -> None:
         greeting = bytearray([_GREETING if rank == DONOR else 0])
         self._begin(memoryview(greeting), is_sent=rank == DONOR)
-        self._finish()
+        self._finish(is_sent=rank == DONOR)
         if greeting[0] != _GREETING:
             raise ChannelBroken("the other side does not say what a donor says")
 
@@ -217,21 +217,15 @@ class Channel:
                 if is_sent:
                     staged.copy_(memory)
                 memory = staged
-            operation = self._group.send if is_sent else self._group.recv
-            self._under_way.append((operation([memory], self._peer, 0), memory, piece))
+            operation = Operation(Collective.SEND if is_sent else Collective.RECEIVE, memory, peer=self._peer)
+            self._under_way.append((self._group.start(operation), memory, piece))
 
-    def _finish(self) -> memoryview:
+    def _finish(self, *, is_sent: bool) -> memoryview:
         """Wait for the oldest operation: the memory that it was for."""
+        pending, memory, piece = self._under_way.popleft()
         with _told("the channel broke"):
-            if self._staging is None:
-                self._under_way[0][0].wait(timedelta(seconds=self._bound_s))
-            else:
-                # torchft aborts the group when the time is up, which ends this wait. It says so only to who waits for
-                # the whole device, and so for the training; what did not arrive has another checksum anyway.
-                self._under_way[0][0].wait()
-                torch.cuda.current_stream(self._device).synchronize()
-        _, memory, piece = self._under_way.popleft()
-        if self._staging is not None:
+            pending.wait()
+        if self._staging is not None and not is_sent:
             torch.frombuffer(piece, dtype=torch.uint8).copy_(memory)
         return piece
 
@@ -300,11 +294,18 @@ class Channels:
             self._count -= 1
 
 
+def _make_group(device: torch.device, bound_s: float) -> Group:
+    if device.type == "cpu":
+        return Group(connect_s=bound_s / 2, timeout_s=bound_s)
+    library = accelerator_library(detect().kind, device)
+    return Group(connect_s=bound_s / 2, timeout_s=_NCCL_BOUND_S, library=library, device=device)
+
+
 @contextmanager
 def _told(what: str) -> Iterator[None]:
     """Let what a collective library raises be one exception."""
     try:
         yield
-    except (RuntimeError, AssertionError) as error:
+    except RuntimeError as error:
         reason = _FILE_AND_LINE.sub("", str(error)).partition("\n")[0]
         raise ChannelBroken(f"{what}: {reason[:_SHOWN]}") from error

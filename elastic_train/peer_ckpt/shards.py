@@ -121,15 +121,6 @@ def raw_bytes(tensor: torch.Tensor) -> memoryview:
     return tensor.detach().reshape(-1).view(torch.uint8).numpy().data
 
 
-def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
-    """Signed 64-bit hash of the raw bytes of host tensors in the order of their names (xxh3)."""
-    digest = xxhash.xxh3_64()
-    for name in sorted(tensors):
-        digest.update(name.encode())
-        digest.update(raw_bytes(tensors[name]))
-    return int.from_bytes(digest.digest(), "big", signed=True)
-
-
 def combine(hashes: Iterable[int]) -> int:
     """One signed 64-bit hash of several, in their order (xxh3)."""
     digest = xxhash.xxh3_64()

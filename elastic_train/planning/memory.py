@@ -25,8 +25,8 @@ _LOSS_BYTES = 14
 """For each logit: itself in bfloat16, and in float32 its log-softmax and the gradients of both."""
 _NORMALIZER_BYTES = 4
 """That attention keeps for each head of a token, and a norm for each token."""
-_BUCKETS = 4
-"""Buffers of the size of a bucket, at most."""
+_BUCKETS = 3
+"""Buffers of the size of a bucket; compression takes up to as many again."""
 
 _RUNTIME_BYTES = 2_000_000_000
 """Assumed: the context on an accelerator with the buffers of its collective library."""
@@ -76,7 +76,7 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
     if not accelerated:
         config = replace(config, training=replace(config.training, mixed_precision_param="float32"))
     trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share))
-    offloads, at_wire = config.training.enable_cpu_offload, config.diloco.backend != "gloo"
+    offloads, at_wire = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
     states, work = trained[:3], trained[3:]
     device = (*(() if offloads else states), *work, *(outer if at_wire else ()), *_outer_state(config, share, "device"))
     host = (
@@ -187,7 +187,8 @@ def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
     if diloco.engine == "torchft":
         yield Item(what="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
         return
-    yield Item(what="buckets of the outer sync", size=_BUCKETS * (diloco.bucket_mb << 20))
+    buckets = _BUCKETS if diloco.compression == "none" else 2 * _BUCKETS
+    yield Item(what="buckets of the outer sync", size=buckets * (diloco.bucket_mb << 20))
     if diloco.overlap_steps:
         yield Item(what="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
     if diloco.compression != "none" and replicas > 1:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -23,11 +23,12 @@ import torchft.manager
 from torchft.checkpointing import CheckpointTransport
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
-from torchft.process_group import ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL
 
-from elastic_train.config import ConfigError, DilocoConfig
+from elastic_train.config import DilocoConfig
 from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
+from elastic_train.exchange.group import Group
+from elastic_train.exchange.libraries import accelerator_library, with_spare
 from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.replica.rank import Incarnation
 
@@ -129,28 +130,25 @@ class ReplicaManager(Manager):
         return passed
 
 
-def _backend(backend: str, device: Device) -> str:
-    """What ``diloco.backend`` comes to on a device: gloo or nccl."""
-    return device.backend if backend == "auto" else backend
+def make_group(
+    config: DilocoConfig, device: Device, place: torch.device, ended: Callable[[], Collection[int]] = tuple
+) -> Group:
+    """Make the group of one rank with its peers.
 
-
-def make_group(backend: str, device: Device, timeout_s: float) -> ProcessGroup:
-    """The reconfigurable group of one rank with its peers. ``backend``: auto, gloo or nccl.
+    Args:
+        place: the rank's own accelerator.
+        ended: returns the slots of replicas that are known to be dead.
 
     Raises:
-        ConfigError: nccl was asked for without an accelerator.
+        ConfigError: ``diloco.backend`` cannot be used here.
     """
-    chosen = _backend(backend, device)
-    if chosen == "nccl" and device.kind == "cpu":
-        raise ConfigError('diloco.backend = "nccl" needs an accelerator; use "gloo" or "auto"')
-    group = ProcessGroupNCCL if chosen == "nccl" else ProcessGroupGloo
-    return group(timeout=timedelta(seconds=timeout_s))
-
-
-def wire_device(backend: str, device: Device, accelerator: torch.device) -> torch.device:
-    """Where the tensors of the group of ``make_group`` must be: gloo's on the host, NCCL's on the accelerator."""
-    chosen = _backend(backend, device)
-    return accelerator if chosen == "nccl" else torch.device("cpu")
+    # Under torchft's engine no rendezvous comes before the set-up, so members may reach it late.
+    connect_s = config.connect_timeout_s if config.engine == "elastic" else config.timeout_s
+    group = partial(Group, connect_s=connect_s, timeout_s=config.timeout_s, ended=ended)
+    if config.backend != "nccl":
+        return group()
+    library = accelerator_library(device.kind, place, overlaps=config.overlap_steps > 0)
+    return group(library=with_spare(library), device=place)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -196,9 +194,7 @@ class Healing:
     """torchft's step counter; 0 makes the replica heal in its first quorum."""
 
 
-def make_manager(
-    seat: Seat, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: ProcessGroup
-) -> Manager:
+def make_manager(seat: Seat, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group) -> Manager:
     """This rank's Manager for the elastic engine: it asks for quorums, and heals nobody.
 
     A request stays pending until it is answered, also by a Lighthouse that was started again meanwhile: one that timed
@@ -231,7 +227,7 @@ def make_stock_manager(
     config: DilocoConfig,
     min_replicas: int,
     store: dist.TCPStore,
-    group: ProcessGroup,
+    group: Group,
     healing: Healing,
     hook: FaultHook,
     on_quorum: Callable[[Quorum], None],
@@ -256,9 +252,7 @@ def make_stock_manager(
     return manager
 
 
-def _common(
-    seat: Seat, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: ProcessGroup
-) -> dict[str, Any]:
+def _common(seat: Seat, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group) -> dict[str, Any]:
     return {
         "pg": group,
         "min_replica_size": min_replicas,

@@ -19,7 +19,6 @@ from elastic_train.replica.titan import fixes  # isort: skip  (must come before 
 
 import torch
 import torch.distributed as dist
-from torchft.process_group import ProcessGroup
 from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.utils import set_pg_timeouts
@@ -31,7 +30,11 @@ from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, 
 from elastic_train.diloco.outer import advice
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter, LineFile
+from elastic_train.exchange.group import Group
+from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.peer_ckpt.shards import local
+from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.accelerator import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.data.loader import DataError
 from elastic_train.replica.data.run_data import DATA_FILE
 from elastic_train.replica.data.sample_log import SampleLog
@@ -48,7 +51,7 @@ from elastic_train.replica.membership import make_group
 from elastic_train.replica.notice import Leaves, Notice
 from elastic_train.replica.outer.elastic import make_elastic_engine
 from elastic_train.replica.outer.stock import make_stock_engine
-from elastic_train.replica.rank import Incarnation
+from elastic_train.replica.rank import Incarnation, rank_log_path
 from elastic_train.replica.titan.lr import lr_step, set_lr_step
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.translate import translate
@@ -62,6 +65,10 @@ logger = logging.getLogger(__name__)
 _ON_CPU = (
     "on a CPU the model trains in float32 and attends across the borders of packed documents: "
     "there is no fast bfloat16 and no attention kernel with a document mask"
+)
+_AUTO_IS_GLOO = (
+    'diloco.backend = "auto" means gloo between replicas, through host memory, on accelerators too: '
+    'set it to "nccl" for NCCL or RCCL'
 )
 
 
@@ -85,6 +92,14 @@ class ElasticTrainer(Trainer):
         notice: Notice,
     ) -> None:
         config = incarnation.config
+        require_accelerator(config, fixes.DEVICE, os.environ)
+        log = rank_log_path(incarnation.run_dir, incarnation.slot, int(os.environ["RANK"]))
+        self._memory_need = MemoryNeed(log.with_suffix(".device_memory"))
+        if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
+            events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
+        if config.diloco.backend == "nccl":
+            # NCCL would connect replicas of one host by shared memory, which a death leaves broken.
+            os.environ.setdefault("NCCL_HOSTID", f"{incarnation.host}-replica-{incarnation.slot}")
         # torchtitan warns if the log of the rank that has a pipeline's loss is not kept: all are.
         os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
         # A peer, a snapshot or a file has the weights that replace these.
@@ -145,8 +160,11 @@ class ElasticTrainer(Trainer):
                 f"the tokenizer has {self.tokenizer.get_vocab_size()} tokens, the model {config.model.flavor} room for "
                 f"{self.model_config.vocab_size}: set model.hf_assets_path or model.flavor to a pair that fits"
             )
-        if fixes.DEVICE.kind == "cpu" and (incarnation.slot, incarnation.number, self.rank) == (0, 0, 0):
-            events.emit("note", text=_ON_CPU)
+        if (incarnation.slot, incarnation.number, self.rank) == (0, 0, 0):
+            if fixes.DEVICE.kind == "cpu":
+                events.emit("note", text=_ON_CPU)
+            elif config.diloco.backend == "auto":
+                events.emit("note", text=_AUTO_IS_GLOO)
         if (incarnation.slot, incarnation.number) == (0, 0):
             hint = advice(config.diloco.outer_lr, config.orchestrator.replicas)
             if hint is not None:
@@ -202,6 +220,9 @@ class ElasticTrainer(Trainer):
         """
         self.beacon.moved(Phase.BUILD)
         if self.incarnation.joining:
+            # A CPU without the compiler has nothing to warm up, and the pass would only delay the return.
+            if fixes.DEVICE.kind != "cpu" or self.run_config.compile.enable:
+                self._warm_up()
             self._make_engine()
         if self.incarnation.joining or late:
             self._join()
@@ -268,11 +289,31 @@ class ElasticTrainer(Trainer):
         super().close()
         if self._engine is not None:
             self._engine.close()
+        self._group.abort()
 
     def _begin_from(self, folder: Path) -> None:
         """Take over the weights that the config names."""
         spec, in_hf = self.config.model_spec, self.run_config.checkpoint.initial_load_in_hf
         load_weights(self.model_parts, folder, spec.state_dict_adapter(self.model_config, None) if in_hf else None)
+
+    def _warm_up(self) -> None:
+        """Make one forward and backward pass that counts for nothing, so that no peer waits for its compilation.
+
+        It reads no data. The first real step clears its gradients.
+        """
+        training, passes = self.run_config.training, self.num_pipeline_parallel_microbatches
+        positions = torch.arange(training.seq_len, device=self.device).repeat(training.local_batch_size // passes, 1)
+        inputs = [{"input": torch.zeros_like(positions), "positions": positions.clone()} for _ in range(passes)]
+        labels = [torch.zeros_like(positions) for _ in range(passes)]
+        pipelined, began = self.parallel_dims.pp_enabled, time.monotonic()
+        # The weights are NaN until a peer's take their place.
+        with self.beacon.during(Phase.FIRST_STEP), torch.autograd.set_detect_anomaly(False):
+            super().forward_backward_step(
+                input_dict=inputs if pipelined else inputs[0],
+                labels=labels if pipelined else labels[0],
+                global_valid_tokens=torch.tensor(passes * positions.numel(), device=self.device),
+            )
+        logger.info("the warm-up pass took %.2f s", time.monotonic() - began)
 
     def _join(self) -> None:
         self.has_state = False
@@ -340,6 +381,8 @@ class ElasticTrainer(Trainer):
         if not self._first_step_done:
             self._first_step_done = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
+            if fixes.DEVICE.kind != "cpu":
+                self._memory_need.record(torch.cuda.memory_reserved(self.device))
             self.journal.first_step(self.step)
         # What a rank's loss lacks to the mean over the replica is what its other data ranks add.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
@@ -438,11 +481,13 @@ class ElasticTrainer(Trainer):
 
     # -- membership, and faults that strike it -------------------------------------------------------------------
 
-    def _make_group(self) -> ProcessGroup:
-        """The elastic engine bounds each operation by itself, so the group's own bound is that of its setup."""
-        diloco = self.run_config.diloco
-        bound_s = diloco.connect_timeout_s if diloco.engine == "elastic" else diloco.timeout_s
-        return make_group(diloco.backend, fixes.DEVICE, bound_s)
+    def _make_group(self) -> Group:
+        config, incarnation = self.run_config, self.incarnation
+        if config.diloco.engine == "torchft":
+            # Its replicas do not register, so the registry cannot tell that one has returned.
+            return make_group(config.diloco, fixes.DEVICE, self.device)
+        directory = Directory(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+        return make_group(config.diloco, fixes.DEVICE, self.device, directory.vacant)
 
     def _make_writer(self) -> SnapshotWriter:
         settings, incarnation = self.run_config.checkpoint, self.incarnation

@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
-from torchft.process_group import ProcessGroup, ProcessGroupGloo
 
 from elastic_train.diloco.control import ControlGroup
 from elastic_train.diloco.elastic import ElasticEngine
@@ -26,9 +25,11 @@ from elastic_train.diloco.presence import Identity
 from elastic_train.diloco.quorum import QuorumSeat
 from elastic_train.diloco.rendezvous import await_members
 from elastic_train.events import LineFile
+from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.process_log import print_to
 from elastic_train.replica.membership import ended_among
+from scripts import nccl_like
 from scripts.sync_world.board import Board, Stage
 from scripts.sync_world.model import build
 from scripts.sync_world.spec import HOST, Place, WorldSpec
@@ -91,7 +92,12 @@ class WorldRank:
         )
         control = ControlGroup(_LOCAL_TIMEOUT_S)
         model = build(spec.width, spec.ranks)
-        self._group = ProcessGroupGloo(timeout=timedelta(seconds=spec.diloco.timeout_s))
+        self._group = Group(
+            connect_s=spec.diloco.timeout_s,
+            timeout_s=spec.diloco.timeout_s,
+            library=nccl_like.library if spec.nccl_like else None,
+            ended=Directory(place.registry, place.token).vacant,
+        )
         self._trainee = trainee = WorldTrainee(spec, place, model, control, board, diary)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         trainee.faults.abort_groups = self._group.abort
@@ -114,7 +120,6 @@ class WorldRank:
             fragments=self._fragments,
             control=control,
             group=self._group,
-            wire_device=_CPU,
             make_seat=lambda: make_seat(spec, place, self._store, self._group),
             trainee=trainee,
             journal=WorldJournal(diary, trainee),
@@ -201,7 +206,7 @@ class WorldRank:
         np.savez(path, **arrays)  # type: ignore[arg-type]
 
 
-def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: ProcessGroup) -> QuorumSeat:
+def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumSeat:
     """A Manager that never heals anybody; from here on the replica heartbeats."""
     connect = timedelta(seconds=spec.diloco.connect_timeout_s)
     manager = Manager(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 from scripts.sync_world.checks import faults_of
@@ -11,9 +12,10 @@ from scripts.sync_world.world import World
 from scripts.trials import Trial
 
 RESULTS = "worlds.jsonl"
+NCCL_LIKE_RESULTS = "worlds_nccl_like.jsonl"
 
 
-def make(family: str, seed: int, folder: Path, *, keep: bool) -> Trial:
+def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = False) -> Trial:
     """Make the world of that seed, in a folder of its own, which stays if it fails.
 
     It counts attempts that failed (``retries``) and doubts.
@@ -21,7 +23,7 @@ def make(family: str, seed: int, folder: Path, *, keep: bool) -> Trial:
     here = folder / f"{family}_{seed}"
     # A trial that was interrupted has left its folder.
     shutil.rmtree(here, ignore_errors=True)
-    spec = draw(family, seed)
+    spec = replace(draw(family, seed), nccl_like=nccl_like)
     account = World(spec, here).run()
     events = [record["event"] for records in account.events.values() for record in records]
     reasons = faults_of(spec, account)

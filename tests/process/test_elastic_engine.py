@@ -61,6 +61,12 @@ def test_a_replica_that_dies_comes_back_and_costs_the_others_nothing(point: str,
     assert len(account.ends) == 1
 
 
+@pytest.mark.parametrize("fault", ["1.0@5/reduce:kill", "1.0@5/reduce:stop", "1.0@5/reduce:comms"])
+def test_the_sync_survives_a_fault_between_buckets_of_a_library_like_nccl(fault: str, run_dir: Path) -> None:
+    account = run(WorldSpec(steps=120, width=256, nccl_like=True, faults=faults(fault)), run_dir)
+    assert told(account, "sync_retried", slot=0)
+
+
 def test_a_replica_that_dies_gets_its_state_by_process_groups(run_dir: Path) -> None:
     account = run(WorldSpec(steps=300, channels=True, faults=faults("1.0@5/reduce:kill")), run_dir)
     assert len(told(account, "heal_finished", slot=1)) == 1

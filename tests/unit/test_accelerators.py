@@ -66,3 +66,19 @@ def test_a_cpu_build_of_torch_needs_none(devices: Path) -> None:
     found = find({"CUDA_VISIBLE_DEVICES": "0"}, devices=devices, nodes=devices, torch_version="2.13.0+cpu")
     found.check(3, 2)
     assert found.share(0, 2) == {}
+
+
+@pytest.mark.parametrize(
+    ("visible", "ids"),
+    [
+        ({"ROCR": "4,5,GPU-c"}, ("0", "1", "2")),
+        ({"ROCR": ""}, ()),
+        ({"ROCR": "4,5", "HIP": "1,2"}, ("1",)),
+        ({"ROCR": "4,5", "CUDA": "4,5"}, ("0", "1")),
+        ({"CUDA": "2, 3"}, ("2", "3")),
+    ],
+)
+def test_hip_counts_among_what_rocr_leaves_visible(devices, visible, ids):
+    (devices / "kfd").touch()
+    environ = {f"{name}_VISIBLE_DEVICES": value for name, value in visible.items()}
+    assert find(environ, devices=devices, nodes=devices, torch_version="2.13.0+rocm7.0").ids == ids

@@ -20,9 +20,10 @@ from elastic_train.diloco.publication import INNER, OUTER, Publication
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.trainee import Source
 from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed, Unwanted
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.roll import Member
-from elastic_train.peer_ckpt.shards import combine, hash_tensors, load_tensors, tensor_bytes
+from elastic_train.peer_ckpt.shards import combine, load_tensors, tensor_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.controls import Alone, each, together

@@ -16,7 +16,7 @@ from elastic_train.diloco.doubt import Answer, Docket, Word
 from elastic_train.diloco.flight import Flown
 from elastic_train.diloco.metadata import Standing, judge
 from elastic_train.diloco.quorum import Formed
-from elastic_train.diloco.wire import WireError
+from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.peer_ckpt.shards import combine
 from tests.rows import NEWEST, ROW
 
@@ -78,10 +78,10 @@ class Wire:
     def gather_rows(self, row: Sequence[int]) -> list[list[int]]:
         self.vote = Vote.from_ints(row)
         if self._broken:
-            raise WireError("a peer is gone")
+            raise ExchangeError("a peer is gone")
         rows = self._meeting.gather(self._place, row)
         if self._deaf:
-            raise WireError("a peer went too early")
+            raise ExchangeError("a peer went too early")
         return rows
 
     def abort(self) -> None:

@@ -23,10 +23,10 @@ from elastic_train.peer_ckpt.channel import (
     pieces,
 )
 from elastic_train.peer_ckpt.client import Donor, Fetched, PeerClient, TransferFailed
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.parts import Part
 from elastic_train.peer_ckpt.request import Connection, RequestFailed
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.stream import Stream
 from scripts.meddler import Act, Meddler
@@ -222,7 +222,7 @@ def test_a_sender_that_is_gone_is_noticed_at_once() -> None:
 
 
 def test_a_sender_that_says_it_has_sent_and_has_not_is_given_up() -> None:
-    with connected(Channels(HOST, CPU), BRIEF_S) as (_, joiner), pytest.raises(ChannelBroken, match="Timed out"):
+    with connected(Channels(HOST, CPU), BRIEF_S) as (_, joiner), pytest.raises(ChannelBroken, match="timed out"):
         joiner.receive([room(8)], nothing, lambda piece: None)
 
 

@@ -78,11 +78,12 @@ def test_a_check_that_fails_says_so_and_others_go_on() -> None:
     assert run_check(lambda: {"bytes": 4}, CPU)["ok"]
 
 
-def test_without_an_accelerator_nothing_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elastic_train.device.detect", lambda: Device("cpu"))
-    done = CliRunner().invoke(check_device, ["--json"], standalone_mode=False)
-    assert (done.return_value, done.stdout) == (2, "")
-    assert "no accelerator" in done.stderr
+@pytest.mark.process
+def test_the_survivors_of_three_kills_keep_their_processes() -> None:
+    done = CliRunner().invoke(check_device, ["--only", "survival", "--hold_s", "0", "--json"], standalone_mode=False)
+    figures = json.loads(done.stdout.splitlines()[-1])
+    assert (done.return_value, figures["survivors_kept"]) == (0, True), figures
+    assert min(figures["sync_s"], figures["recovery_s"]) > 0
 
 
 def test_the_last_line_names_what_failed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +95,8 @@ def test_the_last_line_names_what_failed(monkeypatch: pytest.MonkeyPatch) -> Non
 
         return result
 
-    for name in CHECKS:
+    monkeypatch.setattr("scripts.check_device._survival", check("survival"))
+    for name in CHECKS[:-1]:
         monkeypatch.setattr(device_checks, f"check_{name}", check(name))
     monkeypatch.setattr("elastic_train.device.detect", lambda: Device("cuda"))
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "a card")
@@ -111,5 +113,5 @@ def test_the_last_line_names_what_failed(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no accelerator")
 def test_this_machines_accelerator_passes() -> None:
-    done = CliRunner().invoke(check_device, ["--mib", "64", "--json"], standalone_mode=False)
+    done = CliRunner().invoke(check_device, ["--mib", "64", "--hold_s", "0", "--json"], standalone_mode=False)
     assert done.return_value == 0, done.output

@@ -3,6 +3,7 @@
 import json
 import sys
 import threading
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -152,7 +153,7 @@ def test_findings_are_lines_with_what_to_do_below():
 def test_the_libraries_of_this_machine_answer():
     found = look(within_s=120.0)
     assert found.failures == {}
-    assert found.torch.startswith("2.13")
+    assert found.torch.startswith(version("torch"))
     assert found.build == "CPU" or found.accelerators
 
 

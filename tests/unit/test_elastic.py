@@ -17,7 +17,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torchft.process_group import ProcessGroupGloo
 
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.elastic import ElasticEngine
@@ -28,6 +27,7 @@ from elastic_train.diloco.presence import Identity
 from elastic_train.diloco.publication import INNER
 from elastic_train.diloco.quorum import Formed, QuorumSeat
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.shards import load_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -87,7 +87,7 @@ class Lighthouse:
 class Seat(QuorumSeat):
     """A seat at that Lighthouse. Every quorum has a group of its own."""
 
-    def __init__(self, slot: int, lighthouse: Lighthouse, group: ProcessGroupGloo) -> None:
+    def __init__(self, slot: int, lighthouse: Lighthouse, group: Group) -> None:
         self._slot, self._lighthouse, self._group = slot, lighthouse, group
         self._asking = False
         self.left = False
@@ -144,7 +144,7 @@ class Replica:
         self.strike: Callable[[str], None] = lambda point: None
         self.journal = Journal()
         self.followed: list[bool] = []
-        self.group = ProcessGroupGloo(timeout=timedelta(seconds=TIMEOUT_S))
+        self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
         self.seat = Seat(slot, lighthouse, self.group)
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         trainee: Any = self
@@ -165,7 +165,6 @@ class Replica:
             fragments=flatten(modules, device=CPU, pin_memory=False),
             control=Alone(),
             group=self.group,
-            wire_device=CPU,
             make_seat=lambda: self.seat,
             trainee=trainee,
             journal=journal,

@@ -17,7 +17,8 @@ from elastic_train.diloco.metadata import Row, Standing
 from elastic_train.diloco.outer import OuterOptimizer
 from elastic_train.diloco.quorum import Formed, QuorumCount, QuorumFailed, QuorumSeat
 from elastic_train.diloco.reduce import Feedback, Reducer
-from elastic_train.diloco.wire import Wire, WireError
+from elastic_train.diloco.wire import Wire
+from elastic_train.exchange.communicator import ExchangeError
 from tests.rows import NEWEST, ROW
 from tests.wires import CPU, Members, members
 
@@ -411,7 +412,7 @@ def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> 
         assert all(member.gave_up for member in quorum.members)
 
     for rank, flown in enumerate(ends):
-        assert isinstance(flown.error, Guarded if rank in guarded else WireError)
+        assert isinstance(flown.error, Guarded if rank in guarded else ExchangeError)
         assert not flown.complete
         assert flown.candidate == 0
         assert flown.formed == quorum.members[rank].formed
@@ -462,7 +463,7 @@ def test_who_stops_in_the_middle_of_the_data_stops_the_others(failing: int) -> N
         ends = quorum.fly()
 
     assert isinstance(ends[failing].error, OSError)
-    assert isinstance(ends[1 - failing].error, WireError)
+    assert isinstance(ends[1 - failing].error, ExchangeError)
     assert not any(flown.complete or flown.candidate for flown in ends)
     assert [member.agreed() for member in quorum.members] == before
 

@@ -186,9 +186,9 @@ def test_the_parts_of_a_snapshot_hash_as_its_owner_says() -> None:
 
     snapshot = shown(ledger, 1)
 
-    assert combine([part.hash() for part in parts_of(snapshot, 2)]) == snapshot.header["rank_hash"]
+    assert combine([part.hash() for part in parts_of(snapshot, ledger.fragments)]) == snapshot.header["rank_hash"]
     with pytest.raises(KeyError):
-        parts_of(snapshot, 3)
+        parts_of(snapshot, [*ledger.fragments] * 2)
 
 
 @pytest.mark.parametrize("sizes", [(4, 2), (3, 1)])

@@ -11,12 +11,12 @@ import torch
 import torch.distributed as dist
 import torchft.manager
 from torchft.manager import REPLICA_ID_KEY, Manager
-from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL
 
-from elastic_train.config import ConfigError, RunConfig
-from elastic_train.device import Device, detect
+from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.device import Device
 from elastic_train.diloco.quorum import Formed, QuorumSeat
-from elastic_train.replica.membership import Seat, make_group, make_manager, slot_of, wire_device
+from elastic_train.exchange.group import Group
+from elastic_train.replica.membership import Seat, make_group, make_manager, slot_of
 from elastic_train.replica.rank import Incarnation
 from tests.outer import HOST, OUTER, lighthouse
 from tests.programs import running
@@ -27,36 +27,16 @@ def test_the_slot_in_a_replica_id(replica_id: str, slot: int) -> None:
     assert slot_of(replica_id) == slot
 
 
-@pytest.mark.parametrize(("backend", "kind"), [("auto", "cpu"), ("gloo", "cpu"), ("gloo", "cuda"), ("gloo", "rocm")])
-def test_gloo_works_on_every_device(backend: str, kind: str) -> None:
-    assert type(make_group(backend, Device(kind), 5.0)) is ProcessGroupGloo  # type: ignore[arg-type]
+@pytest.mark.parametrize("kind", ["cpu", "cuda", "rocm"])
+@pytest.mark.parametrize("backend", ["auto", "gloo"])
+def test_auto_is_gloo_through_the_host_on_every_device(backend, kind):
+    assert make_group(DilocoConfig(backend=backend), Device(kind), torch.device("cuda", 1)).device.type == "cpu"
 
 
-@pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no accelerator")
-@pytest.mark.parametrize("backend", ["auto", "nccl"])
-def test_an_accelerator_has_its_own_library(backend: str) -> None:
-    assert type(make_group(backend, detect(), 5.0)) is ProcessGroupNCCL
-
-
-def test_nccl_needs_an_accelerator() -> None:
-    with pytest.raises(ConfigError, match=r'diloco\.backend = "nccl" needs an accelerator; use "gloo" or "auto"'):
-        make_group("nccl", Device("cpu"), 5.0)
-
-
-@pytest.mark.parametrize(
-    ("backend", "kind", "device"),
-    [
-        ("auto", "cpu", "cpu"),
-        ("gloo", "cpu", "cpu"),
-        ("gloo", "cuda", "cpu"),
-        ("auto", "cuda", "cuda:1"),
-        ("nccl", "cuda", "cuda:1"),
-        ("auto", "rocm", "cuda:1"),
-    ],
-)
-def test_tensors_go_where_the_group_takes_them_from(backend: str, kind: str, device: str) -> None:
-    assert wire_device(backend, Device(kind), torch.device("cuda", 1)) == torch.device(device)  # type: ignore[arg-type]
+def test_nccl_takes_its_tensors_from_the_accelerator(monkeypatch):
+    monkeypatch.setattr("elastic_train.exchange.nccl.can_reconfigure", lambda: True)
+    place = torch.device("cuda", 1)
+    assert make_group(DilocoConfig(backend="nccl"), Device("cuda"), place).device == place
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
@@ -81,7 +61,7 @@ def seat(address: str, slot: int, run: str = "run") -> Seat:
 def managed(where: Seat) -> Iterator[Manager]:
     """A Manager, until the end of the context."""
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
-    group = make_group("gloo", Device("cpu"), OUTER.connect_timeout_s)
+    group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
     manager = make_manager(where, config=OUTER, min_replicas=1, store=store, group=group)
     try:
         yield manager
@@ -189,12 +169,13 @@ from datetime import timedelta
 import torch.distributed as dist
 from elastic_train.device import Device
 from elastic_train.diloco.quorum import QuorumSeat
-from elastic_train.replica.membership import Seat, make_group, make_manager
+from elastic_train.replica.membership import Seat, make_manager
+from elastic_train.exchange.group import Group
 from tests.outer import HOST, OUTER
 
 store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
 where = Seat(slot=1, rank=0, ranks=1, lighthouse=sys.argv[1], host=HOST, run="run")
-group = make_group("gloo", Device("cpu"), OUTER.connect_timeout_s)
+group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
 member = QuorumSeat(make_manager(where, config=OUTER, min_replicas=1, store=store, group=group))
 member.announce(0)
 assert member.wait(60)

@@ -12,9 +12,10 @@ from torch import nn
 from elastic_train.diloco.flat import FlatFragment, flatten
 from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_hash
 from elastic_train.peer_ckpt.client import Donor, PeerClient
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.memory_index import read_index
 from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shards import combine, hash_tensors
+from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 

@@ -9,10 +9,10 @@ import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP
 from elastic_train.diloco.quorum import FencedClient, Formed, QuorumCount, QuorumFailed, QuorumSeat
-from elastic_train.replica.membership import Seat, make_group, make_manager, slot_of
+from elastic_train.exchange.group import Group
+from elastic_train.replica.membership import Seat, make_manager, slot_of
 from tests.outer import HOST, OUTER, lighthouse
 
 PAIR = ("replica_0:a", "replica_1:b")
@@ -339,7 +339,7 @@ def test_to_leave_is_not_to_wait(seat: QuorumSeat, manager: FakeManager) -> None
 def real_seat() -> Iterator[QuorumSeat]:
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
     with lighthouse() as address:
-        group = make_group("gloo", Device("cpu"), OUTER.connect_timeout_s)
+        group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
         made = QuorumSeat(
             make_manager(
                 Seat(slot=3, rank=0, ranks=1, lighthouse=address, host=HOST),

@@ -6,7 +6,7 @@ import torch
 
 from elastic_train.diloco.compress import BLOCK, Bfloat16, make_codec
 from elastic_train.diloco.reduce import Feedback, Reducer, Residual
-from elastic_train.diloco.wire import WireError
+from elastic_train.exchange.communicator import ExchangeError
 from tests.allocations import Allocations
 from tests.wires import Members, members
 
@@ -341,7 +341,7 @@ def test_a_peer_that_is_gone_is_a_wire_error(codec: str) -> None:
                 joined.wires[rank].abort()
                 return
             reducer = Reducer(joined.wires[rank], make_codec(codec))
-            with pytest.raises(WireError):
+            with pytest.raises(ExchangeError):
                 reducer.reduce(torch.ones(1000), [0.2, 0.2, 0.6])
             joined.wires[rank].abort()
 

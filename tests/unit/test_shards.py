@@ -12,12 +12,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
+from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.shards import (
     StateMismatch,
     combine_hashes,
     export_optimizer,
     export_tensors,
-    hash_tensors,
     load_optimizer,
     load_tensors,
     local,

@@ -1,11 +1,10 @@
 import threading
-from typing import Any
 
 import pytest
 import torch
 
-from elastic_train.diloco.wire import Wire, WireError
-from tests.wires import CPU, members
+from elastic_train.exchange.communicator import ExchangeError
+from tests.wires import members
 
 
 @pytest.mark.parametrize("world", [1, 2, 3])
@@ -42,7 +41,7 @@ def test_results_go_where_they_are_wanted() -> None:
         def act(rank: int) -> bool:
             wire = joined.wires[rank]
             out = torch.zeros(2, 3)
-            parts = wire.all_gather(torch.full((3,), float(rank)), out=out.unbind())
+            parts = wire.all_gather(torch.full((3,), float(rank)), out=out)
             received = torch.zeros(2)
             same = wire.all_to_all(torch.full((2,), float(rank)), out=received)
             assert out.tolist() == [[0.0] * 3, [1.0] * 3]
@@ -74,7 +73,7 @@ def test_one_who_gives_up_frees_who_waits() -> None:
                 wire.abort()
                 return "gone"
             wire._on_operation = waits.set
-            with pytest.raises(WireError, match=f"all-reduce of rank {rank} of 3"):
+            with pytest.raises(ExchangeError, match=f"all-reduce of rank {rank} of 3"):
                 wire.all_reduce(torch.ones(1000))
             wire.abort()
             return "freed"
@@ -83,7 +82,7 @@ def test_one_who_gives_up_frees_who_waits() -> None:
 
 
 def test_a_silent_peer_is_given_up_after_the_timeout() -> None:
-    with members(2, timeout_s=0.2) as joined, pytest.raises(WireError, match="all-to-all of rank 0 of 2"):
+    with members(2, timeout_s=0.2) as joined, pytest.raises(ExchangeError, match="all-to-all of rank 0 of 2"):
         joined.wires[0].all_to_all(torch.ones(2))
 
 
@@ -92,35 +91,17 @@ def test_a_group_that_was_given_up_fails_every_operation() -> None:
         wire = joined.wires[0]
         wire.abort()
         for act in (lambda: wire.all_reduce(torch.ones(1)), lambda: wire.gather_rows([1])):
-            with pytest.raises(WireError):
+            with pytest.raises(ExchangeError):
                 act()
 
 
-class _Aborted:
-    """A group like NCCL's: an operation returns, and only the group knows that it was aborted."""
-
-    def __init__(self) -> None:
-        self.bounds: list[float] = []
-
-    def allreduce(self, tensors: object, options: Any) -> "_Aborted":
-        self.bounds.append(options.timeout.total_seconds())
-        return self
-
-    allgather = alltoall_base = lambda self, *given: self.allreduce(given[0], given[-1])
-
-    def wait(self) -> bool:
-        return True
-
-    def errored(self) -> Exception:
-        return RuntimeError("aborted")
-
-
-def test_every_operation_has_a_bound_and_is_asked_how_it_went() -> None:
-    group = _Aborted()
-    wire = Wire(group, CPU, 1.5)
-    for act in (wire.all_reduce, wire.all_gather, wire.all_to_all):
-        with pytest.raises(WireError, match="aborted"):
-            act(torch.ones(1))
-
-    assert group.bounds == [1.5, 1.5, 1.5]
-    assert wire.take_bytes() == 0
+def test_buffers_stay_until_an_operation_fails():
+    with members(1) as joined:
+        wire = joined.wires[0]
+        first = wire.buffer("bucket", 8, torch.float32)
+        wire.all_reduce(first)
+        assert wire.buffer("bucket", 4, torch.float32).data_ptr() == first.data_ptr()
+        wire.abort()
+        with pytest.raises(ExchangeError):
+            wire.all_reduce(first)
+        assert wire.buffer("bucket", 8, torch.float32).data_ptr() != first.data_ptr()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+import xxhash
 from torchft.manager import MANAGER_ADDR_KEY
 
 from elastic_train.config import digest
@@ -27,17 +28,17 @@ from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.accelerator import rounding_of
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.durable.content import OuterContent
 from elastic_train.replica.durable.outer import into_flat
-from elastic_train.replica.membership import RegistryHeartbeat, Seat, ended_among, introduce, make_manager, wire_device
+from elastic_train.replica.membership import RegistryHeartbeat, Seat, ended_among, introduce, make_manager
 from elastic_train.replica.state import counters, load_counters, load_moments, moments
 from elastic_train.replica.titan import fixes
 from elastic_train.replica.watch.beacon import Phase
 
 if TYPE_CHECKING:
-    from torchft.process_group import ProcessGroup
-
+    from elastic_train.exchange.group import Group
     from elastic_train.replica.trainer import ElasticTrainer
 
 logger = logging.getLogger(__name__)
@@ -83,7 +84,7 @@ class ElasticTrainee:
         self._trainer.dataloader.retire(snapshot.header["retired"])
 
 
-def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dist.TCPStore) -> ElasticEngine:
+def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:
     """The engine of ``diloco.engine = "elastic"``; it becomes a member by ``open_membership``."""
     incarnation, config = trainer.incarnation, trainer.run_config
     anchor_device = trainer.device if config.diloco.anchor_device == "device" else torch.device("cpu")
@@ -99,8 +100,8 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
     )
     if trainer.restored is not None:
         _fill(fragments, trainer, trainer.restored)
-    wires_at = wire_device(config.diloco.backend, fixes.DEVICE, trainer.device)
-
+    rounding = rounding_of(config.diloco, fixes.DEVICE)
+    logger.info("all replicas must have the same device and versions; this one has %s", rounding)
     trainee = ElasticTrainee(trainer)
 
     return ElasticEngine(
@@ -110,7 +111,7 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
             host=incarnation.host,
             registry=incarnation.registry,
             token=incarnation.token,
-            config_digest=int(digest(config)[:15], 16),
+            config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
             transfers=Transfers(
                 timeout_s=config.peer_ckpt.timeout_s,
                 idle_s=config.peer_ckpt.idle_timeout_s,
@@ -118,7 +119,7 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
                 streams=config.peer_ckpt.streams,
             ),
             snapshots=config.peer_ckpt.snapshots,
-            channel_device=wires_at if config.peer_ckpt.transport == "process_group" else None,
+            channel_device=group.device if config.peer_ckpt.transport == "process_group" else None,
             tls=tls_of(config.peer_ckpt),
             watchdog_s=config.recovery.hang_timeout_s + config.recovery.silence_timeout_s,
             quorums_before=incarnation.quorums_before,
@@ -128,7 +129,6 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
         fragments=fragments,
         control=trainer.control,
         group=group,
-        wire_device=wires_at,
         make_seat=partial(_make_seat, trainer, trainee, group, store),
         trainee=trainee,
         journal=trainer.journal,
@@ -137,9 +137,7 @@ def make_elastic_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dis
     )
 
 
-def _make_seat(
-    trainer: ElasticTrainer, trainee: ElasticTrainee, group: ProcessGroup, store: dist.TCPStore
-) -> QuorumSeat:
+def _make_seat(trainer: ElasticTrainer, trainee: ElasticTrainee, group: Group, store: dist.TCPStore) -> QuorumSeat:
     """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
     incarnation, config = trainer.incarnation, trainer.run_config
     seat = Seat.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)

@@ -16,8 +16,7 @@ from elastic_train.replica.titan import fixes
 from elastic_train.replica.watch.beacon import Phase
 
 if TYPE_CHECKING:
-    from torchft.process_group import ProcessGroup
-
+    from elastic_train.exchange.group import Group
     from elastic_train.replica.trainer import ElasticTrainer
 
 
@@ -93,7 +92,7 @@ class StockTrainee:
         trainer.journal.joined(trainer.outer_step, trainer.step)
 
 
-def make_stock_engine(trainer: ElasticTrainer, group: ProcessGroup, store: dist.TCPStore) -> TorchftEngine:
+def make_stock_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
     """The engine of ``diloco.engine = "torchft"``; a member of the Lighthouse's replicas from here on."""
     incarnation, config = trainer.incarnation, trainer.run_config
     trainee = StockTrainee(trainer)

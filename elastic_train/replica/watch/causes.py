@@ -12,6 +12,7 @@ from elastic_train.diloco.control import ReplicaBroken
 from elastic_train.diloco.engine import Diverged, ForeignReplica, NonFinite, NoPeerState, SyncFailed
 from elastic_train.peer_ckpt.directory import RegistryUnreachable
 from elastic_train.peer_ckpt.shards import StateMismatch
+from elastic_train.replica.accelerator import AcceleratorMissing
 from elastic_train.replica.data.sources import DataError
 
 _DATA_LIBRARIES = ("datasets", "pyarrow", "huggingface_hub")
@@ -41,7 +42,7 @@ def of_exception(error: BaseException, *, proven: bool = False) -> str:
     if isinstance(error, NonFinite):
         return "non_finite"
     text = f"{type(error).__name__}: {error}"
-    if isinstance(error, torch.AcceleratorError) or _DEVICE_WORDS.search(text):
+    if isinstance(error, torch.AcceleratorError | AcceleratorMissing) or _DEVICE_WORDS.search(text):
         return "device_error"
     if isinstance(error, RuntimeError) and "Loss is not finite" in text:
         return "non_finite"

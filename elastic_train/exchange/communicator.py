@@ -1,0 +1,104 @@
+"""What a group asks of a collective library: connect these members, run this operation, abort."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from enum import StrEnum
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, AllToAllOptions
+
+
+class ExchangeError(RuntimeError):
+    """A set-up or an operation failed, or took too long. The group must be set up again."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """One set-up of a group, as one member sees it."""
+
+    address: str
+    """``host:port/prefix`` of the store in which the members meet. No two set-ups have the same."""
+    rank: int
+    world: int
+    connect_s: float
+    timeout_s: float
+
+    @property
+    def backstop(self) -> timedelta:
+        """The library's own bound on an operation. It is later than ours, so that we decide how a failure ends."""
+        return timedelta(seconds=2 * self.timeout_s)
+
+    def store(self, name: str, timeout_s: float) -> dist.Store:
+        """Connect to the part of the store that belongs to one library."""
+        place, _, prefix = self.address.partition("/")
+        host, _, port = place.rpartition(":")
+        client = dist.TCPStore(
+            host.strip("[]"), int(port), wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
+        )
+        return dist.PrefixStore(f"{prefix}/{name}", client)
+
+
+class Collective(StrEnum):
+    """The kinds of operations."""
+
+    ALL_REDUCE = "all-reduce"
+    ALL_GATHER = "all-gather"
+    ALL_TO_ALL = "all-to-all"
+    SEND = "send"
+    RECEIVE = "receive"
+
+
+@dataclass(frozen=True)
+class Operation:
+    """One operation on contiguous tensors."""
+
+    kind: Collective
+    tensor: torch.Tensor
+    out: torch.Tensor | None = None
+    """``[world, *tensor.shape]`` for an all-gather, like ``tensor`` for an all-to-all. The others work in place."""
+    peer: int = 0
+    """Rank of the other side of a send or a receive."""
+
+    @property
+    def result(self) -> torch.Tensor:
+        return self.tensor if self.out is None else self.out
+
+    def start(self, backend: Any, timeout: timedelta) -> Any:
+        """Start it on one of torch's backends, and return the work."""
+
+        def bounded(options: Any) -> Any:
+            options.timeout = timeout
+            return options
+
+        match self.kind:
+            case Collective.ALL_REDUCE:
+                return backend.allreduce([self.tensor], bounded(AllreduceOptions()))
+            case Collective.ALL_GATHER:
+                return backend.allgather([list(self.result)], [self.tensor], bounded(AllgatherOptions()))
+            case Collective.ALL_TO_ALL:
+                return backend.alltoall_base(self.result, self.tensor, [], [], bounded(AllToAllOptions()))
+            case Collective.SEND:
+                return backend.send([self.tensor], self.peer, 0)
+            case Collective.RECEIVE:
+                return backend.recv([self.tensor], self.peer, 0)
+
+
+class Communicator(Protocol):
+    """A library's connections for one set-up. ``connect`` and ``run`` may raise anything, or never return."""
+
+    def connect(self, setup: Setup) -> None: ...
+
+    def run(self, operation: Operation) -> None:
+        """Return once the result is in memory."""
+
+    def abort(self) -> None:
+        """Close the connections without waiting for a peer. Any thread may call it, at any time, and repeatedly."""
+
+
+Library = Callable[[], Communicator]
+"""Makes the communicator for the next set-up."""

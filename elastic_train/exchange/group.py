@@ -1,0 +1,246 @@
+"""The group of one rank with the same rank of other replicas. With every library it guarantees:
+
+1. A set-up ends within ``connect_s``.
+2. An operation completes on this rank or raises :class:`ExchangeError` within ``timeout_s`` of its start.
+3. A member that has died or aborted ends the operation at once, and so does a death that ``ended`` reports.
+4. After a failure every operation raises, until the next set-up. The abandoned connections share nothing with the next
+   ones. They keep the failed operation's tensors, which the caller must not use again.
+5. No failure ends this process.
+
+Each set-up calls its libraries from a thread of its own. So the caller can leave a call that never returns.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from queue import SimpleQueue
+
+import torch
+import torch.distributed as dist
+
+from elastic_train.device import side_stream
+from elastic_train.exchange.communicator import Collective, Communicator, ExchangeError, Library, Operation, Setup
+from elastic_train.exchange.gloo import GlooCommunicator
+
+_HOST = torch.device("cpu")
+_LOOK_S = 0.1
+_ASK_S = 0.5
+"""Between two calls of ``ended``, and before the first: most operations are over by then."""
+
+
+class Group:
+    """Runs operations one after the other. All members start the same ones in the same order.
+
+    torchft's Manager takes it for a process group: it calls ``configure``, ``allreduce`` and ``errored``.
+    """
+
+    def __init__(
+        self,
+        *,
+        connect_s: float,
+        timeout_s: float,
+        library: Library | None = None,
+        device: torch.device = _HOST,
+        ended: Callable[[], Collection[int]] = tuple,
+    ) -> None:
+        """
+        Args:
+            library: carries the data, and connects within the bound of the first operation. None: gloo carries it.
+            device: where the data of operations lies.
+            ended: returns the slots of replicas that are known to be dead. It may block.
+        """
+        self.device = device
+        self._make_setup = partial(Setup, connect_s=connect_s, timeout_s=timeout_s)
+        self._library = library
+        self._ended = ended
+        self._generation: _Generation | None = None
+
+    def configure(
+        self,
+        store_addr: str,
+        replica_id: str,
+        rank: int,
+        world_size: int,
+        quorum_id: int = 0,
+        group_rank: int = 0,
+        group_world_size: int = 1,
+        global_ranks: Sequence[int] = (),
+    ) -> None:
+        """Abandon the last set-up, and meet the members of the next. The arguments are torchft's.
+
+        Raises:
+            ExchangeError: not all members came in time.
+        """
+        self.abort()
+        slots = {number // group_world_size for number in global_ranks}
+        setup = self._make_setup(address=store_addr, rank=rank, world=world_size)
+        self._generation = _Generation(setup, self._library, self.device, lambda: slots.intersection(self._ended()))
+        self._generation.connect().wait()
+
+    def start(self, operation: Operation, *, metadata: bool = False) -> Pending:
+        """Start an operation on tensors of ``device``. Metadata lies on the host, and always travels over gloo."""
+        if self._generation is None:
+            raise ExchangeError("the group was never set up")
+        if operation.tensor.is_cuda:
+            torch.cuda.current_stream(operation.tensor.device).synchronize()
+        return self._generation.start(operation, metadata)
+
+    def abort(self) -> None:
+        """End what is under way, here and on all other members. Any thread may call it."""
+        if self._generation is not None:
+            self._generation.fail("the group was aborted")
+
+    def errored(self) -> Exception | None:
+        """Return the failure of the present set-up, if it had one."""
+        failure = self._generation.failure if self._generation is not None else None
+        return None if failure is None else ExchangeError(failure)
+
+    def allreduce(self, tensors: Sequence[torch.Tensor], options: dist.AllreduceOptions) -> _Sum:
+        """Start a sum for torchft's DiLoCo, whose tensors lie on any device and are used again after a failure."""
+        (tensor,) = tensors
+        assert options.reduceOp == dist.ReduceOp.SUM, "torchft divides the sum by itself"
+        staged = tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
+        return _Sum(self.start(Operation(Collective.ALL_REDUCE, staged)), staged, tensor)
+
+
+class Pending:
+    """A set-up or an operation that was started."""
+
+    def __init__(self, generation: _Generation, name: str, bound_s: float) -> None:
+        self._generation = generation
+        self.name = name
+        self.bound_s = bound_s
+        self.began = 0.0
+        self.is_complete = False
+
+    def wait(self) -> None:
+        """Return once it is complete, or raise :class:`ExchangeError`."""
+        self._generation.wait_for(self)
+
+
+class _Sum:
+    """The part of torch's ``Work`` that torchft's Manager uses."""
+
+    def __init__(self, pending: Pending, staged: torch.Tensor, tensor: torch.Tensor) -> None:
+        self._pending = pending
+        self._staged = staged
+        self._tensor = tensor
+        self._future: torch.futures.Future[object] = torch.futures.Future()
+
+    def wait(self) -> bool:
+        self._pending.wait()
+        if not self._future.done():
+            self._future.set_result([self._tensor.detach().copy_(self._staged)])
+        return True
+
+    def get_future(self) -> torch.futures.Future[object]:
+        return self._future
+
+
+class _Generation:
+    """The connections and the thread of one set-up."""
+
+    def __init__(
+        self, setup: Setup, library: Library | None, device: torch.device, ended: Callable[[], Collection[int]]
+    ) -> None:
+        self.failure: str | None = None
+        self._setup = setup
+        self._library = library
+        self._ended = ended
+        self._gloo = GlooCommunicator()
+        self._data: Communicator | None = None
+        self._queue: SimpleQueue[tuple[Pending, Callable[[], None]] | None] = SimpleQueue()
+        self._changed = threading.Condition()
+        self._closing = threading.Lock()
+        self._running: Pending | None = None
+        self._asking: threading.Thread | None = None
+        self._asked_at = 0.0
+        threading.Thread(target=self._work, args=(device,), name="exchange", daemon=True).start()
+
+    def connect(self) -> Pending:
+        return self._submit("set-up", partial(self._gloo.connect, self._setup), self._setup.connect_s)
+
+    def start(self, operation: Operation, metadata: bool) -> Pending:
+        run = self._gloo.run if metadata or self._library is None else self._run_on_library
+        return self._submit(operation.kind, partial(run, operation), self._setup.timeout_s)
+
+    def wait_for(self, pending: Pending) -> None:
+        while True:
+            with self._changed:
+                if self._changed.wait_for(lambda: pending.is_complete or self.failure is not None, _LOOK_S):
+                    break
+            self._look()
+        if not pending.is_complete:
+            raise ExchangeError(f"{pending.name} of rank {self._setup.rank} of {self._setup.world}: {self.failure}")
+
+    def fail(self, reason: str) -> None:
+        """Close all connections. The first reason stays."""
+        with self._changed:
+            self.failure = self.failure or reason
+            self._changed.notify_all()
+        with self._closing:
+            self._gloo.abort()
+            if self._data is not None:
+                self._data.abort()
+        self._queue.put(None)
+
+    def _submit(self, name: str, act: Callable[[], None], bound_s: float) -> Pending:
+        pending = Pending(self, name, bound_s)
+        if self.failure is None:
+            self._queue.put((pending, act))
+        return pending
+
+    def _look(self) -> None:
+        """Fail if the running call cannot complete any more."""
+        running, now = self._running, time.monotonic()
+        if running is None or now - running.began < _LOOK_S:
+            return
+        if now - running.began > running.bound_s:
+            self.fail(f"timed out after {running.bound_s:g} s")
+        elif (peer := self._gloo.closed_peer()) is not None:
+            self.fail(f"rank {peer} has died or aborted")
+        elif now - max(running.began, self._asked_at) > _ASK_S and not (self._asking and self._asking.is_alive()):
+            self._asked_at = now
+            self._asking = threading.Thread(target=self._ask, name="exchange_deaths", daemon=True)
+            self._asking.start()
+
+    def _ask(self) -> None:
+        if dead := self._ended():
+            self.fail(f"replica {min(dead)} has ended")
+
+    def _work(self, device: torch.device) -> None:
+        try:
+            with side_stream(device, after_main=False):
+                while self._run_next():
+                    pass
+        except Exception as error:
+            self.fail(str(error) or type(error).__name__)
+        else:
+            # A connection that came about after the abort is still open.
+            self.fail("the group was aborted")
+
+    def _run_next(self) -> bool:
+        task = self._queue.get()
+        if task is None or self.failure is not None:
+            return False
+        pending, act = task
+        pending.began = time.monotonic()
+        self._running = pending
+        act()
+        with self._changed:
+            self._running = None
+            pending.is_complete = self.failure is None
+            self._changed.notify_all()
+        return True
+
+    def _run_on_library(self, operation: Operation) -> None:
+        if self._data is None:
+            assert self._library is not None
+            self._data = self._library()
+            if self.failure is not None:
+                return
+            self._data.connect(self._setup)
+        self._data.run(operation)

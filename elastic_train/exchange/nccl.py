@@ -1,0 +1,108 @@
+"""NCCL and RCCL in the calling process.
+
+An operation only enters a stream, and a missing member is not reported. So the communicator polls for the end of each
+operation, and stops when the group tells it to.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import ErrorType
+
+from elastic_train.exchange.communicator import ExchangeError, Operation, Setup
+
+Connect = Callable[[Setup], Any]
+"""Returns one of torch's backends, connected to all members on the thread's current device."""
+
+_c10d: Any = torch._C._distributed_c10d
+"""What it offers depends on torch's version and build."""
+_FIRST_PAUSE_S = 2e-5
+_LONGEST_PAUSE_S = 5e-4
+
+
+class NcclCommunicator:
+    """Works in place, on the device's memory."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self._backend: Any = None
+        self._aborted = threading.Event()
+
+    def connect(self, setup: Setup) -> None:
+        self._setup = setup
+        self._backend = self._connect(setup)
+
+    def run(self, operation: Operation) -> None:
+        backend = self._backend
+        self._check(backend)
+        work = operation.start(backend, self._setup.backstop)
+        # Only the stream waits here.
+        work.wait()
+        has_ended = torch.cuda.current_stream().record_event().query if operation.tensor.is_cuda else work.is_completed
+        pause_s = _FIRST_PAUSE_S
+        while not has_ended():
+            self._aborted.wait(pause_s)
+            self._check(backend)
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        # An aborted operation ends as well, with anything in its tensors.
+        self._check(backend)
+
+    def abort(self) -> None:
+        self._aborted.set()
+        backend, self._backend = self._backend, None
+        if backend is not None:
+            # The library's abort may block.
+            threading.Thread(target=backend.abort, name="exchange_abort", daemon=True).start()
+
+    def _check(self, backend: Any) -> None:
+        if self._aborted.is_set():
+            raise ExchangeError("the group was aborted")
+        if (error := backend.get_error()) != ErrorType.SUCCESS:
+            raise ExchangeError(f"the collective library reports {error}")
+
+
+def can_reconfigure() -> bool:
+    """Whether this torch has NCCL groups whose failure raises an error instead of ending the process."""
+    if not hasattr(_c10d, "ProcessGroupNCCL2"):
+        return False
+    return bool(_nccl2(dist.HashStore(), 0, 1, timedelta(seconds=1)).supports_reconfigure)
+
+
+def connect_reconfigurable(setup: Setup) -> Any:
+    """Connect torch's ``nccl2``. Each set-up gets a new backend: a backend keeps its store, whose host may die."""
+    store = setup.store("nccl", setup.timeout_s)
+    return reconfigured(_nccl2(store, setup.rank, setup.world, setup.backstop), store, setup)
+
+
+def reconfigured(backend: Any, store: dist.Store, setup: Setup) -> Any:
+    """Exchange the handles of a new reconfigurable backend, and connect it."""
+    store.set(f"handle/{setup.rank}", backend.get_reconfigure_handle())
+    options = _c10d.ReconfigureOptions()
+    # It names keys in the store, whose prefix is unique already.
+    options.uuid = 1
+    options.handles = [store.get(f"handle/{rank}").decode() for rank in range(setup.world)]
+    options.timeout = timedelta(seconds=setup.timeout_s)
+    backend.reconfigure(options).wait()
+    return backend
+
+
+def connect_classic(setup: Setup) -> Any:
+    """Connect torch's classic backend. It may hang here and its watchdog ends the process: only for ``isolated``."""
+    options = _c10d.ProcessGroupNCCL.Options()
+    options._timeout = setup.backstop
+    backend = _c10d.ProcessGroupNCCL(setup.store("nccl", setup.timeout_s), setup.rank, setup.world, options)
+    backend.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
+    return backend
+
+
+def _nccl2(store: dist.Store, rank: int, world: int, timeout: timedelta) -> Any:
+    options = _c10d.ProcessGroupNCCL2.Options()
+    options.enable_reconfigure = True
+    options._timeout = timeout
+    return _c10d.ProcessGroupNCCL2(store, rank, world, options)

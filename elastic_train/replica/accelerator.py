@@ -1,0 +1,89 @@
+"""What a rank makes sure of about its accelerator: that it is there, has room, and rounds as its peers' do."""
+
+from __future__ import annotations
+
+import platform
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.device import Device
+
+FREE_WITHIN_S = 30.0
+_LOOK_S = 0.1
+
+
+class AcceleratorMissing(RuntimeError):
+    """This host shows no accelerator, although the run is meant for them. Another host may."""
+
+
+def require_accelerator(config: RunConfig, device: Device, environ: Mapping[str, str]) -> None:
+    """Raise :class:`AcceleratorMissing` if this rank would train on the CPU by mistake."""
+    if device.kind == "cpu" and (source := _asked_for_by(config, environ)):
+        raise AcceleratorMissing(
+            f"{source} asks for accelerators, and torch {torch.__version__} sees none on {platform.node()}: "
+            "run `elastic-train doctor` there"
+        )
+
+
+def _asked_for_by(config: RunConfig, environ: Mapping[str, str]) -> str:
+    scheduler = config.scheduler
+    asks = {
+        "diloco.backend": config.diloco.backend == "nccl",
+        "scheduler.slurm.gpus_per_node": scheduler.kind == "slurm" and scheduler.slurm.gpus_per_node > 0,
+        "scheduler.slurm.gres": scheduler.kind == "slurm" and "gpu" in scheduler.slurm.gres,
+        "scheduler.skypilot.accelerators": scheduler.kind == "skypilot" and bool(scheduler.skypilot.accelerators),
+        "scheduler.kubernetes.resources": scheduler.kind == "kubernetes"
+        and any("gpu" in name for name in scheduler.kubernetes.resources),
+    }
+    # The launcher sets the variable when the kernel shows accelerators that this build of torch is made for.
+    for variable, build in (("CUDA_VISIBLE_DEVICES", torch.version.cuda), ("HIP_VISIBLE_DEVICES", torch.version.hip)):
+        asks[variable] = bool(build) and environ.get(variable, "").strip() not in ("", "-1")
+    return next((source for source, does in asks.items() if does), "")
+
+
+def rounding_of(config: DilocoConfig, device: Device) -> str:
+    """Name all that decides the last bit of an outer step here. The members of a quorum compare it."""
+    parts = [device.kind, platform.machine(), f"torch {torch.__version__}"]
+    if device.kind != "cpu" and (config.anchor_device == "device" or config.backend == "nccl"):
+        parts += [
+            f"capability {torch.cuda.get_device_capability()}",
+            f"runtime {torch.version.hip or torch.version.cuda}",
+        ]
+        if config.backend == "nccl":
+            parts.append(f"nccl {torch.cuda.nccl.version()}")  # type: ignore[no-untyped-call]
+    return ", ".join(parts)
+
+
+class MemoryNeed:
+    """How much device memory a rank took, kept in a file for its next incarnation.
+
+    A driver frees the memory of a killed process seconds after its end.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def record(self, size: int) -> None:
+        with suppress(OSError):
+            self._path.write_text(str(size))
+
+    def wait(self, free: Callable[[], int], within_s: float = FREE_WITHIN_S) -> bool:
+        """Wait until as many bytes are free as were recorded. Return False if they are not in time."""
+        try:
+            needed = int(self._path.read_text())
+        except (OSError, ValueError):
+            return True
+        deadline = time.monotonic() + within_s
+        while True:
+            # A full device has no room for the context that the question needs.
+            with suppress(RuntimeError):
+                if free() >= needed:
+                    return True
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(_LOOK_S)

@@ -1,0 +1,293 @@
+"""The guarantees of a group, with every library. CI runs these tests on each tested release of torch."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+import torch.distributed as dist
+
+from elastic_train.config import ConfigError
+from elastic_train.exchange import nccl
+from elastic_train.exchange.communicator import Collective, ExchangeError, Operation, Setup
+from elastic_train.exchange.group import Group
+from elastic_train.exchange.isolated import IsolatedCommunicator
+from elastic_train.exchange.libraries import accelerator_library, with_spare
+from elastic_train.store import open_store
+from scripts import nccl_like
+from tests.programs import running
+from tests.waiting import wait_until
+
+CPU = torch.device("cpu")
+NEVER_S = 3600.0
+"""A test whose operation waits for this bound fails by pytest's own."""
+DEADLY = partial(nccl_like.connect, reconfigurable=False)
+in_process = pytest.mark.parametrize("library", [None, nccl_like.library], ids=["gloo", "nccl_like"])
+
+
+@pytest.fixture(autouse=True)
+def surroundings(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=":")
+
+
+class Members:
+    def __init__(self, groups, pool):
+        self.groups, self.pool, self.store, self._numbers = groups, pool, open_store("127.0.0.1"), count()
+
+    def each(self, act):
+        return list(self.pool.map(act, range(len(self.groups)), self.groups))
+
+    def set_up(self, missing=0):
+        address, world = f"127.0.0.1:{self.store.port}/{next(self._numbers)}", len(self.groups) + missing
+        # As torchft names rank 1 of replicas with two ranks.
+        ranks = [2 * slot + 1 for slot in range(world)]
+        self.each(lambda rank, group: group.configure(address, "", rank, world, 0, 1, 2, ranks))
+
+    def check_sum(self):
+        assert self.each(lambda rank, group: total(group)) == [len(self.groups)] * len(self.groups)
+
+
+@contextmanager
+def members(world, library, **settings):
+    groups = [Group(**{"connect_s": 60.0, "timeout_s": NEVER_S, **settings}, library=library) for _ in range(world)]
+    with ThreadPoolExecutor(world) as pool:
+        try:
+            yield Members(list(groups), pool)
+        finally:
+            for group in groups:
+                group.abort()
+
+
+def run(group, *operation, **how):
+    made = Operation(*operation)
+    group.start(made, **how).wait()
+    return made.result
+
+
+def total(group, numel=4, **how):
+    return run(group, Collective.ALL_REDUCE, torch.ones(numel), **how)[0].item()
+
+
+def check_all_operations(rank, group):
+    assert total(group) == 2
+    for numel in (3, 100_000):
+        rows = run(group, Collective.ALL_GATHER, torch.full((numel,), rank + 1.0), torch.zeros(2, numel))
+        assert rows.sum(dim=1).tolist() == [numel, 2 * numel]
+    mine = torch.tensor([0, 1], dtype=torch.uint8) + 10 * rank
+    assert run(group, Collective.ALL_TO_ALL, mine, torch.empty_like(mine)).tolist() == [rank, 10 + rank]
+    assert run(group, Collective.SEND if rank else Collective.RECEIVE, mine, None, 1 - rank).tolist() == [10, 11]
+
+
+@in_process
+def test_results_are_complete_when_an_operation_returns(library):
+    with members(2, library) as both:
+        both.set_up()
+        both.each(check_all_operations)
+
+
+def test_metadata_never_touches_the_library():
+    with members(2, lambda: 1 / 0) as both:
+        both.set_up()
+        assert both.each(lambda rank, group: total(group, metadata=True)) == [2, 2]
+        with pytest.raises(ExchangeError, match="division by zero"):
+            total(both.groups[0])
+
+
+def test_a_member_that_never_comes_costs_one_set_up():
+    with members(1, None, connect_s=1.0) as alone:
+        with pytest.raises(ExchangeError, match="set-up of rank 0 of 2"):
+            alone.set_up(missing=1)
+        alone.set_up()
+        alone.check_sum()
+
+
+@in_process
+def test_a_silent_member_costs_the_timeout_and_the_next_group_works(library):
+    with members(2, library, timeout_s=2.0) as both:
+        both.set_up()
+        both.check_sum()
+        for _ in range(2):
+            with pytest.raises(ExchangeError, match="timed out after 2 s"):
+                total(both.groups[0])
+        assert both.groups[0].errored()
+        both.set_up()
+        both.check_sum()
+        assert not both.groups[0].errored()
+
+
+def test_a_library_that_hangs_in_its_set_up_is_left_and_closed_when_it_returns():
+    returns, closed = threading.Event(), threading.Event()
+
+    def connect(setup):
+        returns.wait()
+        backend = nccl_like.connect(setup)
+        backend.abort = closed.set
+        return backend
+
+    with members(1, partial(nccl.NcclCommunicator, connect), timeout_s=0.3) as alone:
+        alone.set_up()
+        with pytest.raises(ExchangeError, match="timed out"):
+            total(alone.groups[0])
+        returns.set()
+        assert closed.wait(60)
+
+
+@in_process
+def test_an_abort_inside_an_operation_ends_it_on_all_members(library):
+    with members(3, library) as three:
+        three.set_up()
+        three.check_sum()
+        started = [group.start(Operation(Collective.ALL_REDUCE, torch.ones(4))) for group in three.groups[:2]]
+        wait_until(lambda: all(pending.began for pending in started))
+        three.groups[0].abort()
+        for pending in started:
+            with pytest.raises(ExchangeError):
+                pending.wait()
+        three.set_up()
+        three.check_sum()
+
+
+@in_process
+def test_a_death_known_from_elsewhere_ends_the_operation(library):
+    reports = iter([{7}, {7, 1}])
+    with members(2, library, ended=lambda: next(reports, ())) as both:
+        both.set_up()
+        with pytest.raises(ExchangeError, match="replica 1 has ended"):
+            total(both.groups[0])
+
+
+VICTIM = """
+import sys, torch
+from elastic_train.exchange.communicator import Collective, Operation
+from elastic_train.exchange.group import Group
+from scripts import nccl_like
+group = Group(connect_s=60, timeout_s=60, library=nccl_like.library if sys.argv[2] == "True" else None)
+group.configure(sys.argv[1], "", 1, 2)
+while True:
+    group.start(Operation(Collective.ALL_REDUCE, torch.ones(1 << 22))).wait()
+"""
+
+
+@in_process
+def test_a_kill_between_large_operations_or_inside_one_is_noticed_at_once(library):
+    def reduce_for_ever():
+        while True:
+            sums.append(total(alone.groups[0], 1 << 22))
+
+    with members(1, library) as alone, running(VICTIM, f"127.0.0.1:{alone.store.port}/0", bool(library)) as victim:
+        alone.set_up(missing=1)
+        sums = []
+        reducing = alone.pool.submit(reduce_for_ever)
+        wait_until(lambda: sums)
+        victim.kill()
+        assert isinstance(reducing.exception(60), ExchangeError)
+        assert set(sums) == {2}
+
+
+@in_process
+def test_a_failed_sum_for_torchft_leaves_its_tensor_alone(library):
+    with members(2, library) as both:
+        both.set_up()
+        tensors = [torch.ones(2, 3).T for _ in range(2)]
+        both.each(lambda rank, group: group.allreduce([tensors[rank]], dist.AllreduceOptions()).wait())
+        work = both.groups[0].allreduce(tensors[:1], dist.AllreduceOptions())
+        both.groups[1].abort()
+        with pytest.raises(ExchangeError):
+            work.wait()
+        assert all((tensor == 2).all() for tensor in tensors)
+
+
+def test_a_library_in_its_own_process_dies_alone():
+    made = []
+
+    def library():
+        made.append(IsolatedCommunicator(DEADLY, CPU))
+        return made[-1]
+
+    with members(2, library) as both:
+        both.set_up()
+        both.each(check_all_operations)
+        made[0].process.kill()
+        errors = [str(done.exception(60)) for done in [both.pool.submit(total, group) for group in both.groups]]
+        assert all(error.startswith("all-reduce of rank") for error in errors)
+        assert any("process ended with status -9" in error for error in errors)
+        both.groups.pop()
+        both.set_up()
+        both.check_sum()
+    assert [communicator.process.wait(60) for communicator in made] == [-9] * 3
+
+
+HANGING_LIBRARY = """
+import sys, torch
+from elastic_train.exchange.communicator import Setup
+from elastic_train.exchange.isolated import IsolatedCommunicator
+from scripts import nccl_like
+communicator = IsolatedCommunicator(nccl_like.connect, torch.device("cpu"))
+print(communicator.process.pid, flush=True)
+communicator.connect(Setup(address=sys.argv[1], rank=0, world=2, connect_s=3600, timeout_s=3600))
+"""
+
+
+def test_a_hanging_library_ends_with_its_rank():
+    store = open_store("127.0.0.1")
+    with running(HANGING_LIBRARY, f"127.0.0.1:{store.port}/0") as rank:
+        library = psutil.Process(int(rank.stdout.readline()))
+        wait_until(store.num_keys)
+        rank.kill()
+        _, alive = psutil.wait_procs([library], timeout=30)
+        for process in alive:
+            process.kill()
+        assert not alive
+
+
+def test_the_next_communicator_is_made_before_it_is_needed():
+    numbers = count()
+    take = with_spare(lambda: next(numbers))
+    assert (take(), take(), next(numbers)) == (0, 1, 3)
+
+
+@pytest.mark.skipif(not hasattr(dist, "_reconfigure"), reason="this torch has no reconfigurable groups")
+def test_members_connect_torchs_reconfigurable_backends():
+    def connect(rank, group):
+        setup = Setup(address=f"127.0.0.1:{both.store.port}/0", rank=rank, world=2, connect_s=60, timeout_s=60)
+        store = setup.store("any", 60)
+        backend = dist.ProcessGroupGloo(store, rank, 2, timeout=timedelta(seconds=60), enable_reconfigure=True)
+        operation = Operation(Collective.ALL_GATHER, torch.tensor([rank]), torch.zeros(2, 1, dtype=torch.int64))
+        operation.start(nccl.reconfigured(backend, store, setup), setup.backstop).wait()
+        return operation.result.tolist(), backend
+
+    with members(2, None) as both:
+        assert [rows for rows, _ in both.each(connect)] == [[[0], [1]]] * 2
+
+
+@pytest.mark.skipif(bool(torch.version.hip), reason="on ROCm it depends on the build")
+def test_this_torch_is_asked_whether_it_can_reconfigure():
+    assert nccl.can_reconfigure() == (hasattr(dist, "_reconfigure") and dist.is_nccl_available())
+
+
+@pytest.mark.parametrize(
+    ("kind", "reconfigurable", "overlaps", "expected"),
+    [
+        ("cuda", True, False, nccl.NcclCommunicator),
+        ("cuda", True, True, IsolatedCommunicator),
+        ("rocm", True, False, nccl.NcclCommunicator),
+        ("rocm", False, False, IsolatedCommunicator),
+    ],
+)
+def test_the_library_runs_in_the_rank_only_where_that_is_safe(monkeypatch, kind, reconfigurable, overlaps, expected):
+    monkeypatch.setattr(nccl, "can_reconfigure", lambda: reconfigurable)
+    assert accelerator_library(kind, CPU, overlaps=overlaps).func is expected
+
+
+@pytest.mark.parametrize(("kind", "reason"), [("cpu", "needs an accelerator"), ("cuda", "install torch 2.14 or newer")])
+def test_nccl_is_refused_where_it_cannot_be_safe(monkeypatch, kind, reason):
+    monkeypatch.setattr(nccl, "can_reconfigure", lambda: False)
+    with pytest.raises(ConfigError, match=reason):
+        accelerator_library(kind, CPU)
