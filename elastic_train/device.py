@@ -10,12 +10,16 @@ import resource
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, Literal
 
 import torch
 
 Kind = Literal["cpu", "cuda", "rocm"]
+
+_CACHED_NUMEL = 1 << 19
+"""For each thread. Smaller pieces lose more in Python than they gain in the cache."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +76,19 @@ def fork_finds(expected: Device) -> bool:
     return expected.kind == "cpu" or visible is None or torch.cuda.device_count() == len(visible.split(","))
 
 
+def numa_node_of(device: torch.device, buses: Path = Path("/sys/bus/pci/devices")) -> int | None:
+    """Return the NUMA node next to an accelerator. None for a CPU, or if the kernel knows none."""
+    if device.type == "cpu":
+        return None
+    found: Any = torch.cuda.get_device_properties(device)
+    address = f"{found.pci_domain_id:04x}:{found.pci_bus_id:02x}:{found.pci_device_id:02x}.0"
+    try:
+        node = int((buses / address / "numa_node").read_text())
+    except (OSError, ValueError):
+        return None
+    return node if node >= 0 else None
+
+
 def page_lock(address: int, size: int) -> None:
     """Page-lock host memory of this process, whole pages, so that an accelerator copies from and to it at full speed.
 
@@ -92,6 +109,16 @@ def page_lock(address: int, size: int) -> None:
 def page_unlock(address: int) -> None:
     """Undo ``page_lock``, before the memory is unmapped."""
     torch.cuda.cudart().cudaHostUnregister(address)  # type: ignore[no-untyped-call]
+
+
+def cache_spans(tensor: torch.Tensor) -> list[slice]:
+    """Cut a flat float32 tensor so that each piece stays in the cores' caches through a chain of operations.
+
+    An accelerator takes it whole.
+    """
+    numel = tensor.numel()
+    size = _CACHED_NUMEL * torch.get_num_threads() if tensor.is_cpu else max(numel, 1)
+    return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
 
 
 def new_stream(device: torch.device) -> torch.cuda.Stream | None:

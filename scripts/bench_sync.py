@@ -6,12 +6,15 @@ import json
 import os
 import statistics
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 import psutil
 from rich.table import Table
 
+from elastic_train.planning.durations import Rates, sync_seconds
+from elastic_train.planning.traffic import sent_bytes
 from scripts.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 if TYPE_CHECKING:
@@ -78,9 +81,11 @@ def bench_sync(
     bytes           sent by one replica in one sync
     seconds_ratio   both divided by those without compression
     bytes_ratio
+    rates           nanoseconds a parameter of each stage by itself, at the middle size: what the dry run estimates with
+    estimate_ratio  that estimate, with these rates, divided by seconds
     relative_error  of the mean of all pseudo-gradients (normal noise, tokens as weights), against float64, in a first
                     sync, where no error of an earlier one is made good
-    growth_mib      how much the most memory that a process ever held grew after two rounds of warm-up; the long
+    growth_mib      how much the most memory that a process ever held grew after a round of warm-up; the long
                     case: how much the memory held grew from sync 200 to the last. Up to a bucket, it is what
                     glibc keeps of gloo's buffers; MALLOC_MMAP_THRESHOLD_=131072 in the environment forbids that,
                     at some cost in time
@@ -89,7 +94,8 @@ def bench_sync(
 
     With --json the last line has: cases (each with millions, replicas, methods, growth_mib), long (null if left out),
     rounds, bucket_mb, cores, load (of the machine before, 1 minute), failed (why the figures cannot be trusted, empty
-    if they can). It ends with two figures of the largest case with two replicas: ratio (a sync without compression
+    if they can), rates.
+    It ends with two figures of the largest case with two replicas: ratio (a sync without compression
     against plain sockets that carry its bytes each way at once, plain_s of the case) and int8_ratio (against none).
 
     Exit code 0: measured; 1: a case failed, or memory grew; 2: wrong use; 130: interrupted.
@@ -125,6 +131,11 @@ def bench_sync(
             figures["failed"] += grown(name, figures["long"]["growth_mib"], _LONG_BUCKET_BYTES)
         except (ReplicaFailed, MemoryError) as error:
             figures["failed"].append(f"{name}: {error}")
+    figures["rates"] = None
+    if figures["cases"] and not figures["failed"]:
+        rates = measure_rates(round(statistics.median_low(millions) * 1e6), rounds, bucket_mb * MIB)
+        figures["rates"] = asdict(rates)
+        predict(figures["cases"], rates, figures["cores"])
     figures |= headline(figures["cases"])
     if as_json:
         click.echo(json.dumps(figures))
@@ -144,8 +155,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
 
     with _replicas(count, numel, bucket_bytes) as replicas:
         errors = {method: replicas.check(method) for method in METHODS}
-        # Twice: only then does error feedback have all its memory.
-        warm = [replicas.sync(method) for _ in range(_WARM_UP_ROUNDS) for method in METHODS]
+        warm = [replicas.sync(method) for method in METHODS]
         syncs: dict[str, list[Sequence[TimedSync]]] = {method: [] for method in METHODS}
         plain_s = []
         for turn in range(rounds):
@@ -158,6 +168,32 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
         "methods": compare({method: method_figures(syncs[method], errors[method]) for method in METHODS}),
         "growth_mib": growth([[s.peak_rss for s in sync] for sync in (*warm, *measured)], since=len(warm) - 1),
     }
+
+
+def measure_rates(numel: int, rounds: int, bucket_bytes: int) -> Rates:
+    """Time each stage of a sync of two replicas by itself."""
+    from scripts.sync_replica import METHODS
+
+    with _replicas(2, numel, bucket_bytes) as replicas:
+        # A compression, so that error feedback has its memory.
+        for _ in range(_WARM_UP_ROUNDS):
+            replicas.sync(METHODS[1])
+        rows = [row for _ in range(rounds) for row in replicas.stages()]
+    took = {stage: round(statistics.median(row[stage] for row in rows), 2) for stage in rows[0]}
+    gloo = took["none"]
+    codecs = {method: round(took.pop(method) - gloo * sent_bytes(method, 2) / 4, 2) for method in METHODS}
+    return Rates(gloo=gloo, codecs=codecs, **took)
+
+
+def predict(cases: Sequence[Mapping[str, Any]], rates: Rates, cores: int) -> None:
+    """Add to each method what the dry run's estimate gives with those rates, divided by what was measured."""
+    for case in cases:
+        numel, count = round(case["millions"] * 1e6), case["replicas"]
+        for method, row in case["methods"].items():
+            estimate_s = sync_seconds(
+                numel, replicas=count, compression=method, cores=min(1, cores / count), rates=rates
+            )
+            row["estimate_ratio"] = round(estimate_s / row["seconds"], 2)
 
 
 def headline(cases: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
@@ -278,6 +314,10 @@ def _show(figures: Mapping[str, Any]) -> None:
         show_table(table)
     if figures["ratio"] is not None:
         click.echo(f"The largest sync of two replicas takes {figures['ratio']:.2f} times as long as plain sockets.")
+    if figures["rates"] is not None:
+        ratios = [row["estimate_ratio"] for case in figures["cases"] for row in case["methods"].values()]
+        click.echo(f"Nanoseconds a parameter: {json.dumps(figures['rates'])}")
+        click.echo(f"With them the dry run estimates {min(ratios):.2f} to {max(ratios):.2f} times the seconds above.")
     if figures["long"] is not None:
         long = figures["long"]
         click.echo(

@@ -191,7 +191,8 @@ def check_transfer(device: torch.device, size: int) -> dict[str, Any]:
     began = time.perf_counter()
     sections = fetched.snapshot.sections
     load_tensors(joiner.moments().items(), sections[INNER])
-    taken.load(sections[OUTER]["0.anchor"], sections[OUTER]["0.momentum"], carry=False)
+    taken.stage(sections[OUTER]["0.anchor"], sections[OUTER]["0.momentum"])
+    taken.adopt(carry=False)
     if device.type == "cuda":
         torch.cuda.synchronize(device)
     loaded_s = time.perf_counter() - began

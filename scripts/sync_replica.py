@@ -14,7 +14,8 @@ import resource
 import signal
 import socket
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
@@ -27,6 +28,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from elastic_train.diloco.buckets import CandidateWriter
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.flight import Contribution, Flown, Pilot
@@ -38,6 +40,8 @@ from elastic_train.diloco.weights import shares
 from elastic_train.diloco.wire import Wire
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import raw_bytes
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.replica.memory_files import MemoryFiles
 from scripts import children
 
 METHODS = ("none", "bf16", "int8", "int4")
@@ -144,6 +148,11 @@ class Replicas:
         """Seconds in which plain sockets carry the parameters' bytes from each replica to the next, all at once."""
         return max(self._ask("plain"))
 
+    def stages(self) -> list[dict[str, float]]:
+        """Return each replica's nanoseconds a parameter for each stage alone; for the reduction, by compression."""
+        self._ask("train")
+        return self._ask("stages")
+
     def end(self) -> None:
         """End all processes, whatever they do."""
         children.end(self.processes, self._ends)
@@ -225,7 +234,9 @@ class _Replica:
         sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
         # From zero, the first pseudo-gradient is what they lose, to the last bit.
         self._parameters = nn.ParameterList(torch.zeros(size) for size in sizes)
-        self._fragment = FlatFragment(self._parameters, device=_CPU, pin_memory=False)
+        memory = SharedMemory(*MemoryFiles().paths(1))
+        self._fragment = FlatFragment(self._parameters, device=_CPU, pin_memory=False, allocate=memory.allocate)
+        self._bucket_numel = bucket_bytes // 4
         # All compressions share it, because it is large. Each adds what another left, which costs the same.
         self._feedback = Feedback()
         self._wire = Wire(group)
@@ -260,6 +271,8 @@ class _Replica:
                 return self._train()
             case "plain", *_:
                 return self._plain_s()
+            case "stages", *_:
+                return self._stages()
             case "check", method:
                 return self._check(method)
             case "sync", method:
@@ -293,6 +306,26 @@ class _Replica:
             rss=psutil.Process().memory_info().rss,
             peak_rss=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
         )
+
+    def _stages(self) -> dict[str, float]:
+        fragment, rates = self._fragment, defaultdict[str, float](float)
+
+        def timed(stage: str, act: Callable[..., None], *arguments: Any, **settings: Any) -> None:
+            began = time.perf_counter_ns()
+            act(*arguments, **settings)
+            rates[stage] += (time.perf_counter_ns() - began) / fragment.numel
+
+        writer = CandidateWriter(_OUTER, fragment)
+        reducers = {method: Reducer(self._wire, make_codec(method)) for method in METHODS}
+        for at in range(0, fragment.numel, self._bucket_numel):
+            bucket = self._wire.buffer("bucket 0", min(self._bucket_numel, fragment.numel - at), torch.float32)
+            timed("pseudo_gradient", fragment.pseudo_gradient, bucket, at)
+            for method, reducer in reducers.items():
+                timed(method, reducer.reduce, bucket, self._weights, feedback=self._feedback, at=at)
+            timed("outer_step", writer.step, bucket, at)
+        self._feedback.abort()
+        timed("new_parameters", fragment.write_parameters)
+        return dict(rates)
 
     def _plain_s(self) -> float:
         with socket.create_server((_HOST, 0)) as server:

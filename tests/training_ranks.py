@@ -23,11 +23,27 @@ from torch.distributed.fsdp import FSDPModule
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import load_config
+from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.state import load_moments, moments
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.titan.warm_up import throw_away_step
 
 CONFIG = Path(__file__).parents[1] / "configs" / "llama3_tiny.toml"
 STEPS = 3
+
+
+def warm_up_as_a_joiner(trainer: Trainer) -> None:
+    """A throw-away step on weights that are NaN, and then the state of the start: it must leave no trace."""
+    shards = [local(p.detach()) for part in trainer.model_parts for p in part.parameters()]
+    weights = [shard.clone() for shard in shards]
+    for shard in shards:
+        shard.fill_(float("nan"))
+    throw_away_step(trainer)
+    assert moments(trainer)
+    load_moments(trainer, {name: tensor.new_zeros(tensor.shape) for name, tensor in moments(trainer).items()})
+    for shard, weight in zip(shards, weights, strict=True):
+        shard.copy_(weight)
 
 
 def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: Any) -> None:
@@ -40,6 +56,8 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     validation = {"validation.enable": "true", "validation.dataset": "stdlib", "validation.steps": "1"}
     config = load_config(CONFIG, given | validation | flags, {}).config
     trainer = Trainer(translate(config, slot=0, run_dir=Path(store).parent))
+    if ranks > 1:
+        warm_up_as_a_joiner(trainer)
     logged: dict[str, list[float]] = {"losses": [], "grad_norms": [], "evaluated": []}
 
     def log(step: int, loss: float, max_loss: float, grad_norm: float, extra_metrics: object = None) -> None:

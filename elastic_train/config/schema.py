@@ -208,12 +208,13 @@ class PeerCkptConfig:
 
     snapshots: PositiveInt = 2
     """Outer steps that a rank can be asked for at the same time, 1 or 2: with 1 a joiner must have the moments of the
-    inner optimizer within one interval, with 2 within two. Each costs the host memory of those moments."""
+    inner optimizer within one interval; with 2 within two, and a snapshot that is still being read is kept longer. Each
+    costs the host memory of those moments."""
 
     shared_memory: bool = True
     """Let a rank's host copies outlive its process in memory that its supervisor holds: if no peer has a newer outer
-    step, the next incarnation on that host takes its state from there and not over the network. So the memory of a
-    process that has ended is free again only when the next one has its state."""
+    step, the next incarnation on that host takes its state from there and not over the network. All incarnations
+    use the same pages, huge ones where Linux has them."""
 
     http_chunks: Count = 0
     """Parts in which torchft's transport fetches the state at the same time; 0: in one piece."""

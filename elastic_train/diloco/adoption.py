@@ -13,18 +13,16 @@ from dataclasses import dataclass
 
 from elastic_train.diloco.control import ControlGroup
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
-from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.flight import Contribution
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.ledger import Ledger, parts_of
+from elastic_train.diloco.ledger import Ledger
 from elastic_train.diloco.peers import NO_OFFER, Offer, Peers, by_slot
 from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_hash
 from elastic_train.diloco.trainee import Source, SyncJournal, Trainee
 from elastic_train.peer_ckpt.client import Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.hashing import hash_tensors
-from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.roll import Member
-from elastic_train.peer_ckpt.shards import combine
+from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -47,7 +45,7 @@ class Adoption:
         trainee: Trainee,
         journal: SyncJournal,
         timeout_s: float,
-        remains: Remains | None = None,
+        remains: Snapshot | None = None,
     ) -> None:
         """
         Args:
@@ -141,7 +139,6 @@ class Adoption:
         found = self._remember(offer)
         if found is not None:
             whole = self._take(found.snapshot)
-            self._give_back_remains()
             self._peers.released()
             self._journal.heal_finished(
                 found.witness,
@@ -152,8 +149,6 @@ class Adoption:
                 Source.MEMORY,
             )
         else:
-            # A transfer needs memory of its own.
-            self._give_back_remains()
             fetched = self._pull(offer, [INNER, OUTER])
             if fetched is None:
                 return None
@@ -187,10 +182,10 @@ class Adoption:
         if self._has_looked:
             return None
         self._has_looked = True
-        snapshot = None
-        if self._remains is not None:
-            snapshot = self._remains.find(offer.outer_step, offer.state_hash)
-        if not self._control.all(snapshot is not None):
+        snapshot, self._remains = self._remains, None
+        header = snapshot.header if snapshot is not None else {}
+        fits = (header.get("outer_step"), header.get("state_hash")) == (offer.outer_step, offer.state_hash)
+        if not self._control.all(fits):
             return None
         assert snapshot is not None
         self._trainee.alive()
@@ -199,7 +194,7 @@ class Adoption:
         if witness_slot == _NOBODY:
             logger.info("no peer is at outer step %d any more, which this host's memory has", offer.outer_step)
             return None
-        rank_hash = _proved(snapshot, self._ledger.fragments)
+        rank_hash = _proved(snapshot, self._ledger)
         self._trainee.alive()
         rows = self._control.gather([int(rank_hash is not None), rank_hash or 0])
         if not all(row[0] for row in rows) or combine([row[1] for row in rows]) != offer.state_hash:
@@ -207,19 +202,15 @@ class Adoption:
             return None
         return _Found(snapshot=snapshot, witness=witness_slot)
 
-    def _give_back_remains(self) -> None:
-        if self._remains is not None:
-            self._remains.give_back()
-            self._remains = None
-
     # -- a transfer --------------------------------------------------------------------------------------------------
 
     def _pull(self, offer: Offer, sections: Sequence[str]) -> Fetched | None:
         """Each rank's part of the state that is offered, proved to be that; what only one donor has is of the same one
         on all ranks."""
+        into = self._publication.make_room(sections)
         transfer = _Transfer(
             lambda: self._peers.fetch(
-                offer, sections, [OUTER], alive=self._trainee.alive, on_progress=self._journal.transferred
+                offer, sections, [OUTER], alive=self._trainee.alive, on_progress=self._journal.transferred, into=into
             )
         )
         # Who is through waits for the others, for as long as their transfers may take.
@@ -230,7 +221,7 @@ class Adoption:
         fetched, rank_hash, primary, moved_on = None, 0, (-1, -1), False
         try:
             fetched = transfer.result()
-            rank_hash = combine([part.hash() for part in parts_of(fetched.snapshot, self._ledger.fragments)])
+            rank_hash = self._ledger.stage(fetched.snapshot)
             primary = (fetched.primary.slot, fetched.primary.incarnation) if INNER in sections else primary
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             moved_on = isinstance(error, Unwanted)
@@ -245,10 +236,10 @@ class Adoption:
         return None
 
     def _put_in_place(self, snapshot: Snapshot, *, carried: Collection[int]) -> None:
-        # What this rank shows its own peers lies where the new state goes.
+        # What this rank shows its own peers is of the state that it gives up.
         for section in (INNER, OUTER):
             self._publication.retire(section)
-        self._ledger.adopt(snapshot, carried=carried)
+        self._ledger.adopt(snapshot.header, carried=carried)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -260,12 +251,12 @@ class _Found:
     """Slot that says so."""
 
 
-def _proved(snapshot: Snapshot, fragments: Sequence[FlatFragment]) -> int | None:
-    """The hash of this rank's outer state, if everything in the snapshot is what its header says; else None."""
+def _proved(snapshot: Snapshot, ledger: Ledger) -> int | None:
+    """Stage the outer state. Return its hash if everything in the snapshot is what its header says."""
     try:
-        rank_hash = combine([part.hash() for part in parts_of(snapshot, fragments)])
+        rank_hash = ledger.stage(snapshot)
         whole = combine([rank_hash, hash_tensors(snapshot.sections[INNER])])
-    except KeyError:
+    except (KeyError, StateMismatch):
         return None
     return rank_hash if whole == snapshot.header.get("whole_hash") else None
 

@@ -13,7 +13,7 @@ from functools import cache
 
 import torch
 
-from elastic_train.device import new_stream, side_stream
+from elastic_train.device import cache_spans, new_stream, side_stream
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.outer import OuterOptimizer
 from elastic_train.diloco.wire import Wire
@@ -83,10 +83,8 @@ class CandidateWriter:
         return combine(self._hashes)
 
     def step(self, bucket: torch.Tensor, start: int) -> None:
-        # A host takes so little at once that it stays in the cores' caches from the step to the hash.
-        at_once = _BLOCK * torch.get_num_threads() if self._candidate.anchor.is_cpu else bucket.numel()
-        for at in range(0, bucket.numel(), at_once):
-            self._step(bucket[at : at + at_once], start + at)
+        for span in cache_spans(self._candidate.anchor[start : start + bucket.numel()]):
+            self._step(bucket[span], start + span.start)
 
     def _step(self, mean: torch.Tensor, start: int) -> None:
         span = slice(start, start + mean.numel())

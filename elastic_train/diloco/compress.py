@@ -15,6 +15,7 @@ BLOCK = 128
 """Numbers that share one scale. Offsets that are multiples of it fall between encoded bytes for every codec."""
 
 _ALIGNMENT = 4
+_ALL = slice(0, None)
 
 
 class Scratch:
@@ -41,15 +42,19 @@ class Codec(ABC):
         """Bytes that ``numel`` numbers need: a multiple of 4."""
 
     @abstractmethod
-    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+    def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
         """Encode ``values``, float32 ``[n]``, into ``out``, uint8 ``[encoded_size(n)]``, 4-byte aligned.
 
+        Only ``span`` of them is encoded, which begins at a block and ends at one or at the end.
         Numbers that are not finite decode to numbers that are not finite, possibly with others of their block.
         """
 
     @abstractmethod
-    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
-        """Decode what ``encode`` gave into ``out``, float32 ``[n]``: the same bits on every device."""
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
+        """Decode what ``encode`` gave into ``out``, float32 ``[n]``: the same bits on every device.
+
+        If ``numel`` numbers were encoded, ``out`` gets those from ``at`` on, where a block begins.
+        """
 
 
 class Bfloat16(Codec):
@@ -61,12 +66,12 @@ class Bfloat16(Codec):
         return _aligned(2 * numel)
 
     @torch.no_grad()
-    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
-        out.view(torch.bfloat16)[: values.numel()].copy_(values)
+    def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
+        out.view(torch.bfloat16)[: values.numel()][span].copy_(values[span])
 
     @torch.no_grad()
-    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
-        out.copy_(encoded.view(torch.bfloat16)[: out.numel()])
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
+        out.copy_(encoded.view(torch.bfloat16)[at : at + out.numel()])
 
 
 class BlockQuantizer(Codec):
@@ -81,25 +86,30 @@ class BlockQuantizer(Codec):
         self._largest = 2 ** (bits - 1) - 1
         self._per_byte = 8 // bits
         self._values = Scratch(torch.float32)
+        self._padded = Scratch(torch.float32)
         self._halves = Scratch(torch.uint8)
 
     def encoded_size(self, numel: int) -> int:
         return 4 * _blocks(numel) + _aligned(-(-numel // self._per_byte))
 
     @torch.no_grad()
-    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+    def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
+        total, values = values.numel(), values[span]
         numel, count = values.numel(), _blocks(values.numel())
-        scales, numbers = self._parts(out, numel)
+        scales, numbers = self._parts(out, total, span.start, numel)
+        if numel % BLOCK:
+            whole = self._padded.take(count * BLOCK, values.device)
+            whole[:numel].copy_(values)
+            whole[numel:].zero_()
+            values = whole
         padded = self._values.take(count * BLOCK, values.device)
-        padded[:numel].copy_(values)
-        padded[numel:].zero_()
-        blocks = padded.view(count, BLOCK)
-        # The largest magnitude, eight times as fast as vector_norm finds it on the CPU.
-        torch.amax(blocks, dim=1, out=scales)
-        torch.maximum(scales.abs_(), torch.amin(blocks, dim=1).abs_(), out=scales)
+        given, blocks = values.view(count, BLOCK), padded.view(count, BLOCK)
+        # Magnitudes are ordered as their bits are, NaN last, and a CPU compares integers faster.
+        torch.amax(torch.abs(given, out=blocks).view(torch.int32), dim=1, out=scales.view(torch.int32))
         scales.div_(self._largest)
         # A block of zeros is divided by 1; the clamp is for scales so small that they are rounded themselves.
-        blocks.div_((scales + (scales == 0)).unsqueeze(1)).round_().clamp_(-self._largest, self._largest)
+        torch.div(given, (scales + (scales == 0)).unsqueeze(1), out=blocks)
+        blocks.round_().clamp_(-self._largest, self._largest)
         if self._per_byte == 1:
             numbers.view(torch.int8).copy_(padded[:numel])
         else:
@@ -107,9 +117,9 @@ class BlockQuantizer(Codec):
             numbers.copy_(pairs[:, 0].add_(pairs[:, 1], alpha=16)[: numbers.numel()])
 
     @torch.no_grad()
-    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
+        scales, numbers = self._parts(encoded, numel or out.numel(), at, out.numel())
         numel, whole = out.numel(), out.numel() // BLOCK
-        scales, numbers = self._parts(encoded, numel)
         if self._per_byte == 1:
             out.copy_(numbers.view(torch.int8))
         else:
@@ -121,10 +131,11 @@ class BlockQuantizer(Codec):
         if numel > whole * BLOCK:
             out[whole * BLOCK :].mul_(scales[whole])
 
-    def _parts(self, encoded: torch.Tensor, numel: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Scales, float32 ``[blocks]``, and the bytes of the numbers."""
-        start = 4 * _blocks(numel)
-        return encoded[:start].view(torch.float32), encoded[start : start - (-numel // self._per_byte)]
+    def _parts(self, encoded: torch.Tensor, total: int, at: int, numel: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Scales, float32 ``[blocks]``, and bytes of ``numel`` numbers from ``at`` on, out of ``total``."""
+        start = 4 * _blocks(total) + at // self._per_byte
+        scales = encoded[4 * _blocks(at) : 4 * _blocks(at + numel)].view(torch.float32)
+        return scales, encoded[start : start - (-numel // self._per_byte)]
 
 
 def make_codec(name: str) -> Codec | None:

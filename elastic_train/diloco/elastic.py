@@ -33,7 +33,7 @@ from elastic_train.diloco.engine import (
     Trained,
 )
 from elastic_train.diloco.flat import FlatFragment
-from elastic_train.diloco.flight import Contribution, Flight, Flown, Guarded, NonFiniteMean, Pilot
+from elastic_train.diloco.flight import Contribution, Flight, Flown, Guarded, NonFiniteMean, Pilot, StoredGradient
 from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.ledger import Ledger
 from elastic_train.diloco.lookout import ANXIOUS_S, CALM_S, Lookout
@@ -52,7 +52,6 @@ from elastic_train.diloco.wire import Wire
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.directory import Directory, RegistryUnreachable
-from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.roll import Member
 from elastic_train.peer_ckpt.shards import combine, hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -79,7 +78,6 @@ class ElasticEngine(OuterSync):
         trainee: Trainee,
         journal: SyncJournal,
         memory: SharedMemory | None = None,
-        remains: Remains | None = None,
     ) -> None:
         """
         Args:
@@ -88,7 +86,6 @@ class ElasticEngine(OuterSync):
             make_seat: makes the manager; from then on the replica heartbeats, and others wait for it.
             memory: where ``fragments`` lie and copies are made, for the next incarnation to find; None: in ordinary
                 memory.
-            remains: what the incarnation before has left there.
         """
         self._identity = identity
         self._config = config
@@ -129,7 +126,7 @@ class ElasticEngine(OuterSync):
             trainee=trainee,
             journal=journal,
             timeout_s=identity.transfers.timeout_s,
-            remains=remains,
+            remains=memory.remains if memory is not None else None,
         )
         self._agreement = Agreement(
             slot=identity.slot,
@@ -154,7 +151,8 @@ class ElasticEngine(OuterSync):
         self._voted: tuple[int, int, Contribution] | None = None
         """Outer step and hash of the last candidate that this replica voted for, and what it brought."""
         self._flight: Flight | None = None
-        self._stored: torch.Tensor | None = None
+        largest = max(fragment.numel for fragment in fragments)
+        self._stored = StoredGradient(self._wire, largest if config.overlap_steps else 0, memory)
         self._join_is_due = False
         self._fences = 0
         self._mismatches = 0
@@ -219,6 +217,7 @@ class ElasticEngine(OuterSync):
         return self._coming_back(healed)
 
     def before_optimizer(self) -> None:
+        self._stored.finish()
         self._publication.finish()
 
     def step_ended(self, trained: Trained) -> None:
@@ -243,7 +242,7 @@ class ElasticEngine(OuterSync):
 
     def _sync(self) -> Sync:
         # At the end of a run syncs follow each other without an inner step: what the last one left may still be copied.
-        self._publication.finish()
+        self.before_optimizer()
         ahead, self._ahead = self._ahead, None
         if ahead is not None and self._recall() and (caught_up := self._catch_up(Offer.of(ahead))) is not None:
             return self._coming_back(caught_up)
@@ -301,6 +300,7 @@ class ElasticEngine(OuterSync):
             fragment.write_parameters()
 
     def rewind(self) -> None:
+        self._stored.finish()
         self._come_down()
         snapshot = self._publication.newest
         self._contribution = self._voted = None
@@ -373,7 +373,7 @@ class ElasticEngine(OuterSync):
         """What this replica has to bring now, with one row for all its ranks."""
         interval = self._interval
         fragment = self._ledger.fragments[interval.fragment]
-        stored = self._store(fragment) if store else None
+        stored = self._stored.begin(fragment) if store else None
         ranks = self._control.gather([int(fragment.is_finite()), _bits(interval.loss), _bits(interval.grad_norm)])
         row = Row(
             outer_step=self.outer_step,
@@ -411,19 +411,9 @@ class ElasticEngine(OuterSync):
         sound = fragment.is_finite() if mine.stored is None else bool(torch.isfinite(mine.stored.sum()))
         self._contribution = replace(mine, row=replace(mine.row, finite=self._control.all(sound)))
 
-    def _store(self, fragment: FlatFragment) -> torch.Tensor:
-        """The pseudo-gradient as it is now, in a buffer that is made once: one fragment is in flight at a time."""
-        if self._stored is None or self._stored.numel() < fragment.numel:
-            largest = max(fragment.numel for fragment in self._ledger.fragments)
-            self._stored = torch.empty(
-                largest, dtype=torch.float32, device=self._wire.device, pin_memory=self._wire.pin_memory
-            )
-        stored = self._stored[: fragment.numel]
-        fragment.pseudo_gradient(stored)
-        return stored
-
     def _attempt(self, mine: Contribution) -> Flown:
         assert self._pilot is not None
+        self._stored.finish()
         self._publication.retire_candidate_of(self._ledger.fragments[mine.fragment])
         return self._pilot.fly(mine, self._feedback[mine.fragment])
 

@@ -27,7 +27,7 @@ class OuterState:
     anchor: torch.Tensor
     momentum: torch.Tensor
     hash_blocks: BlockHash = host_blocks
-    """The one that suits the device on which the run keeps its anchors, also for a copy elsewhere."""
+    """The one that suits the device on which the run keeps its anchors."""
 
     def hash(self) -> int:
         """Signed 64-bit hash of both."""
@@ -43,13 +43,20 @@ class FlatFragment:
     """The parameters of one fragment, as a flat range of numbers, and their outer state."""
 
     def __init__(
-        self, module: nn.Module, *, device: torch.device, pin_memory: bool, allocate: Allocate | None = None
+        self,
+        module: nn.Module,
+        *,
+        device: torch.device,
+        pin_memory: bool,
+        allocate: Allocate | None = None,
+        blank: bool = False,
     ) -> None:
         """
         Args:
             device: where anchor and momentum live.
             pin_memory: page-lock them, if they live on the host of an accelerator.
             allocate: gives them their memory, if they live on the host; None: it is ordinary memory.
+            blank: write nothing into that memory, where a joiner may find the state of its last incarnation.
         """
         named = list(module.named_parameters())
         self._views = [local(parameter.detach()) for _, parameter in named]
@@ -61,17 +68,25 @@ class FlatFragment:
         self.numel = self._starts.pop()
         self.parameter_device = self._views[0].device if self._views else device
         self.pin_memory = pin_memory
-        pin = pin_memory and device.type == "cpu"
+        self._device = device
+        self._allocate = allocate if device.type == "cpu" else None
+        self.committed = self.new_state()
+        self.candidate = self.new_state()
+        if not blank:
+            self.read_parameters(self.committed.anchor)
+            self.committed.momentum.zero_()
+
+    def new_state(self) -> OuterState:
+        """Return memory for an outer state of this fragment, with any content."""
+        on_host = self._device.type == "cpu"
 
         def flat() -> torch.Tensor:
-            if allocate is not None and device.type == "cpu":
-                return allocate((self.numel,), torch.float32).zero_()
-            return torch.zeros(self.numel, dtype=torch.float32, device=device, pin_memory=pin)
+            if self._allocate is not None:
+                return self._allocate((self.numel,), torch.float32)
+            pin = self.pin_memory and on_host
+            return torch.zeros(self.numel, dtype=torch.float32, device=self._device, pin_memory=pin)
 
-        hash_blocks = host_blocks if device.type == "cpu" else device_blocks
-        self.committed = OuterState(anchor=flat(), momentum=flat(), hash_blocks=hash_blocks)
-        self.candidate = OuterState(anchor=flat(), momentum=flat(), hash_blocks=hash_blocks)
-        self.read_parameters(self.committed.anchor)
+        return OuterState(anchor=flat(), momentum=flat(), hash_blocks=host_blocks if on_host else device_blocks)
 
     @torch.no_grad()
     def read_parameters(self, out: torch.Tensor, start: int = 0) -> None:
@@ -112,21 +127,27 @@ class FlatFragment:
             else:
                 view[piece].copy_(anchor)
 
-    @torch.no_grad()
-    def load(self, anchor: torch.Tensor, momentum: torch.Tensor, *, carry: bool) -> None:
-        """Take over a peer's outer state. ``carry`` keeps what this rank has learned since its own anchor.
+    def stage(self, anchor: torch.Tensor, momentum: torch.Tensor) -> None:
+        """Make a peer's outer state the candidate. What was received there is not copied.
 
         Raises:
-            StateMismatch: another size; nothing was taken over.
+            StateMismatch: another size.
         """
         if anchor.shape != (self.numel,) or momentum.shape != (self.numel,):
             raise StateMismatch(f"a fragment of {self.numel} numbers cannot take {tuple(anchor.shape)}")
+        for target, source in ((self.candidate.anchor, anchor), (self.candidate.momentum, momentum)):
+            if target.data_ptr() != source.data_ptr():
+                target.copy_(source)
+
+    @torch.no_grad()
+    def adopt(self, *, carry: bool) -> None:
+        """Take over what was staged. ``carry`` keeps what this rank has learned since its own anchor."""
         if carry:
             for view, at, piece in self._pieces(0, self.numel):
                 span = slice(at, at + piece.stop - piece.start)
-                view[piece].add_((anchor[span] - self.committed.anchor[span].to("cpu")).to(view.device, view.dtype))
-        self.committed.anchor.copy_(anchor)
-        self.committed.momentum.copy_(momentum)
+                moved = self.candidate.anchor[span] - self.committed.anchor[span]
+                view[piece].add_(moved.to(view.device, view.dtype))
+        self.swap()
         if not carry:
             self.write_parameters()
 
@@ -148,7 +169,15 @@ class FlatFragment:
 
 
 def flatten(
-    fragments: Sequence[nn.Module], *, device: torch.device, pin_memory: bool, allocate: Allocate | None = None
+    fragments: Sequence[nn.Module],
+    *,
+    device: torch.device,
+    pin_memory: bool,
+    allocate: Allocate | None = None,
+    blank: bool = False,
 ) -> list[FlatFragment]:
     """The fragments in the order in which they sync; arguments as for each of them."""
-    return [FlatFragment(fragment, device=device, pin_memory=pin_memory, allocate=allocate) for fragment in fragments]
+    return [
+        FlatFragment(fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank)
+        for fragment in fragments
+    ]

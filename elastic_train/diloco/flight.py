@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -23,6 +24,7 @@ from elastic_train.diloco.quorum import Formed, QuorumCount, QuorumSeat
 from elastic_train.diloco.reduce import Feedback, Reducer
 from elastic_train.diloco.weights import shares
 from elastic_train.diloco.wire import Wire
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 logger = logging.getLogger(__name__)
 
@@ -194,6 +196,37 @@ class Pilot:
             raise NonFiniteMean("the average of the pseudo-gradients is not finite")
         if counts:
             flown.candidate = writer.hash
+
+
+class StoredGradient:
+    """The pseudo-gradient of a sync that runs beside the inner steps. One fragment is in flight at a time.
+
+    It is computed beside the next forward and backward pass, which only read the parameters.
+    """
+
+    def __init__(self, wire: Wire, numel: int, memory: SharedMemory | None = None) -> None:
+        if memory is not None and wire.device.type == "cpu":
+            self._buffer = memory.allocate((numel,), torch.float32)
+        else:
+            # Written once, so that no peer waits for its pages in the first sync.
+            self._buffer = torch.zeros(numel, dtype=torch.float32, device=wire.device, pin_memory=wire.pin_memory)
+        self._thread = ThreadPoolExecutor(1, "pseudo_gradient")
+        self._computing: Future[None] | None = None
+
+    def begin(self, fragment: FlatFragment) -> torch.Tensor:
+        """Return the tensor that holds it once ``finish`` has returned. The parameters must not change until then."""
+        stored = self._buffer[: fragment.numel]
+
+        def compute() -> None:
+            with side_stream(fragment.parameter_device if stored.is_cpu else stored.device):
+                fragment.pseudo_gradient(stored)
+
+        self._computing = self._thread.submit(compute)
+        return stored
+
+    def finish(self) -> None:
+        if self._computing is not None:
+            self._computing.result()
 
 
 class Flight:

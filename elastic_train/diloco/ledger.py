@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from elastic_train.diloco.control import ControlGroup
-from elastic_train.diloco.flat import FlatFragment, OuterState
+from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.publication import OUTER
 from elastic_train.diloco.quorum import QuorumCount
 from elastic_train.peer_ckpt.shards import combine
@@ -35,6 +34,7 @@ class Ledger:
         self.retired: tuple[int, ...] = ()
         """Slots given up for good, as far as all who took part in a commit knew of them."""
         self._hashes = [fragment.committed.hash() for fragment in fragments]
+        self._staged: list[int] = []
         self.state_hash = combine([row[0] for row in control.gather([self.rank_hash])])
         """Of the whole replica's state now, the same on all replicas."""
 
@@ -68,17 +68,24 @@ class Ledger:
         self.history[outer_step] = state_hash
         self.history = dict(list(self.history.items())[-_HISTORY:])
 
-    def adopt(self, snapshot: Snapshot, *, carried: Collection[int]) -> None:
-        """Put a peer's outer state in the place of this rank's; ``carried`` fragments keep what they have learned.
+    def stage(self, snapshot: Snapshot) -> int:
+        """Make the outer state of a snapshot the candidates, and return the hash of what they hold then.
 
         Raises:
             StateMismatch: the sizes differ.
+            KeyError: it has another number of fragments.
         """
-        parts = parts_of(snapshot, self.fragments)
-        for index, (fragment, part) in enumerate(zip(self.fragments, parts, strict=True)):
-            fragment.load(part.anchor, part.momentum, carry=index in carried)
-        header = snapshot.header
-        self._hashes = [fragment.committed.hash() for fragment in self.fragments]
+        tensors = snapshot.sections[OUTER]
+        for index, fragment in enumerate(self.fragments):
+            fragment.stage(tensors[f"{index}.anchor"], tensors[f"{index}.momentum"])
+        self._staged = [fragment.candidate.hash() for fragment in self.fragments]
+        return combine(self._staged)
+
+    def adopt(self, header: Mapping[str, Any], *, carried: Collection[int]) -> None:
+        """Put what was staged in the place of this rank's state; ``carried`` fragments keep what they have learned."""
+        for index, fragment in enumerate(self.fragments):
+            fragment.adopt(carry=index in carried)
+        self._hashes, self._staged = self._staged, []
         self.state_hash = header["state_hash"]
         self.history = {int(step): state for step, state in header["history"].items()}
         self.members = [(slot, incarnation) for slot, incarnation in header["members"]]
@@ -96,16 +103,3 @@ class Ledger:
             "retired": self.retired,
             "quorum_count": self.count.to_list(),
         }
-
-
-def parts_of(snapshot: Snapshot, fragments: Sequence[FlatFragment]) -> list[OuterState]:
-    """The outer state of each fragment in a peer's snapshot.
-
-    Raises:
-        KeyError: it has another number of fragments.
-    """
-    tensors = snapshot.sections[OUTER]
-    return [
-        replace(fragment.committed, anchor=tensors[f"{index}.anchor"], momentum=tensors[f"{index}.momentum"])
-        for index, fragment in enumerate(fragments)
-    ]

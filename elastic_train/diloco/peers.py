@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from elastic_train.diloco.doubt import Answer
-from elastic_train.peer_ckpt.client import Donor, Fetched, PeerClient, TransferFailed
+from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.peer_ckpt.roll import Member
 
@@ -217,6 +217,7 @@ class Peers:
         *,
         alive: Callable[[], None],
         on_progress: Progress = lambda received, total, donors: None,
+        into: Destination | None = None,
     ) -> Fetched:
         """This rank's part of the state that is offered.
 
@@ -252,6 +253,7 @@ class Peers:
             replace=others,
             on_progress=lambda received, total, given: on_progress(received, total, by_slot(given)),
             alive=alive,
+            destination=into,
         )
 
     def taken(self, fetched: Fetched) -> None:

@@ -3,20 +3,25 @@
 Anchor and momentum are shown where they lie, for they change only when a later outer step is computed into the
 memory of an earlier one. The inner optimizer's moments change with every inner step: they are copied beside the
 forward and backward pass, and the optimizer waits for the copy.
+
+One snapshot that a peer is still reading is kept beyond its time: newer moments go to another shelf, and the outer step
+is computed into spare memory.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from elastic_train.device import side_stream
-from elastic_train.diloco.flat import FlatFragment
+from elastic_train.diloco.flat import FlatFragment, OuterState
 from elastic_train.diloco.trainee import Trainee
+from elastic_train.peer_ckpt.client import Destination
 from elastic_train.peer_ckpt.hashing import hash_tensors
+from elastic_train.peer_ckpt.layout import Place
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -67,6 +72,8 @@ class Publication:
         self._on_shown = on_shown
         self._shelves = [_Shelf() for _ in range(snapshots)]
         self._shown: list[Snapshot] = []
+        self._kept: Snapshot | None = None
+        self._spares: dict[FlatFragment, OuterState] = {}
         self._thread: threading.Thread | None = None
         self._copied = threading.Event()
         self._is_shown = threading.Event()
@@ -80,7 +87,7 @@ class Publication:
                 and the hash of rank_hash and the moments, are added.
         """
         self.settle()
-        shelf = self._shelves.pop(0)
+        shelf = self._shelves.pop(1 if self._is_kept(self._shelves[0].snapshot) else 0)
         self._shelves.append(shelf)
         self._clear(shelf)
         whole = {**header, "extra": self._trainee.counters()}
@@ -120,11 +127,49 @@ class Publication:
     def retire_candidate_of(self, fragment: FlatFragment) -> None:
         """The candidate of ``fragment`` is about to be written: older snapshots may show its memory."""
         self.settle()
+        candidate = fragment.candidate
         for snapshot in self._shown:
-            held = snapshot.sections[OUTER].values()
-            if any(tensor is fragment.candidate.anchor for tensor in held):
+            if not any(tensor is candidate.anchor for tensor in snapshot.sections[OUTER].values()):
+                continue
+            if fragment.candidate is candidate and self._is_kept(snapshot):
+                fragment.candidate = self._spares.get(fragment) or fragment.new_state()
+                self._spares[fragment] = candidate
+            else:
                 self._give_up(snapshot, OUTER)
         self._shown = [snapshot for snapshot in self._shown if not snapshot.is_retired(OUTER)]
+
+    def make_room(self, sections: Collection[str]) -> Destination:
+        """Return where a peer's state is received without new memory: in the candidates and the oldest shelf."""
+        candidates: dict[str, torch.Tensor] = {}
+        for index, fragment in enumerate(self._fragments):
+            self.retire_candidate_of(fragment)
+            candidates[f"{index}.anchor"] = fragment.candidate.anchor
+            candidates[f"{index}.momentum"] = fragment.candidate.momentum
+        shelf = self._shelves[0]
+        if INNER in sections or shelf.mirrors:
+            self._clear(shelf)
+
+        def destination(place: Place) -> torch.Tensor:
+            if place.section == INNER:
+                return self._buffer(shelf.moments, place.name, place.shape, place.dtype)
+            candidate = candidates.get(place.name)
+            if candidate is None or (candidate.shape, candidate.dtype) != (place.shape, place.dtype):
+                return torch.empty(place.shape, dtype=place.dtype)
+            return candidate if candidate.is_cpu else self._buffer(shelf.mirrors, place.name, place.shape, place.dtype)
+
+        return destination
+
+    def _is_kept(self, snapshot: Snapshot | None) -> bool:
+        """Decide whether a snapshot stays although its memory is due to be written."""
+        if self._kept is not None and (self._kept.is_retired(OUTER) or not self._kept.is_being_read):
+            for section in (INNER, OUTER):
+                self._give_up(self._kept, section)
+            self._kept = None
+        if snapshot is None or snapshot.is_retired(OUTER) or len(self._shelves) == 1:
+            return False
+        if self._kept is None and snapshot.is_being_read:
+            self._kept = snapshot
+        return snapshot is self._kept
 
     def _clear(self, shelf: _Shelf) -> None:
         """Its memory is about to be written."""
@@ -181,17 +226,21 @@ class Publication:
         return inner, outer
 
     def _host_copy(self, buffers: dict[str, torch.Tensor], name: str, tensor: torch.Tensor) -> torch.Tensor:
-        """``tensor`` copied into the host buffer of that name, which is made once."""
-        buffer = buffers.get(name)
-        if buffer is None or buffer.shape != tensor.shape or buffer.dtype != tensor.dtype:
-            buffer = buffers[name] = self._allocate(tensor)
-        return buffer.copy_(tensor)
+        return self._buffer(buffers, name, tuple(tensor.shape), tensor.dtype).copy_(tensor)
 
-    def _allocate(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Host memory for one like that."""
-        if self._memory is not None:
-            return self._memory.allocate(tuple(tensor.shape), tensor.dtype)
-        return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.device.type == "cuda")
+    def _buffer(
+        self, buffers: dict[str, torch.Tensor], name: str, shape: tuple[int, ...], dtype: torch.dtype
+    ) -> torch.Tensor:
+        """Return the host buffer of that name, which is made once."""
+        if name not in buffers or (buffers[name].shape, buffers[name].dtype) != (shape, dtype):
+            fragment = self._fragments[0]
+            # A new thread would lock the pages through the first accelerator, and make a context there.
+            with side_stream(fragment.parameter_device, after_main=False):
+                if self._memory is not None:
+                    buffers[name] = self._memory.allocate(shape, dtype)
+                else:
+                    buffers[name] = torch.empty(shape, dtype=dtype, pin_memory=fragment.pin_memory)
+        return buffers[name]
 
 
 def whole_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import torch
 
+from elastic_train.device import cache_spans
 from elastic_train.diloco.compress import BLOCK, Codec, Scratch
 from elastic_train.diloco.wire import Wire
 
@@ -65,17 +66,15 @@ class Residual:
         self._held: dict[int, torch.Tensor] = {}
         self._free: dict[int, torch.Tensor] = {}
 
-    def add_to(self, values: torch.Tensor, at: int) -> None:
-        """Add what the last committed sync lost to ``values``, float32 ``[n]``, the bucket at offset ``at``."""
-        if at in self._kept:
-            values.add_(self._kept[at])
+    def kept(self, at: int) -> torch.Tensor | None:
+        """Return what the last committed sync lost of the bucket at offset ``at``."""
+        return self._kept.get(at)
 
-    def hold(self, errors: torch.Tensor, at: int) -> None:
-        """Keep a copy of ``errors``, float32 ``[n]``, until ``commit`` or ``abort``."""
-        buffer = self._held.pop(at, None)
-        if buffer is None:
-            buffer = self._free.pop(at, None)
-        self._held[at] = errors.clone() if buffer is None else buffer.copy_(errors)
+    def held(self, at: int, like: torch.Tensor) -> torch.Tensor:
+        """Return the memory for what this sync loses of that bucket. It counts from ``commit`` on."""
+        if at not in self._held:
+            self._held[at] = self._free.pop(at) if at in self._free else torch.empty_like(like)
+        return self._held[at]
 
     def commit(self) -> None:
         """What was held back replaces what was kept of the same buckets."""
@@ -104,8 +103,6 @@ class Reducer:
         """``codec`` is this reducer's own; None sends float32."""
         self._wire = wire
         self._codec = codec
-        self._padded = Scratch(torch.float32)
-        self._sum = Scratch(torch.float32)
         self._decoded = Scratch(torch.float32)
 
     @torch.no_grad()
@@ -146,70 +143,55 @@ class Reducer:
             if wire.world > 1:
                 wire.all_reduce(bucket)
             return
-        if feedback is not None:
-            feedback.sent.add_to(bucket, at)
+        sent, summed = (feedback.sent, feedback.summed) if feedback is not None else (None, None)
         if wire.world == 2:
-            self._reduce_by_gather(self._codec, bucket, weights, feedback, at)
-        else:
-            self._reduce_by_parts(self._codec, bucket, weights, feedback, at)
-
-    def _reduce_by_gather(
-        self, codec: Codec, bucket: torch.Tensor, weights: Sequence[float], feedback: Feedback | None, at: int
-    ) -> None:
-        wire, size = self._wire, codec.encoded_size(bucket.numel())
-        outgoing = wire.buffer("outgoing", size, torch.uint8)
-        codec.encode(bucket, outgoing)
-        if feedback is not None:
-            self._subtract(codec, outgoing, bucket)
-            feedback.sent.hold(bucket, at)
-        incoming = wire.buffer("incoming", wire.world * size, torch.uint8).view(wire.world, size)
-        wire.all_gather(outgoing, out=incoming)
-        self._add_up(codec, incoming, weights, bucket)
-
-    def _reduce_by_parts(
-        self, codec: Codec, bucket: torch.Tensor, weights: Sequence[float], feedback: Feedback | None, at: int
-    ) -> None:
-        wire, numel = self._wire, bucket.numel()
-        # Whole blocks, so that every part begins at a block; the last parts may be partly or all padding.
-        part = -(-numel // (wire.world * BLOCK)) * BLOCK
-        size = codec.encoded_size(part)
-        padded = self._padded.take(wire.world * part, wire.device)
-        padded[:numel].copy_(bucket)
-        padded[numel:].zero_()
-        parts = padded.view(wire.world, part)
-        outgoing = wire.buffer("outgoing", wire.world * size, torch.uint8).view(wire.world, size)
-        incoming = wire.buffer("incoming", wire.world * size, torch.uint8).view(wire.world, size)
-        for values, encoded in zip(parts, outgoing, strict=True):
-            codec.encode(values, encoded)
-            if feedback is not None:
-                self._subtract(codec, encoded, values)
-        if feedback is not None:
-            feedback.sent.hold(padded[:numel], at)
+            outgoing, incoming = self._buffers(self._codec.encoded_size(bucket.numel()), 1)
+            self._encode(self._codec, bucket, bucket.numel(), outgoing, sent, at)
+            wire.all_gather(outgoing[0], out=incoming)
+            self._add_up(self._codec, incoming, weights, bucket)
+            return
+        # Every part begins at a block. The last ones may be short or empty.
+        size = -(-bucket.numel() // (wire.world * BLOCK)) * BLOCK
+        parts = [bucket[rank * size : (rank + 1) * size] for rank in range(wire.world)]
+        outgoing, incoming = self._buffers(self._codec.encoded_size(size), wire.world)
+        self._encode(self._codec, bucket, size, outgoing, sent, at)
         wire.all_to_all(outgoing.view(-1), out=incoming.view(-1))
-        total = self._sum.take(part, wire.device)
-        self._add_up(codec, incoming, weights, total)
-        if feedback is not None:
-            feedback.summed.add_to(total, at)
-        codec.encode(total, outgoing[0])
-        if feedback is not None:
-            self._subtract(codec, outgoing[0], total)
-            feedback.summed.hold(total, at)
+        self._add_up(self._codec, incoming, weights, parts[wire.rank])
+        self._encode(self._codec, parts[wire.rank], size, outgoing[:1], summed, at)
         wire.all_gather(outgoing[0], out=incoming)
-        for values, encoded in zip(parts, incoming, strict=True):
-            codec.decode(encoded, values)
-        bucket.copy_(padded[:numel])
+        for part, encoded in zip(parts, incoming, strict=True):
+            for span in cache_spans(part):
+                self._codec.decode(encoded, part[span], span.start, part.numel())
 
-    def _subtract(self, codec: Codec, encoded: torch.Tensor, values: torch.Tensor) -> None:
-        """Leave in ``values`` what their encoding lost."""
-        decoded = self._decoded.take(values.numel(), values.device)
-        codec.decode(encoded, decoded)
-        values.sub_(decoded)
+    def _buffers(self, size: int, sent: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return rows of ``size`` bytes: ``sent`` outgoing ones, and an incoming one for each member."""
+        wire = self._wire
+        outgoing = wire.buffer("outgoing", sent * size, torch.uint8).view(sent, size)
+        return outgoing, wire.buffer("incoming", wire.world * size, torch.uint8).view(wire.world, size)
+
+    def _encode(
+        self, codec: Codec, values: torch.Tensor, size: int, rows: torch.Tensor, residual: Residual | None, at: int
+    ) -> None:
+        """Encode ``size`` of ``values`` into each row, with the errors of the last sync, and hold back the new ones."""
+        kept, held = (residual.kept(at), residual.held(at, values)) if residual is not None else (None, None)
+        for number, row in enumerate(rows):
+            part = values[number * size : (number + 1) * size]
+            for span in cache_spans(part):
+                piece, place = part[span], slice(number * size + span.start, number * size + span.stop)
+                if kept is not None:
+                    piece.add_(kept[place])
+                codec.encode(part, row, span)
+                if held is not None:
+                    lost = held[place]
+                    codec.decode(row, lost, span.start, part.numel())
+                    torch.sub(piece, lost, out=lost)
 
     def _add_up(self, codec: Codec, encoded: torch.Tensor, weights: Sequence[float], out: torch.Tensor) -> None:
         """Sum over the members of weight times what row i of ``encoded`` says, into ``out``."""
-        out.zero_()
-        for row, weight in zip(encoded, weights, strict=True):
-            if weight > 0:
-                decoded = self._decoded.take(out.numel(), out.device)
-                codec.decode(row, decoded)
-                out.add_(decoded, alpha=weight)
+        rows = [(row, weight) for row, weight in zip(encoded, weights, strict=True) if weight > 0]
+        for span in cache_spans(out):
+            total = out[span].zero_()
+            decoded = self._decoded.take(total.numel(), out.device)
+            for row, weight in rows:
+                codec.decode(row, decoded, span.start, out.numel())
+                total.add_(decoded, alpha=weight)

@@ -56,7 +56,7 @@ def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
 
 
 def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Iterator[Finding]:
-    """The host's memory, for all ranks that share it and one replica that comes back."""
+    """The host's memory, for all ranks that share it and one replica that serves a slow peer."""
     if config is None:
         return
     here = config.scheduler.kind in ON_THIS_MACHINE
@@ -64,9 +64,9 @@ def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Itera
     orchestrator = config.orchestrator
     ranks = orchestrator.procs_per_replica // orchestrator.hosts_per_replica
     on_host = memory.on_host + (memory.on_device if here and not probe.accelerators else 0)
-    needed = ranks * (config.replicas_per_host * on_host + memory.joining)
+    needed = ranks * (config.replicas_per_host * on_host + memory.spare)
     remedy = (
-        "lower peer_ckpt.snapshots to 1, set recovery.standby = false or peer_ckpt.shared_memory = false, use more "
+        "lower peer_ckpt.snapshots to 1, set recovery.standby = false, use more "
         "hosts for a replica, or fewer replicas on a host"
     )
     if not here:

@@ -71,6 +71,11 @@ def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | No
     yield ok(", ".join(_counted(seen)))
     if config is None:
         return
+    if config.diloco.backend == "nccl" and probe.cuda and not probe.reconfigurable:
+        yield error(
+            f'diloco.backend = "nccl" needs reconfigurable NCCL groups, which torch {probe.torch} lacks',
+            'install torch 2.14 or newer with NCCL 2.28 or newer, or use "gloo"',
+        )
     orchestrator = config.orchestrator
     if here:
         try:

@@ -44,6 +44,8 @@ class Probe:
     """The same for ROCm."""
     collectives: str = ""
     """Version of NCCL, or of RCCL; empty: torch has none."""
+    reconfigurable: bool = False
+    """Whether torch has NCCL groups that survive the death of a member."""
     accelerators: tuple[Accelerator, ...] = ()
 
     @property
@@ -92,6 +94,8 @@ def _main() -> None:
 def _torch() -> dict[str, Any]:
     import torch
 
+    from elastic_train.exchange.nccl import can_reconfigure
+
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     properties = [torch.cuda.get_device_properties(number) for number in range(count)]
     collectives = torch.cuda.nccl.version() if count else ()  # type: ignore[no-untyped-call]
@@ -100,6 +104,7 @@ def _torch() -> dict[str, Any]:
         "cuda": torch.version.cuda or "",
         "rocm": torch.version.hip or "",
         "collectives": ".".join(map(str, collectives)),
+        "reconfigurable": bool(count) and can_reconfigure(),
         "accelerators": [{"name": each.name, "memory": each.total_memory} for each in properties],
     }
 

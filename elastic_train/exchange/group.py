@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from queue import SimpleQueue
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -98,7 +99,7 @@ class Group:
         failure = self._generation.failure if self._generation is not None else None
         return None if failure is None else ExchangeError(failure)
 
-    def allreduce(self, tensors: Sequence[torch.Tensor], options: dist.AllreduceOptions) -> _Sum:
+    def allreduce(self, tensors: Sequence[torch.Tensor], options: Any) -> _Sum:
         """Start a sum for torchft's DiLoCo, whose tensors lie on any device and are used again after a failure."""
         (tensor,) = tensors
         assert options.reduceOp == dist.ReduceOp.SUM, "torchft divides the sum by itself"

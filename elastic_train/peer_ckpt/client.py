@@ -11,7 +11,7 @@ import torch
 from elastic_train.peer_ckpt.request import Connection, RequestFailed, ask
 from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.peer_ckpt.transfer import (
-    Allocate,
+    Destination,
     Donor,
     Fetched,
     OnProgress,
@@ -21,7 +21,10 @@ from elastic_train.peer_ckpt.transfer import (
     Unwanted,
 )
 
-__all__ = ["Allocate", "Donor", "Fetched", "PeerClient", "TransferFailed", "Unwanted"]
+__all__ = ["Allocate", "Destination", "Donor", "Fetched", "PeerClient", "TransferFailed", "Unwanted"]
+
+Allocate = Callable[[tuple[int, ...], torch.dtype], torch.Tensor]
+"""Returns a contiguous host tensor of that shape, with any content."""
 
 _STREAMS = 2
 """Connections to a donor: while the parts of one are checked, those of the other arrive."""
@@ -83,8 +86,9 @@ class PeerClient:
         on_progress: OnProgress = _unseen,
         alive: Callable[[], None] = lambda: None,
         into: Allocate = _on_host,
+        destination: Destination | None = None,
     ) -> Fetched:
-        """The state after an outer step, from all donors that have it, into new host tensors.
+        """The state after an outer step, from all donors that have it, into host tensors.
 
         A donor is given up when it cannot be reached, says nothing for too long, sends what is damaged, writes the
         memory anew, has other tensors than the first that answered, or has gone past that outer step. One that has
@@ -105,6 +109,7 @@ class PeerClient:
                 place can become less again: when the primary is replaced.
             alive: the same; what it raises ends the transfer.
             into: called in this thread for the memory of each tensor.
+            destination: replaces ``into``, and is told section and name of the tensor as well.
 
         Raises:
             Unwanted: all donors have gone past that outer step.
@@ -124,7 +129,7 @@ class PeerClient:
             timeout_s=timeout_s,
             idle_s=idle_s,
             streams=streams,
-            into=into,
+            into=destination or (lambda place: into(place.shape, place.dtype)),
             channel_device=self._channel_device,
         )
         return transfer.run(donors, replace, on_progress, alive)

@@ -15,6 +15,7 @@ import xxhash
 from elastic_train.peer_ckpt.shards import combine, local, raw_bytes
 
 BLOCK_BYTES = 1 << 19
+_WORTH_A_THREAD = 4
 _AT_ONCE = 64
 """Blocks that are copied from an accelerator, or multiplied on it, in one operation."""
 
@@ -23,10 +24,12 @@ BlockHash = Callable[[torch.Tensor], list[int]]
 
 
 def host_blocks(tensor: torch.Tensor) -> list[int]:
-    """xxh3 of a host tensor, on the cores that are this rank's."""
+    """xxh3 of a host tensor, on this rank's cores; of a large one, on all that the process may use."""
     content = raw_bytes(tensor)
     blocks = [content[start : start + BLOCK_BYTES] for start in range(0, len(content), BLOCK_BYTES)]
     threads = min(torch.get_num_threads(), len(blocks))
+    if len(blocks) > threads:
+        threads = max(threads, min(len(os.sched_getaffinity(0)), len(blocks) // _WORTH_A_THREAD))
     if threads < 2:
         return _hash_each(blocks)
     share = -(-len(blocks) // threads)

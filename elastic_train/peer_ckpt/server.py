@@ -114,7 +114,7 @@ class PeerServer:
     def publish(self, snapshot: Snapshot) -> None:
         """Serve this under its outer step from now on, beside the last ones that are not retired as a whole.
 
-        Transfers of those that are not kept go on until their sections are retired.
+        An older one stays as long as it is being read.
 
         Raises:
             ValueError: its header has no outer step.
@@ -127,7 +127,8 @@ class PeerServer:
                 for shown in self._shown
                 if _outer_step(shown) < outer_step and not all(map(shown.is_retired, shown.sections))
             ]
-            self._shown = [*older, snapshot][-self._keep :]
+            every = [*older, snapshot]
+            self._shown = [shown for shown in every if shown in every[-self._keep :] or shown.is_being_read]
             self._changed.notify_all()
 
     def close(self) -> None:

@@ -74,7 +74,7 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
     """Take over what a peer's :func:`export_optimizer` gave.
 
     State tensors of a parameter's shape become tensors of its kind (device, sharding); others, such as a step
-    counter, are cloned as they are.
+    counter, are cloned as they are. Moments that the optimizer has already are overwritten in place.
 
     Raises:
         StateMismatch: another number of parameters, or shapes that differ; nothing was taken over.
@@ -83,6 +83,7 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
     if len(owned) != len(source):
         raise StateMismatch(f"the optimizer has {len(owned)} parameters, the peer's {len(source)}")
     states: list[dict[str, Any]] = []
+    copies: list[tuple[torch.Tensor, torch.Tensor]] = []
     for (group, parameter), entries in zip(owned, source, strict=True):
         counters_on_device = group.get("fused") or group.get("capturable")
         state: dict[str, Any] = {}
@@ -93,11 +94,15 @@ def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]
             elif value.dim() == 0 and shape != value.shape:
                 state[key] = value.to(parameter.device if counters_on_device else "cpu", copy=True)
             elif value.shape == shape:
-                state[key] = torch.zeros_like(parameter, dtype=value.dtype)
-                local(state[key]).copy_(value)
+                own = optimizer.state.get(parameter, {}).get(key)
+                fits = isinstance(own, torch.Tensor) and (own.shape, own.dtype) == (parameter.shape, value.dtype)
+                state[key] = own if fits else torch.empty_like(parameter, dtype=value.dtype)
+                copies.append((local(state[key]), value))
             else:
                 raise StateMismatch(f"optimizer state {key} has shape {tuple(value.shape)}, not {tuple(shape)}")
         states.append(state)
+    for target, value in copies:
+        target.copy_(value)
     for (_, parameter), state in zip(owned, states, strict=True):
         if state:
             optimizer.state[parameter] = state

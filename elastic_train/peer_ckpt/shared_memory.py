@@ -2,6 +2,9 @@
 
 The memory is a file without a name, which the supervisor of the rank made and holds (``replica.memory_files``). The
 rank maps it and lets its tensors lie in it. A part of it can also be sent without a copy, for it has a descriptor.
+
+All incarnations of a rank use the same file, so its pages are made once. Allocations follow each other from its start:
+the same sizes in the same order get the same places.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ import torch
 
 from elastic_train.device import host_memory, page_lock
 from elastic_train.peer_ckpt.layout import Place
-from elastic_train.peer_ckpt.memory_index import ALIGN, HEAD_BYTES, Index, clear_index, write_index
+from elastic_train.peer_ckpt.memory_index import ALIGN, HEAD_BYTES, Index, clear_index, read_index, write_index
+from elastic_train.peer_ckpt.pages import HUGE_PAGE, address_of, make_huge_pages, make_pages, map_aligned, prefer_node
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -38,20 +42,21 @@ class FilePlace:
 
 
 class SharedMemory:
-    """The memory of one rank in one incarnation. What was allocated stays so until the file goes."""
+    """One incarnation's view of its rank's memory. Nothing that was allocated is freed before the file goes."""
 
-    def __init__(self, path: str, *, pin: bool = False, room: int | None = None) -> None:
+    def __init__(self, path: str, *, pin: bool = False, node: int | None = None, room: int | None = None) -> None:
         """
         Args:
-            path: of the file, which must be empty, as ``/proc/<pid>/fd/<n>``.
+            path: of the file, as ``/proc/<pid>/fd/<n>``.
             pin: page-lock what is allocated, for copies from and to an accelerator.
+            node: the NUMA node that new pages should come from.
             room: the most that can be allocated, in bytes; None: as much as the machine has memory.
 
         Raises:
             OSError: it cannot be opened or mapped.
         """
         self._pin = pin
-        self._end = HEAD_BYTES
+        self._end = self._made = HEAD_BYTES
         self._chunk = range(0)
         self._kept: Snapshot | None = None
         self._full = False
@@ -59,14 +64,17 @@ class SharedMemory:
         """Descriptor."""
         weakref.finalize(self, os.close, self.file)
         # Mapped once and for all, so that a tensor's place is known from its address; only what is allocated exists.
-        self._size = HEAD_BYTES + _up(host_memory() if room is None else room, mmap.PAGESIZE)
-        os.ftruncate(self.file, self._size)
+        self._size = HEAD_BYTES + _up(host_memory() if room is None else room, HUGE_PAGE)
+        self._map = map_aligned(self.file, self._size)
+        self._address = address_of(self._map)
+        if node is not None and not prefer_node(self._map, node):
+            logger.info("shared memory cannot be bound to NUMA node %d", node)
         # So that clearing the index needs no memory that might not be there.
         os.posix_fallocate(self.file, 0, mmap.PAGESIZE)
-        self._map = mmap.mmap(self.file, self._size)
-        # A dump of the process would make all of it exist.
-        self._map.madvise(mmap.MADV_DONTDUMP)
-        self._address = torch.frombuffer(self._map, dtype=torch.uint8, count=1).data_ptr()
+        self.remains = self._read_remains()
+        """The last snapshot of the incarnation before, if it left one. New tensors lie over it, and nothing of it is
+        trusted: check its hashes before use."""
+        clear_index(self.file)
 
     def allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         """A contiguous host tensor whose content does not matter; of ordinary memory where there is no room left."""
@@ -78,7 +86,7 @@ class SharedMemory:
                 logger.warning("no room for %d bytes in shared memory, so it is ordinary memory: %s", size, error)
             self._full = True
             return torch.empty(shape, dtype=dtype, pin_memory=self._pin)
-        return tensor_at(self._map, start, shape, dtype)
+        return self._tensor_at(start, shape, dtype)
 
     def locate(self, tensor: torch.Tensor) -> FilePlace | None:
         """Where a contiguous tensor lies in the file; None if it does not."""
@@ -115,6 +123,26 @@ class SharedMemory:
             clear_index(self.file)
             self._kept = None
 
+    def _read_remains(self) -> Snapshot | None:
+        try:
+            if (index := read_index(self.file)) is None:
+                return None
+            sections = {
+                section: {name: self._tensor_at(start, place.shape, place.dtype) for name, (place, start) in at.items()}
+                for section, at in index.sections.items()
+            }
+            return Snapshot(index.header, sections)
+        except ValueError as error:
+            logger.warning("what an earlier incarnation left in memory is of no use: %s", error)
+            return None
+
+    def _tensor_at(self, start: int, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        """The tensor whose bytes begin at ``start``, which is a multiple of ``ALIGN``; it keeps the mapping alive."""
+        size = math.prod(shape) * dtype.itemsize
+        if size == 0:
+            return torch.empty(shape, dtype=dtype)
+        return torch.frombuffer(self._map, dtype=torch.uint8, count=size, offset=start).view(dtype).view(shape)
+
     def _take(self, size: int) -> int:
         """Room for so many bytes; where it begins. Raises OSError."""
         if size > _SMALL:
@@ -131,8 +159,12 @@ class SharedMemory:
         start, size = self._end, _up(size, mmap.PAGESIZE)
         if start + size > self._size:
             raise OSError(f"{self._size - start} bytes are left")
-        # Without it a page that is not there any more would end the process when it is touched.
-        os.posix_fallocate(self.file, start, size)
+        if (stop := _up(start + size, HUGE_PAGE)) > self._made:
+            if not make_huge_pages(self._map[self._made : stop]):
+                # Without it a page that is not there any more would end the process when it is touched.
+                os.posix_fallocate(self.file, self._made, stop - self._made)
+            make_pages(self._map[self._made : stop])
+            self._made = stop
         self._end += size
         if self._pin:
             try:
@@ -143,23 +175,15 @@ class SharedMemory:
         return start
 
 
-def open_memory(path: str, *, pin: bool) -> SharedMemory | None:
+def open_memory(path: str, *, pin: bool, node: int | None = None) -> SharedMemory | None:
     """The memory at that path (""; there is none); None where it cannot be used, which is logged."""
     if not path:
         return None
     try:
-        return SharedMemory(path, pin=pin)
+        return SharedMemory(path, pin=pin, node=node)
     except (OSError, ValueError) as error:
         logger.warning("no shared memory for what this rank keeps on its host, so it is ordinary memory: %s", error)
         return None
-
-
-def tensor_at(memory: mmap.mmap, start: int, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
-    """The tensor whose bytes begin at ``start``, which is a multiple of ``ALIGN``; it keeps the mapping alive."""
-    size = math.prod(shape) * dtype.itemsize
-    if size == 0:
-        return torch.empty(shape, dtype=dtype)
-    return torch.frombuffer(memory, dtype=torch.uint8, count=size, offset=start).view(dtype).view(shape)
 
 
 def _up(size: int, step: int) -> int:

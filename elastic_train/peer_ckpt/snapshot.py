@@ -7,13 +7,18 @@ section before it writes, and whoever is reading that section at the time is cut
 from __future__ import annotations
 
 import json
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Any
 
 import torch
+
+_BETWEEN_PARTS_S = 1.0
+"""A peer that asks for no further part within this time has finished, or is gone."""
 
 
 class Retired(Exception):
@@ -47,6 +52,7 @@ class Snapshot:
         self._guard = threading.Lock()
         self._retired: set[str] = set()
         self._readers: dict[object, tuple[str, Callable[[], None]]] = {}
+        self._read_at = -math.inf
 
     @property
     def header(self) -> Mapping[str, Any]:
@@ -56,6 +62,11 @@ class Snapshot:
     def sections(self) -> Mapping[str, Mapping[str, torch.Tensor]]:
         """Tensors by section and name. For the snapshot's owner: others go through ``reading``."""
         return self._sections
+
+    @property
+    def is_being_read(self) -> bool:
+        """Whether a peer is in the middle of a transfer of it."""
+        return bool(self._readers) or time.monotonic() - self._read_at < _BETWEEN_PARTS_S
 
     def is_retired(self, section: str) -> bool:
         """Whether the memory of that section may hold something else by now."""
@@ -100,4 +111,5 @@ class Snapshot:
             yield tensors
         finally:
             with self._guard:
+                self._read_at = time.monotonic()
                 del self._readers[reader]

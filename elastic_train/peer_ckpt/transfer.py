@@ -22,7 +22,7 @@ from urllib.parse import urlencode
 
 import torch
 
-from elastic_train.peer_ckpt.layout import Layout, LayoutError
+from elastic_train.peer_ckpt.layout import Layout, LayoutError, Place
 from elastic_train.peer_ckpt.manifest import read_manifest
 from elastic_train.peer_ckpt.parts import Part
 from elastic_train.peer_ckpt.request import Connection, RequestFailed
@@ -80,8 +80,8 @@ Replace = Callable[[Collection[Donor]], Sequence[Donor]]
 OnProgress = Callable[[int, int, Mapping[Donor, int]], None]
 """Given the bytes that are in place, those of everything (0: not known yet), and what each donor gave of them."""
 
-Allocate = Callable[[tuple[int, ...], torch.dtype], torch.Tensor]
-"""A contiguous host tensor of that shape, whose content does not matter."""
+Destination = Callable[[Place], torch.Tensor]
+"""Returns the contiguous host tensor into which that one is received."""
 
 
 class _Work:
@@ -101,13 +101,13 @@ class _Work:
         """Whether everything is in place."""
         return not self.sections or (self.layout is not None and not self.missing and not self.in_flight)
 
-    def begin(self, layout: Layout, allocate: Allocate) -> None:
+    def begin(self, layout: Layout, into: Destination) -> None:
         """Let parts be taken, into new tensors or into those of an earlier beginning."""
         if self.layout is None or self.layout.places != layout.places:
             # The old ones go first: there is never room for two.
             self.tensors = {section: {} for section in self.sections}
             for place in layout.places:
-                tensor = allocate(place.shape, place.dtype)
+                tensor = into(place)
                 if (tuple(tensor.shape), tensor.dtype) != (place.shape, place.dtype):
                     raise ValueError(
                         f"{place.section}/{place.name} cannot be received into {tensor.dtype}{list(tensor.shape)}"
@@ -154,7 +154,7 @@ class Transfer:
         timeout_s: float,
         idle_s: float,
         streams: int,
-        into: Allocate,
+        into: Destination,
         channel_device: torch.device | None = None,
     ) -> None:
         """

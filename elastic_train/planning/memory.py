@@ -53,8 +53,8 @@ class Memory:
 
     device: tuple[Item, ...]
     host: tuple[Item, ...]
-    joining: int
-    """Bytes more on the host, at most, from the restart of its replica until that has its state."""
+    spare: int
+    """Bytes more on the host, at most, once it has kept a snapshot for a slow peer."""
 
     @property
     def on_device(self) -> int:
@@ -89,7 +89,7 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
         ),
         *([Item(what="standby", size=_STANDBY_BYTES * config.recovery.standbys)] if config.recovery.standby else []),
     )
-    return Memory(device=device, host=host, joining=_joining(config, share))
+    return Memory(device=device, host=host, spare=_spare(config, share))
 
 
 def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
@@ -196,9 +196,7 @@ def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
         yield Item(what="error feedback", size=2 * _OUTER_BYTES * share.numel + summed)
 
 
-def _joining(config: RunConfig, share: Share) -> int:
-    if config.diloco.engine == "torchft":
-        return 0
-    received = 2 * _OUTER_BYTES + 2 * _OUTER_BYTES + 2 * _BYTES[config.training.dtype]
-    left_behind = 2 * _OUTER_BYTES + 2 * _BYTES[config.training.dtype] if config.peer_ckpt.shared_memory else 0
-    return (received + left_behind) * share.numel
+def _spare(config: RunConfig, share: Share) -> int:
+    """An anchor on the accelerator is shown by a copy, so keeping that takes nothing more."""
+    keeps = config.diloco.engine == "elastic" and config.peer_ckpt.snapshots > 1
+    return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0

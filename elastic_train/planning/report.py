@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
 from elastic_train.config import RunConfig
 from elastic_train.observe import words
+from elastic_train.planning.durations import ACCELERATOR_TFLOPS, interval_seconds, sync_seconds
 from elastic_train.planning.memory import Item
 from elastic_train.planning.plan import RunPlan
 from elastic_train.planning.requests import Request
 from elastic_train.planning.traffic import seconds
 
 _LINKS_GBIT_S = (25, 100, 400)
-"""Of a host, for times that somebody can compare."""
+"""Of a host, for times that can be compared."""
+_COMMON_GBIT_S = 10
+"""What every cluster is taken to have."""
+_CORES = (1, 4, 16)
 
 
 def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) -> list[str]:
@@ -78,9 +83,9 @@ def _memory(plan: RunPlan) -> Iterator[str]:
     yield from _items(memory.device)
     yield f"memory of a rank on its host, estimated: {words.size(memory.on_host)}"
     yield from _items(memory.host)
-    if memory.joining:
-        yield f"  {words.size(memory.joining):>9}  more at most, while its replica comes back"
-    of_host = (memory.on_host + memory.joining) * max(len(ranks) for ranks in plan.allocations[0].ranks)
+    if memory.spare:
+        yield f"  {words.size(memory.spare):>9}  more at most, once a slow peer has read its state"
+    of_host = (memory.on_host + memory.spare) * max(len(ranks) for ranks in plan.allocations[0].ranks)
     yield f"  a host needs up to {words.size(of_host)} for each replica, or part of one, that is on it"
 
 
@@ -98,11 +103,37 @@ def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     if traffic.sync_host:
         yield f"  the host of one replica needs {_times(traffic.sync_host)}"
     if config.diloco.engine == "elastic":
+        yield f"  a rank works on it for {_sync_times(config, plan)}"
         yield (
             f"a replica that comes back takes {words.size(traffic.state_replica)} from its peers, beside their training"
         )
         hosts = config.orchestrator.hosts_per_replica
         yield f"  its host needs {_times(traffic.state_replica // hosts)}"
+        if config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
+            yield from _late_state(config, traffic.state_replica // hosts)
+
+
+def _sync_times(config: RunConfig, plan: RunPlan) -> str:
+    diloco = config.diloco
+    estimate = partial(
+        sync_seconds,
+        plan.share.numel // diloco.fragments,
+        replicas=config.orchestrator.replicas,
+        compression=diloco.compression,
+        gloo=diloco.backend != "nccl",
+    )
+    times = ", ".join(f"{words.seconds(estimate(cores=cores))} with {_count(cores, 'core')}" for cores in _CORES)
+    return f"{times}, at the rates of a Xeon at 2.0 GHz"
+
+
+def _late_state(config: RunConfig, size: int) -> Iterator[str]:
+    interval_s = interval_seconds(config)
+    needed_gbit_s = seconds(size, 1) / (2 * interval_s)
+    if needed_gbit_s > _COMMON_GBIT_S:
+        yield (
+            f"  warning: below {needed_gbit_s:.0f} Gbit/s it cannot arrive within two intervals (each "
+            f"{words.seconds(interval_s)} at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): raise diloco.sync_every there"
+        )
 
 
 def _times(size: int) -> str:

@@ -51,7 +51,11 @@ def seconds(size: int, gbit_s: float) -> float:
     return 8 * size / (gbit_s * 1e9)
 
 
+def sent_bytes(compression: str, replicas: int) -> float:
+    """Return the bytes that a rank sends in a sync for each parameter."""
+    return 2 * _ENCODED_BYTES[compression] * (replicas - 1) / replicas
+
+
 def _sync(config: RunConfig, share: Share) -> int:
-    diloco, replicas = config.diloco, config.orchestrator.replicas
-    number = _ENCODED_BYTES[diloco.compression]
-    return int(2 * number * share.numel / diloco.fragments * (replicas - 1) / replicas)
+    diloco = config.diloco
+    return int(sent_bytes(diloco.compression, config.orchestrator.replicas) * share.numel / diloco.fragments)

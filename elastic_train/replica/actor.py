@@ -423,10 +423,9 @@ class ReplicaActor(Actor):
         await self._end_processes()
         if not incarnation.joining or self._last_cause not in _OUTSIDE_OF_THE_STATE:
             # What it starts from lies elsewhere, or may be what the last incarnation failed of.
-            self._memory.close()
+            self._memory.forget()
         if keeps_memory(incarnation.config):
-            self._memory.renew(len(incarnation.ranks))
-            incarnation = replace(incarnation, memory=self._memory.paths, remains=self._memory.remains)
+            incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
         self._incarnation = incarnation
         self._warning = asyncio.Event()
         self._witness = Witness(incarnation)

@@ -8,6 +8,7 @@ latest, and no limit of a mounted file system applies.
 from __future__ import annotations
 
 import logging
+import mmap
 import os
 
 from elastic_train.config import RunConfig
@@ -21,48 +22,27 @@ def keeps_memory(config: RunConfig) -> bool:
 
 
 class MemoryFiles:
-    """One file per rank for the present incarnation, and those that the one before has left."""
+    """One file per rank, for all its incarnations on this host."""
 
     def __init__(self) -> None:
-        self._present: list[int] = []
-        self._remains: list[int] = []
+        self._files: list[int] = []
 
-    def renew(self, ranks: int) -> None:
-        """Make new files for an incarnation, once no process of the one before is left.
-
-        What that one has left is kept, and what is older goes; but one that never used its files has not looked at
-        what it had either, so that stays.
-        """
-        if any(os.fstat(file).st_size for file in self._present):
-            self._present, self._remains = self._remains, self._present
-        _close(self._present)
+    def paths(self, ranks: int) -> tuple[str, ...]:
+        """Return the files by rank, which the first call makes. Empty if there can be none."""
         try:
-            for rank in range(ranks):
-                self._present.append(os.memfd_create(f"elastic_train rank {rank}", os.MFD_CLOEXEC))
+            for rank in range(len(self._files), ranks):
+                self._files.append(os.memfd_create(f"elastic_train rank {rank}", os.MFD_CLOEXEC))
         except OSError as error:
             logger.warning("no shared memory for the ranks of this replica: %s", error)
-            _close(self._present)
+            self.close()
+        return tuple(f"/proc/{os.getpid()}/fd/{file}" for file in self._files)
 
-    @property
-    def paths(self) -> tuple[str, ...]:
-        """Of the present incarnation's files, by rank; empty if there are none."""
-        return _paths(self._present)
-
-    @property
-    def remains(self) -> tuple[str, ...]:
-        """Of the files that an earlier one has left."""
-        return _paths(self._remains)
+    def forget(self) -> None:
+        """Keep the pages, but let no incarnation find a state in them: an index of zeros names none."""
+        for file in self._files:
+            os.pwrite(file, bytes(mmap.PAGESIZE), 0)
 
     def close(self) -> None:
-        """Give all of them up."""
-        _close(self._present)
-        _close(self._remains)
-
-
-def _paths(files: list[int]) -> tuple[str, ...]:
-    return tuple(f"/proc/{os.getpid()}/fd/{file}" for file in files)
-
-
-def _close(files: list[int]) -> None:
-    while files:
-        os.close(files.pop())
+        """Give the memory back."""
+        while self._files:
+            os.close(self._files.pop())

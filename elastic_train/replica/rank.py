@@ -53,8 +53,6 @@ class Incarnation:
     """Files in which the host copies of the ranks on this host outlive them, in their order; empty: they do not."""
     place: str = ""
     """Name of its part of another host, that nobody had before; empty: it runs on the controller's own."""
-    remains: tuple[str, ...] = ()
-    """Those of an earlier incarnation on this host; empty: there are none."""
 
     @property
     def host(self) -> str:

@@ -55,6 +55,7 @@ from elastic_train.replica.rank import Incarnation, rank_log_path
 from elastic_train.replica.titan.lr import lr_step, set_lr_step
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.titan.warm_up import needs_warm_up, throw_away_step
 from elastic_train.replica.watch.beacon import Beacon, Phase
 from elastic_train.replica.weights.loading import load_weights
 from elastic_train.store import open_store
@@ -181,7 +182,7 @@ class ElasticTrainer(Trainer):
         self._group = self._make_group()
         self._engine: OuterSync | None = None
         for optimizer in self.optimizers:
-            optimizer.register_step_pre_hook(lambda *_: self.engine.before_optimizer())
+            optimizer.register_step_pre_hook(self._before_optimizer)
         faults.abort_groups = self._abort_groups
         faults.poison = self._poison
         faults.flip_bit = self._flip_bit
@@ -220,8 +221,7 @@ class ElasticTrainer(Trainer):
         """
         self.beacon.moved(Phase.BUILD)
         if self.incarnation.joining:
-            # A CPU without the compiler has nothing to warm up, and the pass would only delay the return.
-            if fixes.DEVICE.kind != "cpu" or self.run_config.compile.enable:
+            if self.control.any(needs_warm_up(self)):
                 self._warm_up()
             self._make_engine()
         if self.incarnation.joining or late:
@@ -296,24 +296,16 @@ class ElasticTrainer(Trainer):
         spec, in_hf = self.config.model_spec, self.run_config.checkpoint.initial_load_in_hf
         load_weights(self.model_parts, folder, spec.state_dict_adapter(self.model_config, None) if in_hf else None)
 
-    def _warm_up(self) -> None:
-        """Make one forward and backward pass that counts for nothing, so that no peer waits for its compilation.
+    def _before_optimizer(self, *_: object) -> None:
+        # The throw-away step comes before the engine.
+        if self._engine is not None:
+            self._engine.before_optimizer()
 
-        It reads no data. The first real step clears its gradients.
-        """
-        training, passes = self.run_config.training, self.num_pipeline_parallel_microbatches
-        positions = torch.arange(training.seq_len, device=self.device).repeat(training.local_batch_size // passes, 1)
-        inputs = [{"input": torch.zeros_like(positions), "positions": positions.clone()} for _ in range(passes)]
-        labels = [torch.zeros_like(positions) for _ in range(passes)]
-        pipelined, began = self.parallel_dims.pp_enabled, time.monotonic()
-        # The weights are NaN until a peer's take their place.
-        with self.beacon.during(Phase.FIRST_STEP), torch.autograd.set_detect_anomaly(False):
-            super().forward_backward_step(
-                input_dict=inputs if pipelined else inputs[0],
-                labels=labels if pipelined else labels[0],
-                global_valid_tokens=torch.tensor(passes * positions.numel(), device=self.device),
-            )
-        logger.info("the warm-up pass took %.2f s", time.monotonic() - began)
+    def _warm_up(self) -> None:
+        began = time.monotonic()
+        with self.beacon.during(Phase.FIRST_STEP):
+            throw_away_step(self)
+        logger.info("the throw-away step took %.2f s", time.monotonic() - began)
 
     def _join(self) -> None:
         self.has_state = False

@@ -11,6 +11,7 @@ with Replicas(2, 3000, 4096) as replicas:
     assert 0.01 < replicas.check("int4") < 0.3
     exact, coarse = replicas.sync("none"), replicas.sync("int4")
     assert coarse[0].bytes < 0.2 * exact[0].bytes
+    assert min(replicas.stages()[0].values()) > 0
     processes = list(replicas.processes)
     processes[1].kill()
     try:

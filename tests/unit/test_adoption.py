@@ -19,9 +19,9 @@ from elastic_train.diloco.peers import Offer
 from elastic_train.diloco.publication import INNER, OUTER, Publication
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.trainee import Source
-from elastic_train.peer_ckpt.client import Donor, Fetched, TransferFailed, Unwanted
+from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.hashing import hash_tensors
-from elastic_train.peer_ckpt.remains import Remains
+from elastic_train.peer_ckpt.layout import Layout
 from elastic_train.peer_ckpt.roll import Member
 from elastic_train.peer_ckpt.shards import combine, load_tensors, tensor_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -138,6 +138,7 @@ class Market:
         *,
         alive: Callable[[], None],
         on_progress: Callable[[int, int, Mapping[int, int]], None],
+        into: Destination,
     ) -> Fetched:
         assert shared == [OUTER]
         alive()
@@ -146,7 +147,10 @@ class Market:
         found = self.offers[offer]
         if isinstance(found, Exception):
             raise found
-        snapshot = Snapshot(found.header, {section: found.sections[section] for section in sections})
+        received = {section: {} for section in sections}
+        for place in Layout.of(found, sections, 1 << 20).places:
+            received[place.section][place.name] = into(place).copy_(found.sections[place.section][place.name])
+        snapshot = Snapshot(found.header, received)
         size = tensor_bytes(snapshot.sections)
         on_progress(size, size, {slot: size})
         slot, incarnation = self.primary or (slot, incarnation)
@@ -173,17 +177,24 @@ class Replica:
         *,
         first: float = 0.0,
         timeout_s: float = TIMEOUT_S,
-        remains: Remains | None = None,
+        remains: Snapshot | None = None,
+        memory: SharedMemory | None = None,
     ) -> None:
         self.control = control or Alone()
         self.parameters = [nn.Parameter(torch.arange(float(size)) + first) for size in SIZES]
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
-        self.fragments = flatten(modules, device=torch.device("cpu"), pin_memory=False)
+        self.fragments = flatten(
+            modules,
+            device=torch.device("cpu"),
+            pin_memory=False,
+            allocate=memory and memory.allocate,
+            blank=remains is not None,
+        )
         self.ledger = Ledger(self.fragments, self.control)
         self.interval = Interval(SCHEDULE)
         self.rank, self.journal, self.market = Rank(first), Journal(), Market()
         trainee: Any = self.rank
-        self.publication = Publication(trainee, self.fragments, trainee)
+        self.publication = Publication(trainee, self.fragments, trainee, memory=memory)
         peers: Any = self.market
         journal: Any = self.journal
         self.adoption = Adoption(
@@ -637,9 +648,6 @@ class Left:
             header = {**part.header, "state_hash": self.offer.state_hash}
             self.memories[rank].keep(Snapshot(header, part.sections))
 
-    def held(self, rank: int) -> int:
-        return os.fstat(self.files[rank]).st_blocks
-
     def close(self) -> None:
         for file in self.files:
             os.close(file)
@@ -654,7 +662,7 @@ def left() -> Iterator[Left]:
 
 def heals(left: Left, rank: int, control: ControlGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
     """One rank of the next incarnation, after it has healed."""
-    replica = Replica(control, remains=Remains(left.path(rank)))
+    replica = Replica(control, remains=SharedMemory(left.path(rank)).remains)
     # Over the network comes a state with other moments.
     part = left.donors[rank][1]
     inner = {name: tensor + 1 for name, tensor in part.sections[INNER].items()}
@@ -683,7 +691,6 @@ def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: Left) -> None
         whole = left.parts[rank].header["whole_hash"]
         assert replica.journal.told[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
         assert replica.journal.sources == [Source.MEMORY]
-        assert left.held(rank) == 0
 
 
 def flip(tensor: torch.Tensor) -> None:
@@ -711,33 +718,53 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str
         case "index":
             os.pwrite(left.files[1], b"x", 30)
 
-    def act(rank: int) -> tuple[bool, list[int], list[Source], int]:
+    def act(rank: int) -> tuple[bool, list[int], list[Source]]:
         replica = heals(left, rank, controls[rank], now)
         moved = torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1) + 1))
-        return moved, replica.market.fetched, replica.journal.sources, left.held(rank)
+        return moved, replica.market.fetched, replica.journal.sources
 
-    assert each(2, act) == [(True, [DONOR], [Source.PEERS], 0)] * 2
+    assert each(2, act) == [(True, [DONOR], [Source.PEERS])] * 2
 
 
-def test_memory_is_looked_at_once_and_given_back_before_a_transfer(left: Left) -> None:
+def test_memory_is_looked_at_once(left: Left) -> None:
     left.keep(0)
-    replica = Replica(remains=Remains(left.path(0)))
+    replica = Replica(remains=SharedMemory(left.path(0)).remains)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
     replica.is_offered(TransferFailed("gone"), Offer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
     replica.is_offered(snapshot, offer)
     # In the second look it would fit.
     replica.market.now[DONOR, 0] = (LAST - 2, offer.state_hash)
-    held: list[int] = []
-    fetch = replica.market.fetch
-
-    def watched(*arguments: Any, **settings: Any) -> Fetched:
-        held.append(left.held(0))
-        return fetch(*arguments, **settings)
-
-    replica.market.fetch = watched  # type: ignore[method-assign]
 
     assert replica.adoption.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
     assert replica.market.fetched == [3, DONOR]
-    assert held == [0, 0]
     assert replica.journal.sources == [Source.PEERS]
+
+
+def test_a_state_is_received_where_it_stays() -> None:
+    replica = Replica()
+    source, snapshot = donor_at(LAST - 2)
+    replica.is_offered(snapshot, source)
+
+    replica.adoption.heal_from_any(0, None)
+
+    received, shown = replica.rank.taken[0].sections, replica.shows(LAST - 2).sections
+    assert all(tensor is shown[section][name] for section in shown for name, tensor in received[section].items())
+
+
+def test_incarnations_hand_a_state_on_in_the_same_pages(left: Left) -> None:
+    source, snapshot = donor_at(LAST - 2)
+    sources, blocks = [], set()
+    for _ in range(4):
+        memory = SharedMemory(left.path(0))
+        replica = Replica(remains=memory.remains, memory=memory)
+        replica.is_offered(snapshot, source)
+        replica.market.now[DONOR, 0] = (LAST - 2, source.state_hash)
+        replica.adoption.heal_from_any(0, None)
+        assert replica.shows(LAST - 2).header["whole_hash"] == snapshot.header["whole_hash"]
+        assert holds(replica, snapshot)
+        sources += replica.journal.sources
+        blocks.add(os.fstat(left.files[0]).st_blocks)
+
+    assert sources == [Source.PEERS, *[Source.MEMORY] * 3]
+    assert len(blocks) == 1

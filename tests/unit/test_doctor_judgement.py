@@ -410,3 +410,15 @@ class TestCapacity:
 def test_what_libraries_print_before_it_is_no_part_of_the_answer() -> None:
     probe = parsed('a warning\n{"failures": {}, "accelerators": [{"name": "x", "memory": 5}], "torch": "2"}\n')
     assert probe == Probe(failures={}, torch="2", accelerators=(Accelerator(name="x", memory=5),))
+
+
+@pytest.mark.parametrize(
+    ("build", "refused"),
+    [({"cuda": "13.0"}, True), ({"cuda": "13.0", "reconfigurable": True}, False), ({"rocm": "7.1"}, False)],
+)
+def test_nccl_on_cuda_needs_reconfigurable_groups(make, build, refused):
+    probe = Probe(failures={}, accelerators=(GPU,) * 8, **build)
+
+    found = hardware.judge_accelerators(NONE, probe, large(make, **{"diloco.backend": "nccl"}))
+
+    assert (Level.ERROR in levels(found)) is refused

@@ -107,7 +107,8 @@ def test_a_peers_state_is_taken_over(carry: bool) -> None:
     move(parameters, 0.5)
     anchor, momentum = torch.arange(10.0) * 3, torch.arange(10.0) - 4
 
-    fragment.load(anchor, momentum, carry=carry)
+    fragment.stage(anchor, momentum)
+    fragment.adopt(carry=carry)
 
     assert torch.equal(fragment.committed.anchor, anchor)
     assert torch.equal(fragment.committed.momentum, momentum)
@@ -124,7 +125,7 @@ def test_a_state_of_another_size_is_refused(anchor: int, momentum: int) -> None:
     before = fragment.committed.hash(), flat(parameters)
 
     with pytest.raises(StateMismatch, match="a fragment of 10 numbers cannot take"):
-        fragment.load(torch.ones(anchor), torch.ones(momentum), carry=False)
+        fragment.stage(torch.ones(anchor), torch.ones(momentum))
 
     assert fragment.committed.hash() == before[0]
     assert torch.equal(flat(parameters), before[1])
@@ -164,16 +165,6 @@ def test_the_hash_covers_every_bit_of_both(kind: str, place: int) -> None:
     assert fragment.committed.hash() != before
     tensor.view(torch.int32)[place] ^= 1
     assert fragment.committed.hash() == before
-
-
-def test_the_hash_does_not_depend_on_the_chunks_it_is_computed_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    state = OuterState(anchor=torch.arange(10.0), momentum=torch.arange(10.0) - 3)
-    whole = state.hash()
-
-    monkeypatch.setattr("elastic_train.diloco.flat._PIECE", 3)
-
-    assert state.hash() == whole
-    assert -(2**63) <= whole < 2**63
 
 
 def test_anchor_and_momentum_are_not_the_same_to_the_hash() -> None:
@@ -221,7 +212,8 @@ def test_low_precision_parameters_have_an_anchor_in_float32() -> None:
     assert fragment.committed.anchor.dtype == torch.float32
     assert {dtype for _, _, dtype in fragment.layout} == {"torch.bfloat16"}
 
-    fragment.load(anchor, torch.zeros(6), carry=False)
+    fragment.stage(anchor, torch.zeros(6))
+    fragment.adopt(carry=False)
 
     # What a parameter cannot hold stays in the anchor.
     assert torch.equal(fragment.committed.anchor, anchor)
@@ -237,7 +229,8 @@ def test_low_precision_parameters_carry_and_keep() -> None:
     fragment = fragment_of(parameters)
     move(parameters, 0.5)
 
-    fragment.load(torch.full((4,), 8.0), torch.zeros(4), carry=True)
+    fragment.stage(torch.full((4,), 8.0), torch.zeros(4))
+    fragment.adopt(carry=True)
     assert flat(parameters).tolist() == [8.5] * 4
 
     fragment.write_parameters(0.5)
@@ -250,7 +243,8 @@ def test_a_fragment_may_be_empty() -> None:
 
     fragment.pseudo_gradient(out)
     fragment.write_parameters()
-    fragment.load(torch.empty(0), torch.empty(0), carry=True)
+    fragment.stage(torch.empty(0), torch.empty(0))
+    fragment.adopt(carry=True)
     fragment.swap()
 
     assert fragment.numel == 0

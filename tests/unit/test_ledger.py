@@ -9,7 +9,7 @@ from torch import nn
 
 from elastic_train.diloco.control import ControlGroup
 from elastic_train.diloco.flat import flatten
-from elastic_train.diloco.ledger import Ledger, parts_of
+from elastic_train.diloco.ledger import Ledger
 from elastic_train.diloco.publication import OUTER
 from elastic_train.diloco.quorum import Formed
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
@@ -136,7 +136,8 @@ def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
     for step in range(1, 4):
         commit(donor, step, step % 2, float(step))
 
-    joiner.adopt(shown(donor, 3), carried=())
+    joiner.stage(shown(donor, 3))
+    joiner.adopt(shown(donor, 3).header, carried=())
 
     assert (joiner.rank_hash, joiner.state_hash) == (donor.rank_hash, donor.state_hash)
     assert joiner.is_sound()
@@ -172,7 +173,8 @@ def test_fragments_that_are_carried_keep_what_they_have_learned(carried: set[int
     for parameter in parameters:
         parameter.data += 0.5
 
-    ledger.adopt(shown(donor, 3), carried=carried)
+    ledger.stage(shown(donor, 3))
+    ledger.adopt(shown(donor, 3).header, carried=carried)
 
     for index, (parameter, fragment) in enumerate(zip(parameters, donor.fragments, strict=True)):
         assert torch.equal(parameter.detach(), fragment.committed.anchor + 0.5 * (index in carried))
@@ -186,9 +188,9 @@ def test_the_parts_of_a_snapshot_hash_as_its_owner_says() -> None:
 
     snapshot = shown(ledger, 1)
 
-    assert combine([part.hash() for part in parts_of(snapshot, ledger.fragments)]) == snapshot.header["rank_hash"]
+    assert ledger.stage(snapshot) == snapshot.header["rank_hash"]
     with pytest.raises(KeyError):
-        parts_of(snapshot, [*ledger.fragments] * 2)
+        ledger_of(*[fragment.numel for fragment in ledger.fragments] * 2).stage(snapshot)
 
 
 @pytest.mark.parametrize("sizes", [(4, 2), (3, 1)])
@@ -197,6 +199,6 @@ def test_a_state_of_other_sizes_is_refused(sizes: tuple[int, int]) -> None:
     before = [fragment.committed.hash() for fragment in ledger.fragments], ledger.header(0)
 
     with pytest.raises(StateMismatch):
-        ledger.adopt(shown(ledger_of(*sizes), 3), carried=())
+        ledger.stage(shown(ledger_of(*sizes), 3))
 
     assert ([fragment.committed.hash() for fragment in ledger.fragments], ledger.header(0)) == before

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import RunConfig, load_config
+from elastic_train.planning.durations import Rates, sync_seconds
 from elastic_train.planning.plan import plan_of
 from elastic_train.planning.report import plan_lines
 
@@ -103,3 +104,30 @@ def test_every_config_has_a_plan(file):
     assert len(plan.allocations) == loaded.orchestrator.replicas
     assert plan.memory.on_device > 0
     assert dataclasses.asdict(plan)["parameters"] == plan.parameters
+
+
+@pytest.mark.parametrize(
+    ("settings", "seconds"),
+    [
+        ({"cores": 1}, 2 + 4 + 3 + 1),
+        ({"cores": 0.5}, 20),
+        ({"cores": 10}, 4 + 0.1),
+        ({"cores": 10, "gloo": False}, 0.6),
+        ({"cores": 1, "replicas": 4}, 2 + 6 + 3 + 1),
+        ({"cores": 1, "compression": "bf16"}, 2 + 5 + 2 + 3 + 1),
+    ],
+)
+def test_the_stages_of_a_sync_share_the_cores_and_gloo_has_one(settings, seconds):
+    rates = Rates(pseudo_gradient=2, gloo=4, codecs={"none": 0, "bf16": 5}, outer_step=3, new_parameters=1)
+
+    assert sync_seconds(10**9, **{"replicas": 2, "compression": "none"} | settings, rates=rates) == pytest.approx(
+        seconds
+    )
+
+
+def test_it_warns_when_a_state_cannot_arrive_within_two_intervals():
+    def plan(sync_every):
+        return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
+
+    assert "warning: below 26 Gbit/s it cannot arrive within two intervals (each 19.7 s" in plan(20)
+    assert "warning" not in plan(100)

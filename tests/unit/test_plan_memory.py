@@ -111,7 +111,7 @@ def test_the_outer_sync_takes_what_the_documentation_says(keys, on_host, on_devi
 
 
 def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
-    keys = {"overlap_steps": 2, "merge_alpha": 0.5, "fragments": 4, "compression": "int8"}
+    keys = {"overlap_steps": 2, "merge_alpha": 0.5, "fragments": 4, "compression": "int8", "backend": "nccl"}
     shard = share_of(config()).numel
     assert size(config(diloco=keys), "stored pseudo-gradient") == shard
     assert size(config(diloco=keys), "error feedback") == 8 * shard + 8 * shard // 4
@@ -120,10 +120,10 @@ def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
     assert size(on_host, "stored pseudo-gradient", "host") == shard
 
 
-@pytest.mark.parametrize(("shared", "per_parameter"), [(True, 40), (False, 24)])
-def test_a_replica_that_comes_back_has_its_state_twice(shared, per_parameter):
-    returning = config(peer_ckpt={"shared_memory": shared})
-    assert memory_of(returning).joining == per_parameter * share_of(returning).numel
+@pytest.mark.parametrize(("snapshots", "per_parameter"), [(2, 8), (1, 0)])
+def test_a_donor_may_keep_one_more_outer_state(snapshots, per_parameter):
+    donor = config(peer_ckpt={"snapshots": snapshots})
+    assert memory_of(donor).spare == per_parameter * share_of(donor).numel
 
 
 def test_activations_grow_with_the_batch_and_shrink_with_the_ranks_that_share_them():

@@ -351,3 +351,48 @@ def test_a_peers_state_is_put_where_nothing_would_be_found(server: Server, estat
     shop.publication.retire(section)
 
     assert estate.outer_step is None
+
+
+def train_and_show(shop: Shop, outer_step: int) -> Snapshot:
+    fragment = shop.fragments[outer_step % 2]
+    shop.rank.optimizer_steps()
+    shop.publication.retire_candidate_of(fragment)
+    fragment.candidate.anchor.fill_(outer_step)
+    fragment.candidate.momentum.fill_(outer_step)
+    fragment.swap()
+    return shop.publish(outer_step=outer_step)
+
+
+def content(snapshot: Snapshot) -> list[int]:
+    return [hash_tensors(snapshot.sections[section]) for section in (INNER, OUTER)]
+
+
+def test_a_snapshot_that_is_being_read_is_kept_in_one_spare(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_PARTS_S", 0.0)
+    for first in (0, 10, 20):
+        slow = train_and_show(shop, first)
+        before = content(slow)
+        with slow.reading(INNER, lambda: pytest.fail("the reader was cut off")):
+            for outer_step in range(first + 1, first + 9):
+                newest = train_and_show(shop, outer_step)
+            assert content(shop.fetched(INNER, OUTER, outer_step=first)) == before
+            assert content(shop.fetched(INNER, OUTER, outer_step=first + 8)) == content(newest) != before
+        while slow.is_being_read:
+            os.sched_yield()
+        train_and_show(shop, first + 9)
+        assert slow.is_retired(INNER)
+        assert slow.is_retired(OUTER)
+
+    assert len({shown.sections[OUTER]["0.anchor"].data_ptr() for shown in shop.server.shown}) == 3
+
+
+@pytest.mark.parametrize("snapshots", [1, 2])
+def test_a_snapshot_is_kept_between_two_parts_unless_there_is_one_shelf(server, snapshots, monkeypatch) -> None:
+    monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_PARTS_S", 600.0)
+    shop = Shop(server, snapshots)
+    slow = train_and_show(shop, 0)
+    shop.fetched(INNER, outer_step=0)
+    for outer_step in range(1, 6):
+        train_and_show(shop, outer_step)
+
+    assert slow.is_retired(INNER) is slow.is_retired(OUTER) is (snapshots == 1)

@@ -167,8 +167,8 @@ def test_weight_zero_keeps_anything_out(joined: Members, codec: str, poison: flo
 
 def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
     class Garbage(Bfloat16):
-        def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
-            super().encode(torch.full_like(values, float("nan")), out)
+        def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice) -> None:
+            super().encode(torch.full_like(values, float("nan")), out, span)
 
     codecs, bucket = (Bfloat16(), Garbage()), [torch.ones(5), torch.ones(5)]
     two.each(lambda rank: Reducer(two.wires[rank], codecs[rank]).reduce(bucket[rank], [1.0, 0.0]))
@@ -183,7 +183,8 @@ def test_weight_zero_delivers_no_errors_and_keeps_them(peers: Members, codec: st
 
     def left(rank: int, feedback: list[Feedback]) -> torch.Tensor:
         values = torch.zeros(1000)
-        feedback[rank].sent.add_to(values, 0)
+        if (errors := feedback[rank].sent.kept(0)) is not None:
+            values += errors
         return values
 
     reduce(parts, some_weights(world))
@@ -359,12 +360,27 @@ def test_residual_keeps_what_the_last_commit_held(ends: tuple[str, ...]) -> None
     for number, end in enumerate(ends, start=1):
         held = {0: float(number)} if number % 2 else {0: float(number), 8: -float(number)}
         for at, value in held.items():
-            residual.hold(torch.full((4,), value + 100), at)
-            residual.hold(torch.full((4,), value), at)
+            residual.held(at, torch.empty(4)).fill_(value + 100)
+            residual.held(at, torch.empty(4)).fill_(value)
         getattr(residual, end)()
         expected = {"commit": expected | held, "abort": expected, "reset": {0: 0.0, 8: 0.0}}[end]
 
         for at, value in expected.items():
             values = torch.ones(4)
-            residual.add_to(values, at)
+            if (errors := residual.kept(at)) is not None:
+                values += errors
             assert values.tolist() == [1 + value] * 4
+
+
+@pytest.mark.parametrize("codec", LOSSY)
+def test_the_mean_does_not_depend_on_the_pieces_it_is_computed_in(peers: Members, codec: str, monkeypatch) -> None:
+    def second_mean() -> torch.Tensor:
+        reduce = Reducers(peers, codec, feedback=True)
+        reduce(gradients(peers.world, 4097), some_weights(peers.world))
+        reduce.commit()
+        return the_same(reduce(gradients(peers.world, 4097, seed=1), some_weights(peers.world)))
+
+    whole = second_mean()
+    monkeypatch.setattr("elastic_train.device._CACHED_NUMEL", BLOCK)
+
+    assert torch.equal(second_mean(), whole)

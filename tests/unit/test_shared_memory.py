@@ -7,19 +7,21 @@ import json
 import logging
 import mmap
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
-from elastic_train.peer_ckpt import memory_index
+from elastic_train.device import numa_node_of
+from elastic_train.peer_ckpt import memory_index, shared_memory
 from elastic_train.peer_ckpt.memory_index import HEAD_BYTES, Index, IndexDamaged, read_index, write_index
-from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.shared_memory import SharedMemory, open_memory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
@@ -153,6 +155,7 @@ def full_machine(file: int, monkeypatch: pytest.MonkeyPatch) -> SharedMemory:
     def refuse(file: int, start: int, size: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    monkeypatch.setattr(shared_memory, "make_huge_pages", lambda memory: False)
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     return memory
 
@@ -209,8 +212,7 @@ def test_descriptors_are_given_back(file: int) -> None:
     before = set(os.listdir("/proc/self/fd"))
     memory = memory_in(file)
     tensor = memory.allocate((4,), torch.float32)
-    remains = Remains(path_of(file))
-    del memory, tensor, remains
+    del memory, tensor
 
     assert set(os.listdir("/proc/self/fd")) == before
 
@@ -223,11 +225,9 @@ def test_what_was_kept_is_found(file: int) -> None:
     snapshot = state(memory)
     memory.keep(snapshot)
 
-    remains = Remains(path_of(file))
-
-    assert is_same(remains.find(3, -7), snapshot)
-    assert remains.find(4, -7) is None
-    assert remains.find(3, 7) is None
+    assert is_same(memory_in(file).remains, snapshot)
+    # That incarnation may have written anywhere.
+    assert memory_in(file).remains is None
 
 
 _CHILD = """
@@ -265,7 +265,7 @@ def test_it_outlives_a_process_that_is_killed(file: int, overwriting: bool) -> N
         finally:
             child.send_signal(signal.SIGKILL)
 
-    found = Remains(path_of(file)).find(2, 2)
+    found = memory_in(file).remains
 
     if overwriting:
         assert found is None
@@ -286,7 +286,7 @@ def test_it_names_nothing_from_before_its_memory_is_written(file: int) -> None:
     assert read_index(file) is None
     memory.keep(later)
     memory.forget(snapshot)
-    assert is_same(Remains(path_of(file)).find(4, -7), later)
+    assert is_same(memory_in(file).remains, later)
 
 
 def test_a_snapshot_that_lies_elsewhere_is_not_kept_and_the_one_before_is_not_either(file: int) -> None:
@@ -327,7 +327,7 @@ def test_an_index_with_any_bit_flipped_is_refused(file: int, caplog: pytest.LogC
 
     assert read_index(file) is not None
     flip(file, 20)
-    assert Remains(path_of(file)).find(3, -7) is None
+    assert memory_in(file).remains is None
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
@@ -347,7 +347,7 @@ def test_an_index_that_ends_too_early_is_refused(file: int) -> None:
     [
         {"offset": 0},
         {"offset": HEAD_BYTES + 4},
-        {"offset": HEAD_BYTES + ROOM},
+        {"offset": HEAD_BYTES + 2 * ROOM},
         {"offset": -64},
         {"offset": 1.5},
         {"shape": [1 << 40]},
@@ -374,48 +374,51 @@ def test_what_describes_nothing_is_refused(text: bytes) -> None:
 def test_a_section_without_a_proper_name_is_refused(file: int, caplog: pytest.LogCaptureFixture) -> None:
     memory_in(file)
     write_index(file, Index(header={}, sections={"a/b": {}}))
-    assert Remains(path_of(file)).find(0, 0) is None
+    assert memory_in(file).remains is None
     assert "of no use" in caplog.text
 
 
 def test_a_file_that_nobody_used_holds_nothing(file: int, caplog: pytest.LogCaptureFixture) -> None:
-    assert Remains(path_of(file)).find(0, 0) is None
-    assert Remains("").find(0, 0) is None
+    assert memory_in(file).remains is None
     assert not caplog.records
-    assert Remains("/proc/self/fd/nothing").find(0, 0) is None
-    assert "of no use" in caplog.text
 
 
-def test_whoever_looks_holds_only_the_snapshot_and_gives_it_back(file: int) -> None:
-    memory = memory_in(file)
-    older = [memory.allocate((1 << 20,), torch.float32).fill_(1) for _ in range(3)]
-    snapshot = state(memory)
-    memory.keep(snapshot)
-    before = snapshot.sections["outer"]["0.anchor"].clone()
+def test_the_next_incarnation_gets_the_same_pages(file: int) -> None:
+    memory_in(file).allocate((8 << 20,), torch.uint8).fill_(7)
+    before = held(file)
 
-    remains = Remains(path_of(file))
-
-    assert held(file) < 4 << 20
-    assert all(not tensor.any() for tensor in older)
-    found = remains.find(3, -7)
-    assert found is not None
-    anchor = found.sections["outer"]["0.anchor"]
-    assert torch.equal(anchor, before)
-
-    remains.give_back()
-    remains.give_back()
-
-    assert held(file) == 0
-    assert remains.find(3, -7) is None
-    # Whoever still has a tensor reads nothing, and lives.
-    assert not anchor.any()
+    assert memory_in(file).allocate((8 << 20,), torch.uint8).eq(7).all()
+    assert held(file) == before
 
 
-def test_damage_gives_everything_back_at_once(file: int) -> None:
-    memory = memory_in(file)
-    memory.keep(state(memory))
-    flip(file, 20)
+def mapping_of(memory: SharedMemory, table: str) -> str:
+    """What the kernel says of the mapping that holds a new tensor, and of those behind it."""
+    tensor = memory.allocate((8 << 20,), torch.uint8)
+    return Path("/proc/self", table).read_text().partition(f"\n{tensor.data_ptr() - HEAD_BYTES:x}")[2]
 
-    Remains(path_of(file))
 
-    assert held(file) == 0
+def test_it_lies_in_huge_pages(file: int) -> None:
+    setting = Path("/sys/kernel/mm/transparent_hugepage/shmem_enabled")
+    release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    if release < (6, 1) or not setting.exists() or "[deny]" in setting.read_text():
+        pytest.skip("this kernel makes no huge pages of shared memory")
+
+    for _incarnation in range(2):
+        assert int(re.search(r"ShmemPmdMapped: +(\d+)", mapping_of(memory_in(file), "smaps"))[1]) > 0
+
+
+def test_it_prefers_the_node_of_the_accelerator(file: int) -> None:
+    if not Path("/proc/self/numa_maps").exists() or "Seccomp:\t0" not in Path("/proc/self/status").read_text():
+        pytest.skip("no NUMA policies here")
+
+    assert mapping_of(SharedMemory(path_of(file), node=0, room=ROOM), "numa_maps").split()[0] == "prefer:0"
+
+
+@pytest.mark.parametrize(("text", "node"), [("1\n", 1), ("-1\n", None), ("", None)])
+def test_the_kernel_tells_the_node_of_an_accelerator(text, node, tmp_path, monkeypatch) -> None:
+    found = SimpleNamespace(pci_domain_id=0, pci_bus_id=0xC1, pci_device_id=0)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: found)
+    (tmp_path / "0000:c1:00.0").mkdir()
+    (tmp_path / "0000:c1:00.0" / "numa_node").write_text(text)
+
+    assert numa_node_of(torch.device("cuda", 0), tmp_path) == node

@@ -15,6 +15,7 @@ import xxhash
 from torchft.manager import MANAGER_ADDR_KEY
 
 from elastic_train.config import digest
+from elastic_train.device import numa_node_of
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.flat import FlatFragment, flatten
 from elastic_train.diloco.fragments import split
@@ -24,7 +25,6 @@ from elastic_train.diloco.quorum import QuorumSeat
 from elastic_train.diloco.rendezvous import await_members
 from elastic_train.peer_ckpt.directory import Directory
 from elastic_train.peer_ckpt.outage import Outage
-from elastic_train.peer_ckpt.remains import Remains
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.tls import tls_of
@@ -88,15 +88,15 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
     """The engine of ``diloco.engine = "elastic"``; it becomes a member by ``open_membership``."""
     incarnation, config = trainer.incarnation, trainer.run_config
     anchor_device = trainer.device if config.diloco.anchor_device == "device" else torch.device("cpu")
-    # First, because what is of no use in it makes room for what comes.
     place = trainer.rank - incarnation.ranks.start
-    remains = Remains(incarnation.remains[place]) if incarnation.remains else None
-    memory = open_memory(incarnation.memory[place], pin=fixes.DEVICE.pins_memory) if incarnation.memory else None
+    path = incarnation.memory[place] if incarnation.memory else ""
+    memory = open_memory(path, pin=fixes.DEVICE.pins_memory, node=numa_node_of(trainer.device))
     fragments = flatten(
         split(trainer.model_parts, config.diloco.fragments),
         device=anchor_device,
         pin_memory=fixes.DEVICE.pins_memory,
         allocate=memory.allocate if memory is not None else None,
+        blank=incarnation.joining,
     )
     if trainer.restored is not None:
         _fill(fragments, trainer, trainer.restored)
@@ -133,7 +133,6 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
         trainee=trainee,
         journal=trainer.journal,
         memory=memory,
-        remains=remains,
     )
 
 
