@@ -9,7 +9,7 @@ import math
 import click
 
 
-class Number(click.FloatRange):
+class FiniteFloat(click.FloatRange):
     """A finite number within a range."""
 
     def convert(self, value: float, param: click.Parameter | None, ctx: click.Context | None) -> float:

@@ -40,7 +40,7 @@ _WAIT_NEWS_S = 25.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sync:
+class SyncRecord:
     """One replica's part in an outer step."""
 
     outer_step: int
@@ -53,7 +53,7 @@ class Sync:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Quorum:
+class QuorumRecord:
     """The members that agreed to work together."""
 
     quorum_id: int
@@ -131,7 +131,7 @@ class ReplicaView:
     tps: float | None = None
     tokens: int = 0
     """Trained by this incarnation, committed or not."""
-    last_sync: Sync | None = None
+    last_sync: SyncRecord | None = None
     waits: tuple[Wait, ...] = ()
     """What it waits for at the moment, outside the replica."""
 
@@ -255,7 +255,7 @@ class _Slot:
         return "wait" if bucket == "train" and self.waiting else bucket
 
 
-class RunFold:
+class RunState:
     """The state of a run after the events and metrics records that were applied to it.
 
     An event costs the same however long the run is. Views and recoveries are values: one that was handed out
@@ -275,7 +275,7 @@ class RunFold:
         self.procs_per_replica = 1
         self.inner_step = 0
         self.outer_step = 0
-        self.quorum: Quorum | None = None
+        self.quorum: QuorumRecord | None = None
         self.faults: list[Fault] = []
         self.retired: dict[int, str] = {}
         self.checkpoint: Checkpoint | None = None
@@ -482,14 +482,14 @@ class RunFold:
 
     def _on_quorum_changed(self, t: float, event: Record) -> None:
         if self.quorum is None or event["quorum_id"] > self.quorum.quorum_id:
-            self.quorum = Quorum(quorum_id=event["quorum_id"], participants=tuple(event["participants"]), t=t)
+            self.quorum = QuorumRecord(quorum_id=event["quorum_id"], participants=tuple(event["participants"]), t=t)
         else:
             # Every member reports it.
             self.is_echo = True
 
     def _on_sync_committed(self, t: float, event: Record) -> None:
         slot, current = self._speaker(event)
-        sync = Sync(
+        sync = SyncRecord(
             outer_step=event["outer_step"],
             inner_step=event["inner_step"],
             t=t,
@@ -773,7 +773,7 @@ class RunFold:
         self._tokens[outer_step] = now
         self.tokens_committed += now.trained - before.trained
 
-    def _note_wait(self, view: ReplicaView, sync: Sync, wait_s: float) -> None:
+    def _note_wait(self, view: ReplicaView, sync: SyncRecord, wait_s: float) -> None:
         """Charges a replica's wait at an outer step to the recoveries that were going on."""
         key = (view.slot, view.incarnation)
         if key in self._absent:

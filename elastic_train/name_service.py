@@ -14,6 +14,6 @@ IMPATIENT = "timeout:1 attempts:2"
 """Seconds for each attempt, as resolv.conf(5) has them; the least that there are."""
 
 
-def be_impatient(environ: MutableMapping[str, str] = os.environ) -> None:
+def limit_dns_timeout(environ: MutableMapping[str, str] = os.environ) -> None:
     """For this process, if it has not looked up anything yet, and all that it starts; what somebody has set stays."""
     environ.setdefault(VARIABLE, IMPATIENT)

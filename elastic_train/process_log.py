@@ -12,7 +12,7 @@ from pathlib import Path
 _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 
 
-def print_to(path: Path) -> None:
+def redirect_output(path: Path) -> None:
     """Send stdout, stderr and logging of this process to the end of ``path``, for good."""
     descriptor = _open(path)
     for stream, number in ((sys.stdout, 1), (sys.stderr, 2)):

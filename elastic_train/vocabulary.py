@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 
 @dataclass(frozen=True)
-class Kind:
+class EventType:
     """One kind of event."""
 
     when: str
@@ -22,7 +22,7 @@ class Kind:
 
 
 _RUN = {
-    "run_started": Kind(
+    "run_started": EventType(
         "first, but for notes",
         {
             "replicas": "",
@@ -35,27 +35,27 @@ _RUN = {
             "run_dir": "",
         },
     ),
-    "note": Kind("there is something that a reader of the log should know", {"text": ""}),
-    "lighthouse_started": Kind(
+    "note": EventType("there is something that a reader of the log should know", {"text": ""}),
+    "lighthouse_started": EventType(
         "the process of the Lighthouse and the registry listens, at first and after each loss",
         {"address": "with `lighthouse.address` that of the registry alone", "pid": "", "restarts": "0 at first"},
     ),
-    "lighthouse_lost": Kind(
+    "lighthouse_lost": EventType(
         "the process of the Lighthouse and the registry is gone, was killed because it did not answer (cause `hang`), "
         "or could not be started again",
         {"cause": "", "signal": "", "error": ""},
     ),
-    "run_degraded": Kind("a replica was given up", {"live": "how many have not ended"}),
-    "run_restored": Kind(
+    "run_degraded": EventType("a replica was given up", {"live": "how many have not ended"}),
+    "run_restored": EventType(
         "replicas begin to train from a durable snapshot, with `--resume` or because none held the state any more; "
         "later events supersede commits above its outer step",
         {"outer_step": "", "inner_step": "", "path": "", "replicas": "the slots that begin together"},
     ),
-    "control": Kind(
+    "control": EventType(
         "somebody asked for something in the living run, as `elastic-train inject` does",
         {"request": "", "replica": "", "rank": "", "kind": ""},
     ),
-    "run_finished": Kind(
+    "run_finished": EventType(
         "last",
         {
             "status": "`succeeded`, `failed` or `interrupted`",
@@ -68,16 +68,16 @@ _RUN = {
 }
 
 _REPLICA = {
-    "allocation_requested": Kind("hosts are asked for"),
-    "allocation_granted": Kind("hosts were given", {"hosts": ""}),
-    "allocation_lost": Kind(
+    "allocation_requested": EventType("hosts are asked for"),
+    "allocation_granted": EventType("hosts were given", {"hosts": ""}),
+    "allocation_lost": EventType(
         "the hosts were taken away, and are given up", {"hosts": "", "cause": "`preempted` or `host_lost`"}
     ),
-    "replica_state": Kind(
+    "replica_state": EventType(
         "its [state](architecture.md#states-of-a-replica) is another one",
         {"from": "", "to": ""},
     ),
-    "procs_started": Kind(
+    "procs_started": EventType(
         "the processes of an incarnation run, once for each host",
         {
             "pids": "",
@@ -86,17 +86,17 @@ _REPLICA = {
             "first_rank": "of those on this host, if the replica has several",
         },
     ),
-    "standby_started": Kind(
+    "standby_started": EventType(
         "the processes of a [standby](architecture.md#standbys) run and begin to import; `incarnation` is the one that "
         "they are made beside",
         {"pids": "", "created": ""},
     ),
-    "standby_ready": Kind(
+    "standby_ready": EventType(
         "they have everything imported and wait for a failure", {"duration_s": "from the request to here"}
     ),
-    "replica_ready": Kind("its trainers are built"),
-    "first_step": Kind("an incarnation has done its first inner step", {"inner_step": ""}),
-    "failure_detected": Kind(
+    "replica_ready": EventType("its trainers are built"),
+    "first_step": EventType("an incarnation has done its first inner step", {"inner_step": ""}),
+    "failure_detected": EventType(
         "an incarnation failed, before anything is done about it",
         {
             "cause": "",
@@ -111,7 +111,7 @@ _REPLICA = {
             "record": "file and number of the data record that the rank was reading; empty: none",
         },
     ),
-    "wait_started": Kind(
+    "wait_started": EventType(
         "a rank, or its replica before it has ranks, has waited for some seconds for something outside the replica, "
         "and goes on waiting; again with each new `reason`, at most every 30 s",
         {
@@ -120,31 +120,31 @@ _REPLICA = {
             "waited_s": "so far",
         },
     ),
-    "wait_ended": Kind("that wait is over", {"what": "", "duration_s": ""}),
-    "restart_scheduled": Kind(
+    "wait_ended": EventType("that wait is over", {"what": "", "duration_s": ""}),
+    "restart_scheduled": EventType(
         "it will be started again; `incarnation` is the one to come",
         {
             "level": "`restart_in_place`, `reallocate`, or `restore`: with all others, from a durable snapshot",
             "delay_s": "",
         },
     ),
-    "replica_retired": Kind("it was given up", {"cause": ""}),
-    "drain_started": Kind(
+    "replica_retired": EventType("it was given up", {"cause": ""}),
+    "drain_started": EventType(
         "it is to leave at its next sync, or after so many seconds; with cause and rank, if a process was told to end",
         {"within_s": "", "cause": ""},
     ),
-    "replica_left": Kind("it has left, with the state of that commit", {"inner_step": "", "outer_step": ""}),
-    "replica_finished": Kind(
+    "replica_left": EventType("it has left, with the state of that commit", {"inner_step": "", "outer_step": ""}),
+    "replica_finished": EventType(
         "it trained to the end", {"inner_step": "", "outer_step": "", "tokens": "all that the incarnation trained"}
     ),
 }
 
 _SYNC = {
-    "quorum_changed": Kind(
+    "quorum_changed": EventType(
         "a quorum has other members than the one before; each of them says so",
         {"quorum_id": "", "participants": "slots"},
     ),
-    "sync_committed": Kind(
+    "sync_committed": EventType(
         "it took an outer step",
         {
             "outer_step": "",
@@ -161,24 +161,24 @@ _SYNC = {
             "anchor_hash": "of anchor and momentum over all its ranks: the same for all participants",
         },
     ),
-    "sync_retried": Kind(
+    "sync_retried": EventType(
         "an attempt at that outer step failed; nothing has changed, and it is made again",
         {"outer_step": "", "attempt": "", "cause": "`comm_error`", "error": "one line", "duration_s": ""},
     ),
-    "doubt_settled": Kind(
+    "doubt_settled": EventType(
         "it had voted for that outer step, did not see the vote pass, and learned from its peers what became of it",
         {"outer_step": "", "outcome": "`commit` or `abort`", "duration_s": ""},
     ),
-    "fenced": Kind(
+    "fenced": EventType(
         "it is kept out of the average and takes a peer's state in place; the events of a joiner follow",
         {"cause": "`non_finite` or `diverged`", "outer_step": "its own"},
     ),
-    "caught_up": Kind(
+    "caught_up": EventType(
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
         {"outer_step": "", "tokens": "of its own that were already in the peer's state", "donor": "slot"},
     ),
-    "checkpoint_saved": Kind("a durable snapshot is in place", {"outer_step": "", "path": "", "duration_s": ""}),
-    "validated": Kind(
+    "checkpoint_saved": EventType("a durable snapshot is in place", {"outer_step": "", "path": "", "duration_s": ""}),
+    "validated": EventType(
         "it has evaluated the global model of that outer step on held-out data, for all replicas",
         {
             "outer_step": "",
@@ -191,18 +191,18 @@ _SYNC = {
 }
 
 _JOINER = {
-    "donor_selected": Kind(
+    "donor_selected": EventType(
         "the joiner begins to fetch; again if it turns to another state", {"donors": "slots", "outer_step": ""}
     ),
-    "heal_started": Kind("with it"),
-    "transfer_progress": Kind(
+    "heal_started": EventType("with it"),
+    "transfer_progress": EventType(
         "every second, if it takes longer; of rank 0",
         {"bytes": "", "total_bytes": "", "donor_bytes": "by slot"},
     ),
-    "state_served": Kind(
+    "state_served": EventType(
         "a rank of the primary donor is told that its state is in place", {"outer_step": "", "state_hash": ""}
     ),
-    "heal_finished": Kind(
+    "heal_finished": EventType(
         "all ranks have their state",
         {
             "source": "`peers`, or `memory` of its own host",
@@ -216,31 +216,33 @@ _JOINER = {
             "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory nobody writes one",
         },
     ),
-    "heal_failed": Kind(
+    "heal_failed": EventType(
         "it got no state, and fails",
         {
             "cause": "`heal_failed` for a joiner, that of `fenced` for one that was kept out of the average",
             "error": "one line",
         },
     ),
-    "joined": Kind(
+    "joined": EventType(
         "it is in its first quorum since it took the state, before the vote; never at the cold start",
         {"outer_step": "", "inner_step": ""},
     ),
 }
 
 _FAULTS = {
-    "fault_injected": Kind(
+    "fault_injected": EventType(
         "a fault is about to act, on purpose", {"kind": "", "point": "", "spec": "as the config writes it"}
     ),
 }
 
-GROUPS: Mapping[str, Mapping[str, Kind]] = MappingProxyType(
+GROUPS: Mapping[str, Mapping[str, EventType]] = MappingProxyType(
     {"run": _RUN, "replica": _REPLICA, "sync": _SYNC, "joiner": _JOINER, "faults": _FAULTS}
 )
 """The events by what they speak of."""
 
-EVENTS: Mapping[str, Kind] = MappingProxyType({name: kind for group in GROUPS.values() for name, kind in group.items()})
+EVENTS: Mapping[str, EventType] = MappingProxyType(
+    {name: kind for group in GROUPS.values() for name, kind in group.items()}
+)
 
 CAUSES = frozenset(
     {
@@ -269,5 +271,5 @@ def table(group: str) -> str:
     return "\n".join(["| event | written when | fields |", "|---|---|---|", *rows])
 
 
-def _fields(kind: Kind) -> str:
+def _fields(kind: EventType) -> str:
     return ", ".join(f"`{name}` ({meaning})" if meaning else f"`{name}`" for name, meaning in kind.fields.items())

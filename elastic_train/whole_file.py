@@ -6,7 +6,7 @@ import secrets
 from pathlib import Path
 
 
-def write_whole(path: Path, content: bytes, *, mode: int = 0o666) -> None:
+def write_atomically(path: Path, content: bytes, *, mode: int = 0o666) -> None:
     """Writes a file, or leaves what was there; `mode` says who may read it. Raises OSError, which names the file."""
     staging = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:

@@ -21,7 +21,7 @@ import psutil
 from elastic_train.config import DilocoConfig
 from elastic_train.events import Record, read_all
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.replica.memory_files import MemoryFiles
 from scripts import children
 from scripts.command_line import CONTEXT, JSON, PASSED, main
@@ -148,7 +148,7 @@ class _Pair:
         """Kill the incarnation before, and start this one. Replica 1 joins."""
         if incarnation:
             children.end([self._processes[slot]], ())
-            Directory(self._registry.url, self._token).ended(slot, incarnation - 1)
+            RegistryClient(self._registry.url, self._token).ended(slot, incarnation - 1)
             self._memory[slot].forget()
         place = Place(
             slot=slot,

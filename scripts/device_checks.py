@@ -17,10 +17,10 @@ from elastic_train.device import detect, side_stream
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.diloco.flat import FlatFragment, flatten
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_hash
+from elastic_train.diloco.publication import INNER, OUTER, SnapshotPublisher, whole_hash
 from elastic_train.diloco.reduce import Feedback, Reducer
-from elastic_train.diloco.trainee import Trainee
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.trainee import TrainerHooks
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library
@@ -136,7 +136,7 @@ def check_publication(device: torch.device) -> dict[str, Any]:
         rank = _Rank(device)
         fragments = flatten([rank.model], device=outer_device, pin_memory=device.type == "cuda")
         with _served() as server:
-            publication = Publication(server, fragments, cast(Trainee, rank))
+            publication = SnapshotPublisher(server, fragments, cast(TrainerHooks, rank))
             for turn in range(1, 4):
                 rank.keep_busy()
                 rank.compute(turn)
@@ -172,7 +172,7 @@ def check_transfer(device: torch.device, size: int) -> dict[str, Any]:
     given.read_parameters(given.committed.anchor)
     rank_hash = given.committed.hash()
     with _served() as server:
-        publication = Publication(server, [given], cast(Trainee, donor))
+        publication = SnapshotPublisher(server, [given], cast(TrainerHooks, donor))
         header = {"outer_step": 1, "rank_hash": rank_hash, "state_hash": rank_hash, "history": {}}
         began = time.perf_counter()
         publication.publish(header)
@@ -389,7 +389,7 @@ def _expected_anchor() -> torch.Tensor:
     return anchor
 
 
-def _synced(wires: Sequence[Wire], method: str, device: torch.device) -> list[torch.Tensor]:
+def _synced(wires: Sequence[PeerGroup], method: str, device: torch.device) -> list[torch.Tensor]:
     """The anchor of every rank after two syncs, with parameters on ``device``."""
 
     def sync(rank: int) -> torch.Tensor:
@@ -424,17 +424,17 @@ def _synced(wires: Sequence[Wire], method: str, device: torch.device) -> list[to
         return [done.result() for done in [pool.submit(sync, rank) for rank in range(len(wires))]]
 
 
-def _reduce_beside(wire: Wire, tensor: torch.Tensor) -> None:
+def _reduce_beside(wire: PeerGroup, tensor: torch.Tensor) -> None:
     with side_stream(wire.device):
         wire.all_reduce(tensor)
 
 
 @contextlib.contextmanager
-def _wires(world: int, library: Library | None = None, device: torch.device = _CPU) -> Iterator[list[Wire]]:
+def _wires(world: int, library: Library | None = None, device: torch.device = _CPU) -> Iterator[list[PeerGroup]]:
     """``world`` connected wires in this process, until the end of the context."""
     store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False, timeout=_bound())
     groups = [Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S, library=library, device=device) for _ in range(world)]
-    wires = [Wire(group) for group in groups]
+    wires = [PeerGroup(group) for group in groups]
 
     def connect(rank: int) -> None:
         groups[rank].configure(f"{_HOST}:{store.port}/check", str(rank), rank, world)

@@ -30,13 +30,13 @@ from elastic_train.config import (
     RunConfig,
     TrainingConfig,
 )
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.orchestrator.resume import find_snapshot
-from elastic_train.process_log import print_to
+from elastic_train.process_log import redirect_output
 from elastic_train.replica.durable.content import OUTER_MOMENTUM, what_failed
-from elastic_train.replica.durable.folder import MANIFEST, DurableSnapshot, Facts
-from elastic_train.replica.durable.origin import origin_of
-from elastic_train.replica.durable.writer import NotWritten, SnapshotWriter
+from elastic_train.replica.durable.folder import MANIFEST, Checkpoint, CheckpointInfo
+from elastic_train.replica.durable.origin import training_identity
+from elastic_train.replica.durable.writer import CheckpointWriter, NotWritten
 from scripts import children
 from scripts.durable_plan import INTERVAL, RANKS, Damage, Found, Life, Look, Moment, Phase, Plan, judge
 from scripts.durable_watch import Watch
@@ -182,14 +182,14 @@ def config() -> RunConfig:
     )
 
 
-def facts_of(step: int) -> Facts:
+def facts_of(step: int) -> CheckpointInfo:
     """What the snapshot of a step says of itself."""
-    return Facts(
+    return CheckpointInfo(
         step=step,
         outer_step=step // INTERVAL,
         state_hash=f"{step * 0x9E3779B97F4A7C15 & (1 << 64) - 1:016x}",
         whole=True,
-        origin=origin_of(config()),
+        origin=training_identity(config()),
     )
 
 
@@ -220,7 +220,7 @@ def state_of(step: int, tensors: Mapping[str, Mapping[str, Any]]) -> State:
     }
 
 
-def differences(snapshot: DurableSnapshot) -> list[str]:
+def differences(snapshot: Checkpoint) -> list[str]:
     """What is in a snapshot that was not written for its step, one sentence each."""
     step = snapshot.facts.step
     wanted = tensors_of(step)
@@ -248,7 +248,7 @@ def differences(snapshot: DurableSnapshot) -> list[str]:
 
 def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: int) -> None:
     beside, folder = run_dir / _BESIDE / f"{life.slot}.{life.incarnation}", run_dir / _CHECKPOINT
-    print_to(beside.with_name(f"{beside.name}.{rank}.log"))
+    redirect_output(beside.with_name(f"{beside.name}.{rank}.log"))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     with telling(connection, "", str(life)):
         store = dist.FileStore(str(beside.with_name(f"{beside.name}.store")), RANKS)
@@ -258,8 +258,8 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
         if watch is not None and life.death is not None and life.death.phase is Phase.LEFTOVERS:
             watch.arm()
             watch = None
-        control = ControlGroup(_BOUND_S)
-        writer = SnapshotWriter(
+        control = ReplicaGroup(_BOUND_S)
+        writer = CheckpointWriter(
             folder,
             slot=life.slot,
             incarnation=life.incarnation,
@@ -293,7 +293,7 @@ def _watch(connection: Connection, folder: Path, life: Life) -> Watch:
     return Watch(folder, life.death, size, connection.send)
 
 
-def _write(writer: SnapshotWriter, step: int) -> None:
+def _write(writer: CheckpointWriter, step: int) -> None:
     writer.start(sharded(step), facts_of(step))
     try:
         writer.wait()

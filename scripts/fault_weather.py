@@ -13,7 +13,7 @@ from typing import Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
-from elastic_train.orchestrator.control import ask
+from elastic_train.orchestrator.control import send_request
 from scripts.process_of_rank import process_of_rank
 
 OUTSIDE = "sigkill"
@@ -30,7 +30,7 @@ _SHARES = (0.8, 0.1, 0.1)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Gust:
+class FaultEvent:
     """One fault to come."""
 
     after_s: float
@@ -40,7 +40,7 @@ class Gust:
     rank: int
 
 
-def gusts(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: bool = False) -> Iterator[Gust]:
+def draw_faults(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: bool = False) -> Iterator[FaultEvent]:
     """Faults without an end, the same for the same seed: the time between two is exponentially distributed.
 
     Args:
@@ -52,7 +52,7 @@ def gusts(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: bool = 
     groups = (DEATHS, HANGS, SUPERVISION + HOSTS if hosts else SUPERVISION)
     while True:
         (kinds,) = chance.choices(groups, _SHARES)
-        yield Gust(
+        yield FaultEvent(
             after_s=chance.expovariate(1 / mtbf_s),
             kind=chance.choice(kinds),
             replica=chance.randrange(replicas),
@@ -60,19 +60,19 @@ def gusts(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: bool = 
         )
 
 
-def deal(gust: Gust, run_dir: Path, events: Sequence[Record]) -> str | None:
+def inject_fault(gust: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:
     """Let a fault strike the run; None if it did, else why it did not."""
     if gust.kind == OUTSIDE:
         return _kill(gust, events)
     request = {"op": "inject", "replica": gust.replica, "rank": gust.rank, "kind": gust.kind, "point": "step"}
     try:
-        reply: Mapping[str, Any] = ask(run_dir, request)
+        reply: Mapping[str, Any] = send_request(run_dir, request)
     except EnvironmentProblem as error:
         return str(error)
     return None if reply["ok"] else str(reply["text"])
 
 
-def _kill(gust: Gust, events: Sequence[Record]) -> str | None:
+def _kill(gust: FaultEvent, events: Sequence[Record]) -> str | None:
     process = process_of_rank(events, gust.replica, gust.rank)
     if process is None:
         return f"replica {gust.replica} has no processes yet"

@@ -23,7 +23,7 @@ _LARGE = 4096
 _MANIFEST = b"GET /manifest"
 
 
-class Act(Enum):
+class NetworkFault(Enum):
     """What happens once so many bytes were passed on."""
 
     CUT = "every connection ends, and no new one is taken"
@@ -32,7 +32,7 @@ class Act(Enum):
     MISLEAD = "one bit of a manifest is flipped; only bytes of manifests count"
 
 
-class Middle(ABC):
+class TcpProxy(ABC):
     """Takes connections at some addresses, and what it does with them in threads of its own, until it is closed."""
 
     def __init__(self, count: int = 1) -> None:
@@ -88,17 +88,17 @@ class Middle(ABC):
             shut(*self._listeners, *self._sockets)
 
 
-class Meddler(Middle):
+class FaultProxy(TcpProxy):
     """Passes on what servers send, over any number of connections, until it acts, once for all of them together."""
 
-    def __init__(self, targets: Sequence[str], act: Act, after: int) -> None:
+    def __init__(self, targets: Sequence[str], act: NetworkFault, after: int) -> None:
         """
         Args:
             targets: addresses of the servers; each gets one of ``addresses``, in this order.
             after: bytes of all servers together.
         """
         self._targets = [(parts.hostname, parts.port) for parts in map(urlsplit, targets)]
-        self._act: Act | None = act
+        self._act: NetworkFault | None = act
         self._left = after
         self._released = threading.Event()
         self.acted = threading.Event()
@@ -151,7 +151,7 @@ class Meddler(Middle):
                     continue
                 act = self._act
                 self.acted.set()
-                if act is Act.CUT:
+                if act is NetworkFault.CUT:
                     self._cut()
                     return
                 self._released.wait(_TIMEOUT_S)
@@ -163,15 +163,15 @@ class Meddler(Middle):
     def _split(self, data: bytes, of_manifest: bool) -> tuple[bytes, bytes]:
         """What is passed on at once, and what the act comes before."""
         with self._guard:
-            if self._act is None or (self._act is Act.MISLEAD and not of_manifest):
+            if self._act is None or (self._act is NetworkFault.MISLEAD and not of_manifest):
                 return data, b""
             left, self._left = self._left, max(self._left - len(data), 0)
             match self._act:
-                case Act.FLIP if left < len(data) and len(data) >= _LARGE and not of_manifest:
+                case NetworkFault.FLIP if left < len(data) and len(data) >= _LARGE and not of_manifest:
                     return self._flipped(data, len(data) // 2), b""
-                case Act.MISLEAD if left < len(data):
+                case NetworkFault.MISLEAD if left < len(data):
                     return self._flipped(data, left), b""
-                case Act.FLIP | Act.MISLEAD:
+                case NetworkFault.FLIP | NetworkFault.MISLEAD:
                     return data, b""
             return data[:left], data[left:]
 

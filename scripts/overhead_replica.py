@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import RunConfig
-from elastic_train.process_log import print_to
+from elastic_train.process_log import redirect_output
 
 if TYPE_CHECKING:
     import torch
@@ -120,12 +120,12 @@ def _serve(
     os.environ.update(
         OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo", RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", MASTER_ADDR=_HOST
     )
-    print_to(folder / f"replica_{slot}.log")
-    from elastic_train.replica.meeting import expect_store
+    redirect_output(folder / f"replica_{slot}.log")
+    from elastic_train.replica.meeting import use_agent_store
     from elastic_train.store import open_store
 
     meeting = open_store(_HOST)
-    expect_store()
+    use_agent_store()
     os.environ["MASTER_PORT"] = str(meeting.port)
     stage = _Stage(slot, config, folder, *where)
     connection.send("built")
@@ -151,12 +151,12 @@ class _Stage:
         from elastic_train.events import EventWriter, LineFile
         from elastic_train.replica.faults import FaultPlan
         from elastic_train.replica.membership import make_group
-        from elastic_train.replica.notice import Notice
-        from elastic_train.replica.outer.stock import make_stock_engine
-        from elastic_train.replica.rank import Incarnation, SegmentPaths, beacon_path
+        from elastic_train.replica.notice import DrainRequest
+        from elastic_train.replica.outer.stock import make_torchft_engine
+        from elastic_train.replica.rank import Incarnation, SegmentPaths, heartbeat_path
         from elastic_train.replica.titan import fixes
         from elastic_train.replica.trainer import ElasticTrainer
-        from elastic_train.replica.watch.beacon import Beacon
+        from elastic_train.replica.watch.beacon import Heartbeat
 
         torch.set_num_threads(1)
         incarnation = Incarnation(
@@ -176,15 +176,15 @@ class _Stage:
             incarnation,
             events=EventWriter(paths.events, SystemClock(), replica=slot),
             metrics=LineFile(paths.metrics),
-            beacon=Beacon(beacon_path(folder, slot, 0, 0)),
+            beacon=Heartbeat(heartbeat_path(folder, slot, 0, 0)),
             faults=FaultPlan((), replica=slot, rank=0, announce=lambda spec: None, supervisor_pid=0),
-            notice=Notice(),
+            notice=DrainRequest(),
         )
         ours = self._trainer.engine
         self._trainer.incarnation = replace(incarnation, lighthouse=lighthouses[1])
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
         group = make_group(config.diloco, fixes.DEVICE, self._trainer.device)
-        stock = make_stock_engine(self._trainer, group, self._store)
+        stock = make_torchft_engine(self._trainer, group, self._store)
         self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: stock, PLAIN: _alone(self._trainer.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)
 

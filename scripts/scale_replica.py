@@ -16,18 +16,18 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.clock import SystemClock
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import Trained
 from elastic_train.diloco.flat import flatten
-from elastic_train.diloco.presence import Identity
+from elastic_train.diloco.presence import EngineSettings
 from elastic_train.events import EventWriter, LineFile
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import load_optimizer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.process_log import print_to
-from elastic_train.replica.journal import Journal
+from elastic_train.process_log import redirect_output
+from elastic_train.replica.journal import SyncEvents
 from elastic_train.store import open_store
 from scripts.sync_world.rank import make_seat
 from scripts.sync_world.spec import HOST, Place, WorldSpec
@@ -47,8 +47,8 @@ class Scale:
     folder: Path
 
 
-class ScaleTrainee:
-    """``Trainee`` with AdamW's moments, and without data."""
+class ScaleHooks:
+    """``TrainerHooks`` with AdamW's moments, and without data."""
 
     def __init__(self, numel: int) -> None:
         sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
@@ -86,7 +86,7 @@ class ScaleTrainee:
 
 def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
     """Train until the process is killed. Its events ``built`` and ``interval`` tell what took how long."""
-    print_to(scale.folder / f"replica_{place.slot}.log")
+    redirect_output(scale.folder / f"replica_{place.slot}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     log, took = LineFile(scale.folder / LOG), dict[str, float]()
 
@@ -100,7 +100,7 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         log.append({"event": event, "replica": place.slot, "incarnation": place.incarnation, **took, **fields})
         took.clear()
 
-    trainee = timed("start_s", partial(ScaleTrainee, scale.numel))
+    trainee = timed("start_s", partial(ScaleHooks, scale.numel))
     timed("throw_away_step_s", trainee.optimizer.step)
     engine = timed("start_s", partial(_engine, scale, place, trainee, memory_path))
     tell("built")
@@ -123,14 +123,14 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         tell("interval", outer_step=sync.outer_step, members=len(sync.participants), wait_s=sync.wait_s)
 
 
-def _engine(scale: Scale, place: Place, trainee: ScaleTrainee, memory_path: str) -> ElasticEngine:
+def _engine(scale: Scale, place: Place, trainee: ScaleHooks, memory_path: str) -> ElasticEngine:
     store = open_store(HOST, timedelta(seconds=_BOUND_S))
     dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
-    control, group = ControlGroup(_BOUND_S), Group(connect_s=_BOUND_S, timeout_s=_BOUND_S)
+    control, group = ReplicaGroup(_BOUND_S), Group(connect_s=_BOUND_S, timeout_s=_BOUND_S)
     memory = SharedMemory(memory_path)
     events = EventWriter(scale.folder / LOG, SystemClock(), replica=place.slot, incarnation=place.incarnation)
     return ElasticEngine(
-        Identity(
+        EngineSettings(
             slot=place.slot,
             incarnation=place.incarnation,
             host=HOST,
@@ -149,6 +149,6 @@ def _engine(scale: Scale, place: Place, trainee: ScaleTrainee, memory_path: str)
         group=group,
         make_seat=partial(make_seat, scale.spec, place, store, group),
         trainee=trainee,
-        journal=Journal(events, control),
+        journal=SyncEvents(events, control),
         memory=memory,
     )

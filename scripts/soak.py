@@ -18,13 +18,13 @@ from rich.table import Table
 
 from elastic_train.config import ConfigError
 from elastic_train.events import read_all
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe.invariants import violations
 from elastic_train.observe.report.figures import spread
 from scripts.check_samples import faults as sample_faults
 from scripts.check_samples import read_run
 from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
-from scripts.fault_weather import Gust, deal, gusts
+from scripts.fault_weather import FaultEvent, draw_faults, inject_fault
 from scripts.goodput import Goodput, goodput
 from scripts.launched_run import LaunchedRun
 from scripts.struck_run import Target, make_target
@@ -158,13 +158,15 @@ def _struck(target: Target, run_dir: Path, span_s: float, mtbf_s: float, seed: i
         run.wait_for_event("first_step", _START_S)
         process = psutil.Process(run.process.pid)
         began = due = time.monotonic()
-        for gust in gusts(seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts):
+        for gust in draw_faults(
+            seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts
+        ):
             due += gust.after_s
             _sleep_until(min(due, began + span_s), run)
             if time.monotonic() >= began + span_s or run.process.poll() is not None:
                 break
             controller.append((process.num_fds(), process.memory_info().rss / 2**20))
-            _count(gust, deal(gust, run_dir, run.events()), struck, missed)
+            _count(gust, inject_fault(gust, run_dir, run.events()), struck, missed)
         if run.process.poll() is not None:
             failed.append(f"the run ended by itself after {time.monotonic() - began:.0f} s: {run.tail(1)}")
         mine = [process, *run.processes()]
@@ -187,7 +189,7 @@ def _judged(
     run_dir: Path, span_s: float, controller: Sequence[tuple[int, float]], failed: list[str], leaks: Sequence[str]
 ) -> dict[str, Any]:
     events = read_all(run_dir / "events.jsonl")
-    fold = RunFold.of(events)
+    fold = RunState.of(events)
     broken = violations(events)
     broken |= {"I2": _samples(run_dir), "I5": list(leaks), "I8": _buckets(fold)}
     restores = sum(event["event"] == "run_restored" for event in events)
@@ -221,7 +223,7 @@ def _samples(run_dir: Path) -> list[str]:
         return [str(error)]
 
 
-def _buckets(fold: RunFold) -> list[str]:
+def _buckets(fold: RunState) -> list[str]:
     """I8: every second of a replica is in one bucket."""
     return [
         f"the time of replica {replica} adds up to {total:.1f} s of {fold.wall_s():.1f}"
@@ -230,7 +232,7 @@ def _buckets(fold: RunFold) -> list[str]:
     ]
 
 
-def _count(gust: Gust, missed_because: str | None, struck: Counter[str], missed: Counter[str]) -> None:
+def _count(gust: FaultEvent, missed_because: str | None, struck: Counter[str], missed: Counter[str]) -> None:
     (struck if missed_because is None else missed)[gust.kind] += 1
     said = "" if missed_because is None else f": {missed_because}"
     click.echo(f"{gust.kind} at replica {gust.replica} rank {gust.rank}{said}", err=True)

@@ -31,13 +31,13 @@ from torch import nn
 from elastic_train.diloco.buckets import CandidateWriter
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.flat import FlatFragment
-from elastic_train.diloco.flight import Contribution, Flown, Pilot
-from elastic_train.diloco.metadata import Row
+from elastic_train.diloco.flight import AttemptResult, AttemptRunner, Contribution
+from elastic_train.diloco.metadata import MemberReport
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.quorum import Formed, QuorumCount, QuorumSeat
+from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, Reducer
-from elastic_train.diloco.weights import shares
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.weights import averaging_weights
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -215,13 +215,13 @@ def relative_error(mean: torch.Tensor, moves: Sequence[torch.Tensor], weights: S
     return math.sqrt(off / norm)
 
 
-class _Standing(QuorumSeat):
+class _Standing(QuorumRequest):
     """A quorum that needs nobody to find it."""
 
-    def __init__(self, formed: Formed) -> None:
+    def __init__(self, formed: Quorum) -> None:
         self._formed = formed
 
-    def take(self) -> Formed:
+    def take(self) -> Quorum:
         return self._formed
 
 
@@ -239,19 +239,19 @@ class _Replica:
         self._bucket_numel = bucket_bytes // 4
         # All compressions share it, because it is large. Each adds what another left, which costs the same.
         self._feedback = Feedback()
-        self._wire = Wire(group)
+        self._wire = PeerGroup(group)
         tokens = [1000 * (place + 2) for place in range(world)]
         self._moves = moves_of(rank, sizes[0])
         self._all_moves = [moves_of(place, sizes[0]) for place in range(world)]
-        self._weights = shares(tokens, [True] * world)
-        formed = Formed(key=1, number=1, replica_ids=tuple(map(str, range(world))), rank=rank)
+        self._weights = averaging_weights(tokens, [True] * world)
+        formed = Quorum(key=1, number=1, replica_ids=tuple(map(str, range(world))), rank=rank)
         self._mine = Contribution(
             fragment=0, row=_row(rank, tokens[rank]), trained=0, progress=torch.zeros(1, 4, dtype=torch.int64)
         )
         self._pilots = {
-            method: Pilot(
+            method: AttemptRunner(
                 quorum=_Standing(formed),
-                count=QuorumCount(),
+                count=QuorumNumbering(),
                 wire=self._wire,
                 reducer=Reducer(self._wire, make_codec(method)),
                 outer=_OUTER,
@@ -341,15 +341,15 @@ class _Replica:
                 sending.result()
                 return time.perf_counter() - began
 
-    def _fly(self, method: str) -> Flown:
-        flown = self._pilots[method].fly(self._mine, None if method == "none" else self._feedback)
+    def _fly(self, method: str) -> AttemptResult:
+        flown = self._pilots[method].run(self._mine, None if method == "none" else self._feedback)
         if flown.error is not None:
             raise flown.error
         return flown
 
 
-def _row(rank: int, tokens: int) -> Row:
-    return Row(
+def _row(rank: int, tokens: int) -> MemberReport:
+    return MemberReport(
         outer_step=0,
         tokens=tokens,
         weight_tokens=tokens,

@@ -24,7 +24,7 @@ from elastic_train.peer_ckpt.client import Donor, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from scripts.meddler import Act, Meddler
+from scripts.meddler import FaultProxy, NetworkFault
 from scripts.transfer_peers import PeerFailed, answer_of, peer_context, telling
 from scripts.transfer_plan import INNER, MIB, OUTER, OUTER_STEP, Ending, Held, Plan, judge
 
@@ -113,15 +113,15 @@ class Scene:
                 self._endings[number] = answer_of(end, f"joiner {number}", _BOUND_S)
                 process.join(_LEAVE_S)
 
-    def _meddler(self) -> Meddler:
+    def _meddler(self) -> FaultProxy:
         plan = self._plan
         addresses = [held.address for held in self._held]
         if plan.trouble == "mislead":
-            return Meddler(addresses, Act.MISLEAD, plan.manifest_byte)
-        act = Act.FLIP if plan.trouble == "flip" else Act.STALL
-        return Meddler(addresses, act, int(plan.fraction * plan.mib * MIB * len(plan.orders)))
+            return FaultProxy(addresses, NetworkFault.MISLEAD, plan.manifest_byte)
+        act = NetworkFault.FLIP if plan.trouble == "flip" else NetworkFault.STALL
+        return FaultProxy(addresses, act, int(plan.fraction * plan.mib * MIB * len(plan.orders)))
 
-    def _await_moment(self, meddler: Meddler) -> bool:
+    def _await_moment(self, meddler: FaultProxy) -> bool:
         """Whether the meddler has acted, before all joiners had ended."""
         deadline = time.monotonic() + _BOUND_S
         while not meddler.acted.wait(_LOOK_S):

@@ -8,7 +8,7 @@ from math import inf
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
-from elastic_train.metrics import Recovery, RunFold
+from elastic_train.metrics import Recovery, RunState
 from elastic_train.observe.invariants import violations
 from scripts.fault_plan import FaultPlan
 
@@ -66,7 +66,7 @@ class Verdict:
 
 def judge(plan: FaultPlan, events: Sequence[Record]) -> Verdict:
     """Follow every fault of the plan through the log of the run, and check the log itself."""
-    fold = RunFold.of(events)
+    fold = RunState.of(events)
     planned = {str(fault): fault for fault in plan.faults}
     # A fault that one failure is put down to cannot explain another.
     recoveries = {recovery.fault: recovery for recovery in reversed(fold.recoveries)}
@@ -110,7 +110,7 @@ def _strike(fault: FaultSpec, recovery: Recovery) -> Strike:
     )
 
 
-def _borne(planned: Mapping[str, FaultSpec], fold: RunFold, events: Sequence[Record]) -> dict[str, Strike]:
+def _borne(planned: Mapping[str, FaultSpec], fold: RunState, events: Sequence[Record]) -> dict[str, Strike]:
     """The faults after which their replica was kept out of an average, before it was struck again."""
     borne: dict[str, Strike] = {}
     for happened in fold.faults:
@@ -138,7 +138,7 @@ def _borne(planned: Mapping[str, FaultSpec], fold: RunFold, events: Sequence[Rec
     return borne
 
 
-def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], fold: RunFold) -> tuple[str, ...]:
+def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], fold: RunState) -> tuple[str, ...]:
     """Only the last fault can have come too late; who was struck earlier had the time of the next ones as well."""
     last = str(plan.faults[-1]) if plan.faults else ""
     if fold.status == "succeeded" and last in borne and borne[last].recovered_s is None:
@@ -150,7 +150,7 @@ def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], fo
     return (last,) if on_its_way else ()
 
 
-def _of_the_end(plan: FaultPlan, fold: RunFold) -> Iterator[str]:
+def _of_the_end(plan: FaultPlan, fold: RunState) -> Iterator[str]:
     if fold.status != "succeeded":
         because = f" ({fold.cause})" if fold.cause else ""
         yield f"the run is not succeeded but {fold.status}{because}, at step {fold.inner_step} of {plan.steps}"
@@ -160,7 +160,7 @@ def _of_the_end(plan: FaultPlan, fold: RunFold) -> Iterator[str]:
         yield f"there is no checkpoint of the last outer step {fold.outer_step}"
 
 
-def _of_the_faults(planned: Mapping[str, FaultSpec], found: Set[str], fold: RunFold) -> Iterator[str]:
+def _of_the_faults(planned: Mapping[str, FaultSpec], found: Set[str], fold: RunState) -> Iterator[str]:
     happened = [fault.spec for fault in fold.faults]
     for text, fault in planned.items():
         if text not in happened:
@@ -191,7 +191,7 @@ def _of_the_borne(borne: Mapping[str, Strike], unfinished: Sequence[str]) -> Ite
             yield f"replica {strike.replica} did not come back from {text}"
 
 
-def _of_other_failures(struck: Struck, fold: RunFold) -> Iterator[str]:
+def _of_other_failures(struck: Struck, fold: RunState) -> Iterator[str]:
     for recovery in fold.recoveries:
         if recovery.fault not in struck or struck[recovery.fault][1] != recovery:
             yield f"replica {recovery.replica} failed without a fault: {recovery.cause} ({recovery.detail})"
@@ -199,7 +199,7 @@ def _of_other_failures(struck: Struck, fold: RunFold) -> Iterator[str]:
         yield f"replica {replica} was given up: {cause}"
 
 
-def _of_other_fences(fold: RunFold, events: Sequence[Record]) -> Iterator[str]:
+def _of_other_fences(fold: RunState, events: Sequence[Record]) -> Iterator[str]:
     """A sync that is tried again may keep a replica out again, so one fault explains more than one."""
     for event in events:
         if event["event"] != "fenced":

@@ -11,12 +11,12 @@ import hypothesis
 import psutil
 import pytest
 
-from elastic_train.name_service import be_impatient
+from elastic_train.name_service import limit_dns_timeout
 from scripts.namespaces import HostNetwork, NoNamespaces, host_network
 
 TESTS = Path(__file__).parent
 
-be_impatient()
+limit_dns_timeout()
 
 # Every process of this session carries it, also one whose parent died and that is nobody's child any more.
 MARK = "ELASTIC_TRAIN_TEST_SESSION"

@@ -8,8 +8,8 @@ from typing import Any
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog, LineFile
-from elastic_train.orchestrator.barrier import ColdStart
-from elastic_train.orchestrator.generation import Generation
+from elastic_train.orchestrator.barrier import StartBarrier
+from elastic_train.orchestrator.generation import RunAttempt
 from elastic_train.orchestrator.runfolder import RunFolder
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import RunContext
@@ -24,7 +24,7 @@ def context_in(folder: Path, **given: Any) -> RunContext:
         "log": EventLog(folder / "events.jsonl", clock),
         "metrics": LineFile(folder / "metrics.jsonl"),
         "scheduler": LocalScheduler(),
-        "generation": Generation(barrier=ColdStart(2)),
+        "generation": RunAttempt(barrier=StartBarrier(2)),
         "on_metrics": [],
     }
     return RunContext(clock=clock, **(usual | given))

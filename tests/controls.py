@@ -9,21 +9,21 @@ from typing import TypeVar
 
 import torch
 
-from elastic_train.diloco.control import ControlGroup, Word
+from elastic_train.diloco.control import Broadcast, ReplicaGroup
 
 TIMEOUT_S = 30.0
 
 T = TypeVar("T")
 
 
-class Alone(ControlGroup):
+class Alone(ReplicaGroup):
     """Of a replica of one rank."""
 
     def __init__(self) -> None:
         self.rank, self.ranks, self._aborted = 0, 1, False
 
 
-class Together(ControlGroup):
+class Together(ReplicaGroup):
     """Of one of several ranks, which meet in the rows that they share."""
 
     def __init__(self, rank: int, rows: list[list[int]], here: threading.Barrier) -> None:
@@ -37,11 +37,11 @@ class Together(ControlGroup):
         self._here.wait(TIMEOUT_S)
         return rows
 
-    def word(self, row: Sequence[int]) -> Word:
-        return Word(torch.tensor(self.gather(row)[0], dtype=torch.int64), None)
+    def broadcast(self, row: Sequence[int]) -> Broadcast:
+        return Broadcast(torch.tensor(self.gather(row)[0], dtype=torch.int64), None)
 
 
-def together(ranks: int) -> list[ControlGroup]:
+def together(ranks: int) -> list[ReplicaGroup]:
     """The control groups of all ranks of one replica."""
     rows: list[list[int]] = [[] for _ in range(ranks)]
     here = threading.Barrier(ranks)

@@ -2,10 +2,10 @@
 
 import socket
 
-from scripts.meddler import Middle, shut
+from scripts.meddler import TcpProxy, shut
 
 
-class Liar(Middle):
+class CannedServer(TcpProxy):
     """Gives this answer, whatever is asked."""
 
     def __init__(self, answer: bytes, *, then_silent: bool = False) -> None:

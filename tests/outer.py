@@ -18,7 +18,13 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.http import MeteredHTTPTransport
-from elastic_train.replica.membership import Healing, Quorum, ReplicaManager, Seat, make_stock_manager
+from elastic_train.replica.membership import (
+    HealingHooks,
+    ManagerAddress,
+    ManagerQuorum,
+    ReplicaManager,
+    make_stock_manager,
+)
 
 HOST = "127.0.0.1"
 OUTER = DilocoConfig(sync_every=2, outer_lr=0.7, outer_momentum=0.9, timeout_s=5.0, quorum_timeout_s=60.0)
@@ -66,18 +72,18 @@ def member(
     export_state: Callable[[], dict[str, object]] = dict,
     load_state: Callable[[dict[str, object]], None] = lambda state: None,
     hooks: SyncHooks = NOTHING_READ,
-    on_quorum: Callable[[Quorum], None] = lambda quorum: None,
+    on_quorum: Callable[[ManagerQuorum], None] = lambda quorum: None,
 ) -> Iterator[Member]:
     """A member of the quorum at ``address``, until the end of the context."""
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
     transport = MeteredHTTPTransport(timeout_s=20.0, chunks=0, advertise_host=HOST, on_receive=lambda: None)
     manager = make_stock_manager(
-        Seat(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST),
+        ManagerAddress(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST),
         config=config,
         min_replicas=1,
         store=store,
         group=Group(connect_s=config.timeout_s, timeout_s=config.timeout_s),
-        healing=Healing(
+        healing=HealingHooks(
             transport=transport,
             transfer_timeout_s=20.0,
             export_state=export_state,

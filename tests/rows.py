@@ -1,9 +1,9 @@
 """One replica's metadata, as tests begin with it."""
 
-from elastic_train.diloco.metadata import Row
+from elastic_train.diloco.metadata import MemberReport
 
 NEWEST = 6
-ROW = Row(
+ROW = MemberReport(
     outer_step=NEWEST,
     tokens=10,
     weight_tokens=10,

@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.group import Group
 
 HOST = "127.0.0.1"
@@ -25,7 +25,7 @@ T = TypeVar("T")
 class Members:
     """The wires of all members, in rank order."""
 
-    def __init__(self, wires: list[Wire], pool: ThreadPoolExecutor) -> None:
+    def __init__(self, wires: list[PeerGroup], pool: ThreadPoolExecutor) -> None:
         self.wires = wires
         self._pool = pool
 
@@ -45,7 +45,7 @@ def members(world: int, *, timeout_s: float = TIMEOUT_S) -> Iterator[Members]:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
         store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=TIMEOUT_S))
         groups = [Group(connect_s=TIMEOUT_S, timeout_s=timeout_s) for _ in range(world)]
-        wires = [Wire(group) for group in groups]
+        wires = [PeerGroup(group) for group in groups]
         joined = Members(wires, pool)
 
         def connect(rank: int) -> None:

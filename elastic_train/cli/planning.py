@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from elastic_train.arguments import Number
+from elastic_train.arguments import FiniteFloat
 from elastic_train.cli.config_flags import FLAGS, FOLDER, ConfigCommand, given, load
 from elastic_train.simulation.flags import FLAGS as SIMULATION_FLAGS
 
@@ -37,7 +37,7 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     from elastic_train.doctor import examination, report
     from elastic_train.doctor.finding import Level
 
-    found = examination.examine(examination.checks_of(loaded))
+    found = examination.run_checks(examination.checks_of(loaded))
     if loaded is None:
         found = examination.without_config(found)
     if as_json:
@@ -160,7 +160,7 @@ COMMANDS = (
             ),
             click.Option(
                 ["--tolerance"],
-                type=Number(min=0, max=1),
+                type=FiniteFloat(min=0, max=1),
                 default=0.005,
                 show_default=True,
                 metavar="PART",

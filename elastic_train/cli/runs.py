@@ -53,9 +53,9 @@ def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
     _require_run(run_dir)
 
     from elastic_train.observe.dashboard.server import serve
-    from elastic_train.orchestrator.control import ask
+    from elastic_train.orchestrator.control import send_request
 
-    serve(run_dir, host=host, port=port, ask=ask, announce=click.echo, while_open=while_open)
+    serve(run_dir, host=host, port=port, ask=send_request, announce=click.echo, while_open=while_open)
     return 0
 
 
@@ -104,9 +104,9 @@ def _ask(run_dir: Path, request: dict[str, Any]) -> int:
     _require_run(run_dir)
 
     from elastic_train.observe.status import find_run
-    from elastic_train.orchestrator.control import ask
+    from elastic_train.orchestrator.control import send_request
 
-    reply = ask(find_run(run_dir), request)
+    reply = send_request(find_run(run_dir), request)
     click.echo(reply["text"])
     return 0 if reply["ok"] else 1
 

@@ -56,11 +56,11 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
     """Trains in the job that `submit` has submitted, as often as it is queued."""
     loaded = load_config(config, {}, os.environ)
 
-    from elastic_train.orchestrator.controller_job import TimeLimit, next_life, queue_again
+    from elastic_train.orchestrator.controller_job import TimeLimit, next_job_run, queue_again
 
     limit = TimeLimit()
     limit.listen()
-    life = next_life(run_dir, resume, loaded.config.checkpoint.folder)
+    life = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
     code = _train(loaded, config.stem, life.run_dir, life.resume)
     if code == INTERRUPTED and limit.is_over():
         click.echo(queue_again(loaded.config, life))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from elastic_train.arguments import Number
+from elastic_train.arguments import FiniteFloat
 from elastic_train.cli.config_flags import FOLDER
 
 
@@ -37,7 +37,7 @@ def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str
 @click.option("--max_new_tokens", type=click.IntRange(min=1), default=100, show_default=True, help="How long.")
 @click.option(
     "--temperature",
-    type=Number(min=0.0),
+    type=FiniteFloat(min=0.0),
     default=0.8,
     show_default=True,
     help="How freely it draws each token; 0: it takes the likeliest.",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from elastic_train.config.layers import Given, Layer
+from elastic_train.config.layers import Layer, Setting
 from elastic_train.config.titan_names import ANY, FAULT_TOLERANCE_MODULE, REMOVED, RENAMED, Renamed
 from elastic_train.config.toml_text import value_text
 
@@ -62,7 +62,7 @@ def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
         source = given.pop(alias)
         if alias == _GROUP_SIZE and source.value == 0 and source.value is not False:
             continue
-        meant = Given(convert(source.value), source.name, source.where)
+        meant = Setting(convert(source.value), source.name, source.where)
         ours = given.setdefault(key, meant)
         if ours.value != meant.value:
             problems.append(
@@ -82,7 +82,7 @@ def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
     return Layer(given, problems), notes
 
 
-def _without_removed(given: dict[str, Given]) -> list[str]:
+def _without_removed(given: dict[str, Setting]) -> list[str]:
     """Take out the keys that torchtitan no longer has; return what is wrong with them."""
     problems = []
     for name in [name for name in REMOVED if name in given]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from elastic_train.config.layers import Given, Layer, described
+from elastic_train.config.layers import Layer, Setting, described
 
 VARIABLES: dict[str, str] = {
     "TORCHFT_LIGHTHOUSE": "lighthouse.address",
@@ -29,9 +29,9 @@ def read_environment(environ: Mapping[str, str]) -> Layer:
         if text is None or (variable in _TEXT and not text):
             continue
         if variable in _TEXT:
-            layer.given[key] = Given(text, variable)
+            layer.given[key] = Setting(text, variable)
         elif text.strip().isdecimal():
-            layer.given[key] = Given(int(text), variable)
+            layer.given[key] = Setting(int(text), variable)
         else:
             layer.problems.append(f"{variable} in the environment wants a whole number, got {described(text)}")
     return layer

@@ -10,17 +10,17 @@ from elastic_train.config.keys import value_of
 from elastic_train.config.problem import Problem, said_of
 from elastic_train.config.schema import RunConfig
 
-_SECTION = "scheduler.kubernetes"
+_KUBERNETES = "scheduler.kubernetes"
 _FORMS: dict[str, Callable[[str], object]] = {
-    f"{_SECTION}.resources": forms.resource,
-    f"{_SECTION}.controller_resources": forms.resource,
-    f"{_SECTION}.node_selector": forms.label,
-    f"{_SECTION}.labels": forms.label,
-    f"{_SECTION}.tolerations": forms.toleration,
-    f"{_SECTION}.volumes": forms.volume,
+    f"{_KUBERNETES}.resources": forms.resource,
+    f"{_KUBERNETES}.controller_resources": forms.resource,
+    f"{_KUBERNETES}.node_selector": forms.label,
+    f"{_KUBERNETES}.labels": forms.label,
+    f"{_KUBERNETES}.tolerations": forms.toleration,
+    f"{_KUBERNETES}.volumes": forms.volume,
 }
 _OBJECTS = tuple(
-    f"{_SECTION}.{name}" for name in ("image_pull_secrets", "environment_from", "priority_class", "service_account")
+    f"{_KUBERNETES}.{name}" for name in ("image_pull_secrets", "environment_from", "priority_class", "service_account")
 )
 
 
@@ -29,13 +29,15 @@ def kubernetes(config: RunConfig) -> Iterator[Problem]:
     said, settings = partial(said_of, config), config.scheduler.kubernetes
     if not settings.image or any(map(str.isspace, settings.image)):
         yield Problem(
-            (f"{_SECTION}.image", "scheduler.kind"),
-            f'{said("scheduler.kind")} needs a container image in {_SECTION}.image, as "registry/name:tag"',
+            (f"{_KUBERNETES}.image", "scheduler.kind"),
+            f'{said("scheduler.kind")} needs a container image in {_KUBERNETES}.image, as "registry/name:tag"',
         )
     if not forms.is_namespace(settings.namespace):
-        yield Problem((f"{_SECTION}.namespace",), f"{said(f'{_SECTION}.namespace')} is no name of a namespace")
+        yield Problem((f"{_KUBERNETES}.namespace",), f"{said(f'{_KUBERNETES}.namespace')} is no name of a namespace")
     if settings.shared_memory and not forms.is_quantity(settings.shared_memory):
-        yield Problem((f"{_SECTION}.shared_memory",), f'{said(f"{_SECTION}.shared_memory")} is no size: write "64Gi"')
+        yield Problem(
+            (f"{_KUBERNETES}.shared_memory",), f'{said(f"{_KUBERNETES}.shared_memory")} is no size: write "64Gi"'
+        )
     for key in _OBJECTS:
         value = value_of(config, key)
         names = [value] if isinstance(value, str) and value else value
@@ -48,11 +50,11 @@ def kubernetes(config: RunConfig) -> Iterator[Problem]:
         yield from _misshapen(key, value_of(config, key), form)
     paths = [volume.path for volume in _volumes(settings.volumes)]
     if twice := [path for path in paths if paths.count(path) > 1]:
-        yield Problem((f"{_SECTION}.volumes",), f"{_SECTION}.volumes mounts more than one volume at {twice[0]}")
+        yield Problem((f"{_KUBERNETES}.volumes",), f"{_KUBERNETES}.volumes mounts more than one volume at {twice[0]}")
     if settings.termination_grace_s < config.recovery.preemption_grace_s:
         yield Problem(
-            (f"{_SECTION}.termination_grace_s", "recovery.preemption_grace_s"),
-            f"{said(f'{_SECTION}.termination_grace_s')} must not be shorter than "
+            (f"{_KUBERNETES}.termination_grace_s", "recovery.preemption_grace_s"),
+            f"{said(f'{_KUBERNETES}.termination_grace_s')} must not be shorter than "
             f"{said('recovery.preemption_grace_s')}: a pod that is evicted would be killed before it can leave",
         )
 

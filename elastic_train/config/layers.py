@@ -30,7 +30,7 @@ _AT = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
 
 @dataclass(frozen=True)
-class Given:
+class Setting:
     """A value and who gave it."""
 
     value: Any
@@ -47,7 +47,7 @@ class Given:
 class Layer:
     """What one source gives, and what is wrong with it."""
 
-    given: dict[str, Given] = field(default_factory=dict)
+    given: dict[str, Setting] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
 
@@ -79,7 +79,7 @@ def read_file(path: Path) -> Layer:
         line = lines.get(key)
         where = f"{path}:{line}" if line else str(path)
         if key in keys() or key in RENAMED or key in REMOVED:
-            layer.given[key] = Given(value, key, where)
+            layer.given[key] = Setting(value, key, where)
         elif key in sections():
             layer.problems.append(f"{where}: {key} is a section, so write [{key}]")
         else:
@@ -93,7 +93,7 @@ def read_flags(flags: Mapping[str, str]) -> Layer:
     for flag, text in flags.items():
         key = flag.replace("-", "_")
         if key in keys():
-            layer.given[key] = Given(_flag_value(text, keys()[key].is_string), f"--{key}")
+            layer.given[key] = Setting(_flag_value(text, keys()[key].is_string), f"--{key}")
         else:
             layer.problems.append(f"--{flag}: {unknown(key)}")
     return layer

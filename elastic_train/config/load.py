@@ -14,7 +14,7 @@ from elastic_train.config.checks import check
 from elastic_train.config.environment import read_environment
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.keys import keys, sections
-from elastic_train.config.layers import Given, Layer, described, read_file, read_flags
+from elastic_train.config.layers import Layer, Setting, described, read_file, read_flags
 from elastic_train.config.problem import Problem
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.support import notes as notes_on_keys
@@ -49,7 +49,7 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     config, problems = _build(given)
     yielding = adapted(config, given) if config is not None else []
     if yielding:
-        config, _ = _build(given | {change.key: Given(change.value, change.key) for change in yielding})
+        config, _ = _build(given | {change.key: Setting(change.value, change.key) for change in yielding})
     problems = [*file.problems, *flags.problems, *environment.problems, *_too_large(given), *problems]
     if config is not None:
         problems += [_placed(problem, given) for problem in check(config)]
@@ -64,7 +64,7 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     return Loaded(config, tuple(notes))
 
 
-def _build(given: Mapping[str, Given]) -> tuple[RunConfig | None, list[str]]:
+def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
     """The config of these values; or None, and which of them do not fit their keys."""
     built: dict[str, Any] = {}
     problems: list[str] = []
@@ -86,7 +86,7 @@ def _build(given: Mapping[str, Given]) -> tuple[RunConfig | None, list[str]]:
     return RunConfig(**built), []
 
 
-def _too_large(given: Mapping[str, Given]) -> Iterator[str]:
+def _too_large(given: Mapping[str, Setting]) -> Iterator[str]:
     """Integers that TOML does not have, though Python does: they would overflow later."""
     for one in given.values():
         if isinstance(one.value, int) and not -(2**63) <= one.value < 2**63:
@@ -97,7 +97,7 @@ def _inside(path: str, built: Mapping[str, Any]) -> list[str]:
     return [name for name in built if name.startswith(f"{path}.")]
 
 
-def _placed(problem: Problem, given: Mapping[str, Given]) -> str:
+def _placed(problem: Problem, given: Mapping[str, Setting]) -> str:
     """The problem after the file and line, the flag or the variable that gave the first key to blame."""
     source = next((given[key] for key in problem.keys if key in given), None)
     return f"{source.where or source.name}: {problem.text}" if source else problem.text
@@ -108,7 +108,7 @@ def _yielded(change: Adapted) -> str:
     return f"{change.key} = {value_text(change.value)}, and not its default {default}: {change.reason}"
 
 
-def _environment_notes(environment: Layer, told: Mapping[str, Given]) -> Iterator[str]:
+def _environment_notes(environment: Layer, told: Mapping[str, Setting]) -> Iterator[str]:
     for key, source in environment.given.items():
         before = told[key].value if key in told else keys()[key].default
         yield (

@@ -11,7 +11,7 @@ from elastic_train.config.problem import Problem, said_of
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import value_text
 
-_SECTION = "scheduler.slurm"
+_SLURM = "scheduler.slurm"
 _FORBIDDEN = re.compile(r"[\"'\\\x00-\x1f\x7f]")
 _WITH_SPACES = ("constraint", "comment")
 _TIMES = ("time_limit", "controller_time_limit")
@@ -54,15 +54,15 @@ _OURS = (
 def slurm(config: RunConfig) -> Iterator[Problem]:
     """Everything that is wrong with how jobs are submitted."""
     for name in _strings():
-        yield from _text(config, f"{_SECTION}.{name}", spaces=name in _WITH_SPACES)
+        yield from _text(config, f"{_SLURM}.{name}", spaces=name in _WITH_SPACES)
     yield from _options(config, "extra", _KEYS)
     yield from _options(config, "srun_options", {})
     yield from _options(config, "controller_extra", _CONTROLLER_KEYS)
     for line in config.scheduler.slurm.setup:
         if not line.isprintable():
-            yield Problem((f"{_SECTION}.setup",), f"{_SECTION}.setup: {value_text(line)} is not one line of shell")
+            yield Problem((f"{_SLURM}.setup",), f"{_SLURM}.setup: {value_text(line)} is not one line of shell")
     for name in _MEMORIES:
-        key = f"{_SECTION}.{name}"
+        key = f"{_SLURM}.{name}"
         if (value := value_of(config, key)) and not _MEMORY.fullmatch(value):
             yield Problem((key,), f"{said_of(config, key)} is no amount of memory: write 900G, 512M or 0 for all")
     yield from _times(config)
@@ -89,7 +89,7 @@ def time_limit_s(text: str) -> float | None:
 
 def _strings() -> Iterator[str]:
     for key in keys().values():
-        if key.section == _SECTION and key.is_string:
+        if key.section == _SLURM and key.is_string:
             yield key.field
 
 
@@ -102,7 +102,7 @@ def _text(config: RunConfig, key: str, *, spaces: bool) -> Iterator[Problem]:
 
 
 def _options(config: RunConfig, name: str, own: dict[str, str]) -> Iterator[Problem]:
-    key = f"{_SECTION}.{name}"
+    key = f"{_SLURM}.{name}"
     for option in value_of(config, key):
         said, word = f"{key}: {value_text(option)}", re.split(r"[=\s]", option, maxsplit=1)[0]
         # "-p4" is "-p 4".
@@ -112,7 +112,7 @@ def _options(config: RunConfig, name: str, own: dict[str, str]) -> Iterator[Prob
         elif _FORBIDDEN.search(option):
             yield Problem((key,), f"{said} has a quote, a backslash or a line break, which sbatch misreads")
         elif word in own or short in own:
-            replacement = f"{_SECTION}.{own.get(word) or own[short]}"
+            replacement = f"{_SLURM}.{own.get(word) or own[short]}"
             yield Problem((key, replacement), f"{said} has a key of its own: set {replacement}")
         elif word in _OURS or short in _OURS:
             yield Problem((key,), f"{said} is set by elastic_train itself: leave it out")
@@ -124,7 +124,7 @@ def _times(config: RunConfig) -> Iterator[Problem]:
         "controller_time_limit": ("orchestrator.drain_timeout_s", "the run begins to end so long before"),
     }
     for name in _TIMES:
-        key, (other, why) = f"{_SECTION}.{name}", least[name]
+        key, (other, why) = f"{_SLURM}.{name}", least[name]
         if not (value := value_of(config, key)) or _FORBIDDEN.search(value):
             continue
         seconds = time_limit_s(value)
@@ -142,7 +142,7 @@ def _times(config: RunConfig) -> Iterator[Problem]:
 
 def _accelerators(config: RunConfig) -> Iterator[Problem]:
     settings, orchestrator = config.scheduler.slurm, config.orchestrator
-    gpus, gres = f"{_SECTION}.gpus_per_node", f"{_SECTION}.gres"
+    gpus, gres = f"{_SLURM}.gpus_per_node", f"{_SLURM}.gres"
     if settings.gpus_per_node and settings.gres:
         yield Problem(
             (gpus, gres), f"{said_of(config, gpus)} and {said_of(config, gres)} say the same: leave one of them out"

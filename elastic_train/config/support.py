@@ -24,7 +24,7 @@ ANY = object()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
+class KeyRule:
     """What is to be known about a key that has no effect in some runs, or about all keys of a section."""
 
     when: Condition = ALWAYS
@@ -59,139 +59,139 @@ _NO_EXPERTS = "Llama 3 has no experts"
 _GONE = "torchtitan no longer has it"
 _NO_PYTHON_CONFIGS = "torchtitan's Python configs do not exist here"
 
-TABLE: Mapping[str, Row] = MappingProxyType(
+TABLE: Mapping[str, KeyRule] = MappingProxyType(
     {
-        "job.config_file": Row(off=None, why="name the file on the command line"),
-        "job.custom_config_module": Row(off="", why=_NO_PYTHON_CONFIGS),
-        "profiling.save_traces_folder": Row(when=_PROFILES),
-        "profiling.profile_freq": Row(when=_PROFILES | _RECORDS_MEMORY),
-        "profiling.profiler_active": Row(when=_PROFILES),
-        "profiling.profiler_warmup": Row(when=_PROFILES),
-        "profiling.enable_memory_snapshot": Row(when=ACCELERATOR),
-        "profiling.save_memory_snapshot_folder": Row(when=_RECORDS_MEMORY),
-        "metrics.save_tb_folder": Row(when=equals("metrics.enable_tensorboard", True)),
-        "metrics.save_for_all_ranks": Row(
+        "job.config_file": KeyRule(off=None, why="name the file on the command line"),
+        "job.custom_config_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
+        "profiling.save_traces_folder": KeyRule(when=_PROFILES),
+        "profiling.profile_freq": KeyRule(when=_PROFILES | _RECORDS_MEMORY),
+        "profiling.profiler_active": KeyRule(when=_PROFILES),
+        "profiling.profiler_warmup": KeyRule(when=_PROFILES),
+        "profiling.enable_memory_snapshot": KeyRule(when=ACCELERATOR),
+        "profiling.save_memory_snapshot_folder": KeyRule(when=_RECORDS_MEMORY),
+        "metrics.save_tb_folder": KeyRule(when=equals("metrics.enable_tensorboard", True)),
+        "metrics.save_for_all_ranks": KeyRule(
             when=equals("metrics.enable_tensorboard", True) | equals("metrics.enable_wandb", True)
         ),
-        "model.converters": Row(off=(), why="low-precision training such as float8 is not available"),
-        "model.print_after_conversion": Row(off=False, why="no converter runs"),
-        "optimizer.early_step_in_backward": Row(off=False, why=_GONE),
-        "training.enable_cpu_offload": Row(when=ACCELERATOR),
-        "training.mixed_precision_param": Row(when=ACCELERATOR, anyway="float32"),
-        "training.dataloader.num_workers": Row(off=0, why=_IN_PROCESS),
-        "training.dataloader.persistent_workers": Row(off=False, why=_IN_PROCESS),
-        "training.dataloader.pin_memory": Row(when=ACCELERATOR),
-        "training.dataloader.prefetch_factor": Row(off=None, why=_IN_PROCESS),
-        "parallelism.disable_loss_parallel": Row(off=False, why=_GONE),
-        "parallelism.enable_async_tensor_parallel": Row(when=above("parallelism.tensor_parallel_degree", 1)),
-        "parallelism.module_fqns_per_model_part": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_first_stage_less_layers": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_last_stage_less_layers": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_layers_per_stage": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_schedule": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_schedule_csv": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_microbatch_size": Row(when=_PIPELINE),
-        "parallelism.pipeline_parallel_expert_parallel_overlap": Row(when=NEVER, why=_NO_EXPERTS),
-        "parallelism.context_parallel_load_balancer": Row(when=above("parallelism.context_parallel_degree", 1)),
-        "parallelism.context_parallel_rotate_method": Row(off="allgather", why="torchtitan no longer has another"),
-        "parallelism.expert_parallel_degree": Row(off=1, why=_NO_EXPERTS),
-        "parallelism.expert_tensor_parallel_degree": Row(when=NEVER, why=_NO_EXPERTS),
-        "parallelism.expert_parallel_comm_backend": Row(when=NEVER, why=_NO_EXPERTS),
-        "checkpoint.enable_ft_dataloader_checkpoints": Row(
+        "model.converters": KeyRule(off=(), why="low-precision training such as float8 is not available"),
+        "model.print_after_conversion": KeyRule(off=False, why="no converter runs"),
+        "optimizer.early_step_in_backward": KeyRule(off=False, why=_GONE),
+        "training.enable_cpu_offload": KeyRule(when=ACCELERATOR),
+        "training.mixed_precision_param": KeyRule(when=ACCELERATOR, anyway="float32"),
+        "training.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
+        "training.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
+        "training.dataloader.pin_memory": KeyRule(when=ACCELERATOR),
+        "training.dataloader.prefetch_factor": KeyRule(off=None, why=_IN_PROCESS),
+        "parallelism.disable_loss_parallel": KeyRule(off=False, why=_GONE),
+        "parallelism.enable_async_tensor_parallel": KeyRule(when=above("parallelism.tensor_parallel_degree", 1)),
+        "parallelism.module_fqns_per_model_part": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_first_stage_less_layers": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_last_stage_less_layers": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_layers_per_stage": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_schedule": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_schedule_csv": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_microbatch_size": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_expert_parallel_overlap": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "parallelism.context_parallel_load_balancer": KeyRule(when=above("parallelism.context_parallel_degree", 1)),
+        "parallelism.context_parallel_rotate_method": KeyRule(off="allgather", why="torchtitan no longer has another"),
+        "parallelism.expert_parallel_degree": KeyRule(off=1, why=_NO_EXPERTS),
+        "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "checkpoint.enable_ft_dataloader_checkpoints": KeyRule(
             when=_SAVES, off=True, why="the positions in the data are always part of the state"
         ),
-        "checkpoint.interval": Row(when=_SAVES),
-        "checkpoint.initial_load_model_only": Row(when=given("checkpoint.initial_load_path")),
-        "checkpoint.initial_load_in_hf_quantized": Row(
+        "checkpoint.interval": KeyRule(when=_SAVES),
+        "checkpoint.initial_load_model_only": KeyRule(when=given("checkpoint.initial_load_path")),
+        "checkpoint.initial_load_in_hf_quantized": KeyRule(
             when=equals("checkpoint.initial_load_in_hf", True),
             off=False,
             why="torchtitan reads no quantized weights of Llama 3",
         ),
-        "checkpoint.export_dtype": Row(when=equals("checkpoint.last_save_model_only", True)),
-        "checkpoint.async_mode": Row(when=NEVER, why="snapshots are always written beside the training"),
-        "checkpoint.load_step": Row(when=_SAVES, off=-1, why=_NO_LOADING),
-        "checkpoint.exclude_from_loading": Row(when=_SAVES, off=(), why=_NO_LOADING),
-        "checkpoint.load_only": Row(when=_SAVES, off=False, why=_NO_LOADING),
-        "checkpoint.create_seed_checkpoint": Row(
+        "checkpoint.export_dtype": KeyRule(when=equals("checkpoint.last_save_model_only", True)),
+        "checkpoint.async_mode": KeyRule(when=NEVER, why="snapshots are always written beside the training"),
+        "checkpoint.load_step": KeyRule(when=_SAVES, off=-1, why=_NO_LOADING),
+        "checkpoint.exclude_from_loading": KeyRule(when=_SAVES, off=(), why=_NO_LOADING),
+        "checkpoint.load_only": KeyRule(when=_SAVES, off=False, why=_NO_LOADING),
+        "checkpoint.create_seed_checkpoint": KeyRule(
             when=_SAVES, off=False, why="a run always trains, and debug.seed gives its first parameters"
         ),
-        "checkpoint.enable_first_step_checkpoint": Row(
+        "checkpoint.enable_first_step_checkpoint": KeyRule(
             when=_SAVES, off=False, why="snapshots are taken every checkpoint.interval steps"
         ),
-        "activation_checkpoint.selective_ac_option": Row(when=_RECOMPUTES("selective")),
-        "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": Row(when=_RECOMPUTES("selective")),
-        "activation_checkpoint.early_stop": Row(off=False, why=_GONE),
-        "activation_checkpoint.memory_budget": Row(when=_RECOMPUTES("memory_budget")),
-        "activation_checkpoint.visualize_memory_budget_pareto": Row(when=_RECOMPUTES("memory_budget")),
-        "activation_checkpoint.preserve_rng_state": Row(when=_RECOMPUTES("selective", "full")),
-        "activation_checkpoint.determinism_check": Row(when=_RECOMPUTES("selective", "full")),
-        "activation_checkpoint.debug": Row(when=_RECOMPUTES("selective", "full")),
-        "compile.components": Row(when=_COMPILES),
-        "compile.backend": Row(when=_COMPILES),
-        "quantize": Row(when=NEVER, why="model.converters names no converter"),
-        "comm.trace_buf_size": Row(when=ACCELERATOR, anyway=0),
-        "comm.save_traces_folder": Row(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
-        "comm.save_traces_file_prefix": Row(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
-        "comm.mode": Row(off="default", why="replicas need real communication"),
-        "memory_estimation.enable": Row(off=False, why=_GONE),
-        "memory_estimation.disable_fake_mode": Row(when=NEVER, why=_GONE),
-        "fault_tolerance": Row(when=equals("fault_tolerance.enable", True)),
-        "fault_tolerance.replica_id": Row(when=NEVER, why="the orchestrator numbers the replicas"),
-        "fault_tolerance.semi_sync_method": Row(off="diloco", why="replicas come together by DiLoCo alone"),
-        "fault_tolerance.module_fqns_per_model_fragment": Row(off=(), why="the model is split by diloco.fragments"),
-        "experimental.custom_import": Row(off="", why="only elastic_train's own models are trained"),
-        "experimental.custom_args_module": Row(off="", why=_NO_PYTHON_CONFIGS),
-        "validation": Row(when=_EVALUATES),
-        "validation.dataloader.num_workers": Row(off=0, why=_IN_PROCESS),
-        "validation.dataloader.persistent_workers": Row(off=False, why=_IN_PROCESS),
-        "validation.dataloader.virtual_shards": Row(
+        "activation_checkpoint.selective_ac_option": KeyRule(when=_RECOMPUTES("selective")),
+        "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": KeyRule(when=_RECOMPUTES("selective")),
+        "activation_checkpoint.early_stop": KeyRule(off=False, why=_GONE),
+        "activation_checkpoint.memory_budget": KeyRule(when=_RECOMPUTES("memory_budget")),
+        "activation_checkpoint.visualize_memory_budget_pareto": KeyRule(when=_RECOMPUTES("memory_budget")),
+        "activation_checkpoint.preserve_rng_state": KeyRule(when=_RECOMPUTES("selective", "full")),
+        "activation_checkpoint.determinism_check": KeyRule(when=_RECOMPUTES("selective", "full")),
+        "activation_checkpoint.debug": KeyRule(when=_RECOMPUTES("selective", "full")),
+        "compile.components": KeyRule(when=_COMPILES),
+        "compile.backend": KeyRule(when=_COMPILES),
+        "quantize": KeyRule(when=NEVER, why="model.converters names no converter"),
+        "comm.trace_buf_size": KeyRule(when=ACCELERATOR, anyway=0),
+        "comm.save_traces_folder": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
+        "comm.save_traces_file_prefix": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
+        "comm.mode": KeyRule(off="default", why="replicas need real communication"),
+        "memory_estimation.enable": KeyRule(off=False, why=_GONE),
+        "memory_estimation.disable_fake_mode": KeyRule(when=NEVER, why=_GONE),
+        "fault_tolerance": KeyRule(when=equals("fault_tolerance.enable", True)),
+        "fault_tolerance.replica_id": KeyRule(when=NEVER, why="the orchestrator numbers the replicas"),
+        "fault_tolerance.semi_sync_method": KeyRule(off="diloco", why="replicas come together by DiLoCo alone"),
+        "fault_tolerance.module_fqns_per_model_fragment": KeyRule(off=(), why="the model is split by diloco.fragments"),
+        "experimental.custom_import": KeyRule(off="", why="only elastic_train's own models are trained"),
+        "experimental.custom_args_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
+        "validation": KeyRule(when=_EVALUATES),
+        "validation.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
+        "validation.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
+        "validation.dataloader.virtual_shards": KeyRule(
             when=NEVER, why="held-out data is cut into one part for each rank that reads it"
         ),
-        "validation.dataloader.pin_memory": Row(when=_EVALUATES & ACCELERATOR),
-        "validation.dataloader.prefetch_factor": Row(off=None, why=_IN_PROCESS),
-        "validation.dataloader.log_samples": Row(
+        "validation.dataloader.pin_memory": KeyRule(when=_EVALUATES & ACCELERATOR),
+        "validation.dataloader.prefetch_factor": KeyRule(off=None, why=_IN_PROCESS),
+        "validation.dataloader.log_samples": KeyRule(
             off=False, why="an evaluation reads the same data again and again, on purpose"
         ),
-        "debug.deterministic_warn_only": Row(when=equals("debug.deterministic", True)),
-        "debug.moe_force_load_balance": Row(off=False, why=_NO_EXPERTS),
-        "lighthouse.port": Row(when=_OWN_LIGHTHOUSE),
-        "lighthouse.join_timeout_ms": Row(when=_OWN_LIGHTHOUSE),
-        "lighthouse.heartbeat_timeout_ms": Row(when=_OWN_LIGHTHOUSE),
-        "lighthouse.quorum_tick_ms": Row(when=_OWN_LIGHTHOUSE),
-        "diloco.merge_alpha": Row(when=above("diloco.overlap_steps", 0), is_error=True),
-        "diloco.bucket_mb": Row(when=_ELASTIC),
-        "diloco.anchor_device": Row(when=ACCELERATOR),
-        "diloco.quorum_retries": Row(when=_TORCHFT),
-        "peer_ckpt.idle_timeout_s": Row(when=_ELASTIC),
-        "peer_ckpt.donors": Row(when=_ELASTIC),
-        "peer_ckpt.streams": Row(when=_ELASTIC),
-        "peer_ckpt.snapshots": Row(when=_ELASTIC),
-        "peer_ckpt.shared_memory": Row(when=_ELASTIC),
-        "peer_ckpt.http_chunks": Row(when=_TORCHFT),
-        "recovery.restores": Row(when=_ELASTIC),
-        "recovery.standbys": Row(when=equals("recovery.standby", True)),
-        "recovery.evaluate_hang_timeout_s": Row(when=_EVALUATES),
-        "recovery.host_timeout_s": Row(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
-        "recovery.isolation_timeout_s": Row(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
-        "faults.kinds": Row(when=_RANDOM_FAULTS),
-        "faults.seed": Row(when=_RANDOM_FAULTS),
-        "scheduler.hosts": Row(when=_SCHEDULER("ssh"), is_error=True),
-        "scheduler.replicas_per_host": Row(when=_SCHEDULER("ssh"), is_error=True),
-        "scheduler.ssh_command": Row(when=_SCHEDULER("ssh"), is_error=True),
-        "scheduler.python": Row(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
-        "scheduler.start_timeout_s": Row(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
-        "scheduler.cool_down_s": Row(when=_SCHEDULER("ssh", "slurm", "kubernetes"), is_error=True),
-        "scheduler.port": Row(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),
-        "scheduler.poll_s": Row(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),
-        "scheduler.slurm": Row(when=_SCHEDULER("slurm"), is_error=True),
-        "scheduler.kubernetes": Row(when=_SCHEDULER("kubernetes"), is_error=True),
-        "scheduler.skypilot": Row(when=_SCHEDULER("skypilot"), is_error=True),
-        "dashboard.host": Row(when=equals("dashboard.enable", True)),
-        "dashboard.port": Row(when=equals("dashboard.enable", True)),
+        "debug.deterministic_warn_only": KeyRule(when=equals("debug.deterministic", True)),
+        "debug.moe_force_load_balance": KeyRule(off=False, why=_NO_EXPERTS),
+        "lighthouse.port": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
+        "diloco.bucket_mb": KeyRule(when=_ELASTIC),
+        "diloco.anchor_device": KeyRule(when=ACCELERATOR),
+        "diloco.quorum_retries": KeyRule(when=_TORCHFT),
+        "peer_ckpt.idle_timeout_s": KeyRule(when=_ELASTIC),
+        "peer_ckpt.donors": KeyRule(when=_ELASTIC),
+        "peer_ckpt.streams": KeyRule(when=_ELASTIC),
+        "peer_ckpt.snapshots": KeyRule(when=_ELASTIC),
+        "peer_ckpt.shared_memory": KeyRule(when=_ELASTIC),
+        "peer_ckpt.http_chunks": KeyRule(when=_TORCHFT),
+        "recovery.restores": KeyRule(when=_ELASTIC),
+        "recovery.standbys": KeyRule(when=equals("recovery.standby", True)),
+        "recovery.evaluate_hang_timeout_s": KeyRule(when=_EVALUATES),
+        "recovery.host_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
+        "recovery.isolation_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
+        "faults.kinds": KeyRule(when=_RANDOM_FAULTS),
+        "faults.seed": KeyRule(when=_RANDOM_FAULTS),
+        "scheduler.hosts": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
+        "scheduler.replicas_per_host": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
+        "scheduler.ssh_command": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
+        "scheduler.python": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
+        "scheduler.start_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
+        "scheduler.cool_down_s": KeyRule(when=_SCHEDULER("ssh", "slurm", "kubernetes"), is_error=True),
+        "scheduler.port": KeyRule(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),
+        "scheduler.poll_s": KeyRule(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),
+        "scheduler.slurm": KeyRule(when=_SCHEDULER("slurm"), is_error=True),
+        "scheduler.kubernetes": KeyRule(when=_SCHEDULER("kubernetes"), is_error=True),
+        "scheduler.skypilot": KeyRule(when=_SCHEDULER("skypilot"), is_error=True),
+        "dashboard.host": KeyRule(when=equals("dashboard.enable", True)),
+        "dashboard.port": KeyRule(when=equals("dashboard.enable", True)),
     }
 )
 
-UNSUPPORTED: Mapping[str, Row] = MappingProxyType({key: row for key, row in TABLE.items() if row.off is not ANY})
+UNSUPPORTED: Mapping[str, KeyRule] = MappingProxyType({key: row for key, row in TABLE.items() if row.off is not ANY})
 """The keys of which only one value is honoured."""
 
 
@@ -254,7 +254,7 @@ def remark(name: str) -> str:
     """Return the sentence for the documentation of a key or a section; empty: its section says all, or it is always in
     force."""
     row, when = TABLE.get(name) if name in keys() else _row(name), condition(name)
-    if row is None or row == Row():
+    if row is None or row == KeyRule():
         return ""
     if row.off is not ANY:
         off = "unset" if row.off is None else value_text(row.off)
@@ -262,12 +262,12 @@ def remark(name: str) -> str:
     return f"Never in force: {row.why}." if when is NEVER else f"Only with {when.text}."
 
 
-def _row(key: str) -> Row:
+def _row(key: str) -> KeyRule:
     """The row from which a key has its condition."""
     while key not in TABLE:
         key = key.rpartition(".")[0]
         if not key:
-            return Row()
+            return KeyRule()
     return TABLE[key]
 
 

@@ -11,14 +11,14 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
 from elastic_train.diloco.flight import Contribution
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.ledger import Ledger
-from elastic_train.diloco.peers import NO_OFFER, Offer, Peers, by_slot
-from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_hash
-from elastic_train.diloco.trainee import Source, SyncJournal, Trainee
+from elastic_train.diloco.ledger import CommittedState
+from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, by_slot
+from elastic_train.diloco.publication import INNER, OUTER, SnapshotPublisher, whole_hash
+from elastic_train.diloco.trainee import StateSource, SyncListener, TrainerHooks
 from elastic_train.peer_ckpt.client import Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.roll import Member
@@ -28,22 +28,22 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.2
-_NOBODY = -1
+_NO_SLOT = -1
 
 
-class Adoption:
+class Healer:
     """Takes over states for one rank. Every rank calls each method together."""
 
     def __init__(
         self,
         *,
-        control: ControlGroup,
+        control: ReplicaGroup,
         peers: Peers,
-        ledger: Ledger,
+        ledger: CommittedState,
         interval: Interval,
-        publication: Publication,
-        trainee: Trainee,
-        journal: SyncJournal,
+        publication: SnapshotPublisher,
+        trainee: TrainerHooks,
+        journal: SyncListener,
         timeout_s: float,
         remains: Snapshot | None = None,
     ) -> None:
@@ -67,7 +67,7 @@ class Adoption:
         self._failed: set[Member] = set()
         """Donors whose state could not be used in the present search."""
 
-    def look(self, at_least: int, among: Sequence[int] | None) -> Offer | None:
+    def look(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
         """Rank 0's word on the newest state that is to be had, if it is of that outer step; waits a moment if not.
 
         Donors whose state could not be used are asked again only once all others have been.
@@ -81,7 +81,7 @@ class Adoption:
             else:
                 self._failed.clear()
                 self._pause.wait(_LOOK_S)
-        return Offer.from_ints(self._control.word(row).heard())
+        return DonorOffer.from_ints(self._control.broadcast(row).wait())
 
     def heal_from_any(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
         """Take the newest whole state; None if nobody gave it in time.
@@ -95,10 +95,10 @@ class Adoption:
             offer = self.look(at_least, among)
             if offer is not None and (healed := self._heal(offer)) is not None:
                 return healed
-            if self._control.word([int(time.monotonic() > end)]).heard()[0]:
+            if self._control.broadcast([int(time.monotonic() > end)]).wait()[0]:
                 return None
 
-    def catch_up(self, offer: Offer, voted: tuple[int, int, Contribution] | None) -> Sync | None:
+    def catch_up(self, offer: DonorOffer, voted: tuple[int, int, Contribution] | None) -> Sync | None:
         """Take the outer state of those that are ahead, and carry over what this replica has trained since its own.
 
         Args:
@@ -132,7 +132,7 @@ class Adoption:
         carried = interval.unsettled
         return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=settled, carried=carried)
 
-    def _heal(self, offer: Offer) -> Sync | None:
+    def _heal(self, offer: DonorOffer) -> Sync | None:
         """Take everything; None if it did not arrive whole on all ranks."""
         self._journal.heal_started([slot for slot, _ in offer.donors], offer.outer_step)
         began = time.monotonic()
@@ -146,7 +146,7 @@ class Adoption:
                 offer.outer_step,
                 time.monotonic() - began,
                 whole,
-                Source.MEMORY,
+                StateSource.MEMORY,
             )
         else:
             fetched = self._pull(offer, [INNER, OUTER])
@@ -176,7 +176,7 @@ class Adoption:
 
     # -- what an earlier incarnation has left ------------------------------------------------------------------------
 
-    def _remember(self, offer: Offer) -> _Found | None:
+    def _remember(self, offer: DonorOffer) -> _Found | None:
         """The state that is offered, as this replica's own earlier incarnation left it on this host: if all ranks have
         their part, a donor says itself that it is still at that state, and all parts are what their hashes say."""
         if self._has_looked:
@@ -190,8 +190,8 @@ class Adoption:
         assert snapshot is not None
         self._trainee.alive()
         witness = self._peers.confirms(offer) if self._control.rank == 0 else None
-        witness_slot = self._control.word([witness[0] if witness is not None else _NOBODY]).heard()[0]
-        if witness_slot == _NOBODY:
+        witness_slot = self._control.broadcast([witness[0] if witness is not None else _NO_SLOT]).wait()[0]
+        if witness_slot == _NO_SLOT:
             logger.info("no peer is at outer step %d any more, which this host's memory has", offer.outer_step)
             return None
         rank_hash = _proved(snapshot, self._ledger)
@@ -204,7 +204,7 @@ class Adoption:
 
     # -- a transfer --------------------------------------------------------------------------------------------------
 
-    def _pull(self, offer: Offer, sections: Sequence[str]) -> Fetched | None:
+    def _pull(self, offer: DonorOffer, sections: Sequence[str]) -> Fetched | None:
         """Each rank's part of the state that is offered, proved to be that; what only one donor has is of the same one
         on all ranks."""
         into = self._publication.make_room(sections)
@@ -251,7 +251,7 @@ class _Found:
     """Slot that says so."""
 
 
-def _proved(snapshot: Snapshot, ledger: Ledger) -> int | None:
+def _proved(snapshot: Snapshot, ledger: CommittedState) -> int | None:
     """Stage the outer state. Return its hash if everything in the snapshot is what its header says."""
     try:
         rank_hash = ledger.stage(snapshot)

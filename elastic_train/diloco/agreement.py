@@ -15,21 +15,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
-from elastic_train.diloco.ballot import Choice, Result, Vote, count, minority
-from elastic_train.diloco.control import ControlGroup, ReplicaBroken
-from elastic_train.diloco.doubt import Docket, Outcome, settle
+from elastic_train.diloco.ballot import Vote, VoteChoice, VoteResult, count_votes, minority
+from elastic_train.diloco.control import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.doubt import AttemptLog, Resolution, resolve
 from elastic_train.diloco.engine import FaultHook
-from elastic_train.diloco.flight import Flown
-from elastic_train.diloco.metadata import Row, Standing
+from elastic_train.diloco.flight import AttemptResult
+from elastic_train.diloco.metadata import MemberReport, MemberStatus
 from elastic_train.diloco.peers import Peers
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.communicator import ExchangeError
 
-_OUTCOMES = (Outcome.COMMIT, Outcome.ABORT, Outcome.UNSETTLED)
+_OUTCOMES = (Resolution.COMMIT, Resolution.ABORT, Resolution.UNSETTLED)
 _NOT_YET = -1
 
 
-class Landing(Enum):
+class CommitOutcome(Enum):
     """How an attempt ended for this replica."""
 
     COMMITTED = "committed"
@@ -41,10 +41,10 @@ class Landing(Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Landed:
+class CommitResult:
     """The end of an attempt, the same on all ranks of the replica."""
 
-    landing: Landing
+    landing: CommitOutcome
     candidate: int = 0
     """Hash over all ranks."""
     voted: bool = False
@@ -60,16 +60,16 @@ class Landed:
     doubt_s: float = 0.0
 
 
-class Agreement:
+class CommitProtocol:
     """Lands the attempts of one rank."""
 
     def __init__(
         self,
         *,
         slot: int,
-        control: ControlGroup,
-        wire: Wire,
-        docket: Docket,
+        control: ReplicaGroup,
+        wire: PeerGroup,
+        docket: AttemptLog,
         peers: Peers,
         at_point: FaultHook,
         alive: Callable[[], None],
@@ -91,7 +91,7 @@ class Agreement:
         self._doubt_bound_s = doubt_bound_s
         self._combine = combine
 
-    def land(self, flown: Flown, part: int) -> Landed:
+    def run(self, flown: AttemptResult, part: int) -> CommitResult:
         """Bring an attempt to its end. Every rank calls with its own part.
 
         Args:
@@ -103,43 +103,47 @@ class Agreement:
         knows = bool(flown.standings)
         standing = flown.standing if knows else None
         attempt = f"{flown.formed.key:x}.{flown.newest + 1}" if knows and flown.formed is not None else None
-        if attempt is not None and standing is Standing.OK and self._control.rank == 0:
+        if attempt is not None and standing is MemberStatus.OK and self._control.rank == 0:
             self._docket.open(attempt)
         rows = self._control.gather([int(flown.complete), part, _fingerprint(flown)])
         whole = all(row[0] for row in rows) and len({row[2] for row in rows}) == 1
-        yes = whole and standing is Standing.OK
+        yes = whole and standing is MemberStatus.OK
         candidate = self._combine([row[1] for row in rows])
         if not yes:
-            self._say(attempt if standing is Standing.OK else None, Docket.novote)
-        choice = Choice.YES if yes else Choice.ABSTAIN if whole else Choice.NO
+            self._say(attempt if standing is MemberStatus.OK else None, AttemptLog.novote)
+        choice = VoteChoice.YES if yes else VoteChoice.ABSTAIN if whole else VoteChoice.NO
         votes, result = self._vote(flown, Vote(choice=choice, candidate=candidate if yes else 0))
         seen = self._control.gather(
-            [int(result is wanted) for wanted in (Result.PASSED, Result.REFUSED, Result.MISMATCH)]
+            [int(result is wanted) for wanted in (VoteResult.PASSED, VoteResult.REFUSED, VoteResult.MISMATCH)]
         )
         passed, refused, mismatch = (any(row[i] for row in seen) for i in range(3))
         unbroken = all(row[0] for row in seen)
         if not yes:
             if whole:
-                return Landed(landing=Landing.LEFT_OUT, why="it was left out of the average", unbroken=unbroken)
-            return Landed(landing=Landing.ABORTED, why="another rank of this replica lacks data")
+                return CommitResult(
+                    landing=CommitOutcome.LEFT_OUT, why="it was left out of the average", unbroken=unbroken
+                )
+            return CommitResult(landing=CommitOutcome.ABORTED, why="another rank of this replica lacks data")
         assert attempt is not None
         if passed:
             self._at_point("commit")
             self._say(attempt, lambda docket, name: docket.committed(name, candidate))
-            return Landed(landing=Landing.COMMITTED, candidate=candidate, voted=True, unbroken=unbroken)
+            return CommitResult(landing=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=unbroken)
         if mismatch:
-            self._say(attempt, Docket.aborted)
+            self._say(attempt, AttemptLog.aborted)
             mine = bool(votes) and self._slot in minority(votes, [row.slot for row in flown.rows])
             in_minority = any(row[0] for row in self._control.gather([int(mine)]))
             why = "replicas computed different candidates from the same data"
-            return Landed(landing=Landing.MISMATCH, why=why, in_minority=in_minority)
+            return CommitResult(landing=CommitOutcome.MISMATCH, why=why, in_minority=in_minority)
         if refused:
-            self._say(attempt, Docket.aborted)
-            return Landed(landing=Landing.ABORTED, candidate=candidate, voted=True, why="a replica voted no")
+            self._say(attempt, AttemptLog.aborted)
+            return CommitResult(
+                landing=CommitOutcome.ABORTED, candidate=candidate, voted=True, why="a replica voted no"
+            )
         assert flown.formed is not None
         return self._doubt(attempt, candidate, flown.rows, flown.standings, flown.formed.rank)
 
-    def _vote(self, flown: Flown, mine: Vote) -> tuple[list[Vote], Result | None]:
+    def _vote(self, flown: AttemptResult, mine: Vote) -> tuple[list[Vote], VoteResult | None]:
         """This rank's vote in its group; no result if the group broke."""
         if not flown.complete:
             return [], None
@@ -149,20 +153,22 @@ class Agreement:
         except ExchangeError:
             self._wire.abort()
             return [], None
-        return votes, count(votes, flown.standings)
+        return votes, count_votes(votes, flown.standings)
 
-    def _doubt(self, attempt: str, candidate: int, rows: list[Row], standings: list[Standing], place: int) -> Landed:
+    def _doubt(
+        self, attempt: str, candidate: int, rows: list[MemberReport], standings: list[MemberStatus], place: int
+    ) -> CommitResult:
         began = time.monotonic()
-        outcome = Outcome.UNSETTLED
+        outcome = Resolution.UNSETTLED
         # Not all at the same time: whoever gives up last is who keeps the state.
         bound_s = self._doubt_bound_s * (1 + place / 4)
         if self._control.rank == 0:
             incarnations = {
                 row.slot: row.incarnation
                 for row, standing in zip(rows, standings, strict=True)
-                if standing is Standing.OK and row.slot != self._slot
+                if standing is MemberStatus.OK and row.slot != self._slot
             }
-            outcome = settle(
+            outcome = resolve(
                 attempt,
                 candidate,
                 incarnations.keys(),
@@ -173,18 +179,18 @@ class Agreement:
                 monotonic=time.monotonic,
                 wait=self._wait,
             )
-        while (word := self._control.word([_OUTCOMES.index(outcome)]).heard()[0]) == _NOT_YET:
+        while (word := self._control.broadcast([_OUTCOMES.index(outcome)]).wait()[0]) == _NOT_YET:
             self._alive()
         outcome = _OUTCOMES[word]
-        if outcome is Outcome.UNSETTLED:
+        if outcome is Resolution.UNSETTLED:
             step = max(row.outer_step for row in rows) + 1
             raise ReplicaBroken(
                 f"whether outer step {step} was committed could not be settled with the peers within {bound_s:g} s"
             )
-        landing = Landing.COMMITTED if outcome is Outcome.COMMIT else Landing.ABORTED
-        if landing is Landing.COMMITTED:
+        landing = CommitOutcome.COMMITTED if outcome is Resolution.COMMIT else CommitOutcome.ABORTED
+        if landing is CommitOutcome.COMMITTED:
             self._at_point("commit")
-        return Landed(
+        return CommitResult(
             landing=landing,
             candidate=candidate,
             voted=True,
@@ -195,16 +201,16 @@ class Agreement:
 
     def _wait(self, seconds: float) -> None:
         """Between two rounds of questions by rank 0; the others learn that it is still asking."""
-        self._control.word([_NOT_YET]).heard()
+        self._control.broadcast([_NOT_YET]).wait()
         self._alive()
         self._pause.wait(seconds)
 
-    def _say(self, attempt: str | None, what: Callable[[Docket, str], None]) -> None:
+    def _say(self, attempt: str | None, what: Callable[[AttemptLog, str], None]) -> None:
         if attempt is not None and self._control.rank == 0:
             what(self._docket, attempt)
 
 
-def _fingerprint(flown: Flown) -> int:
+def _fingerprint(flown: AttemptResult) -> int:
     """Differs between ranks that are not in the same quorum, or heard different metadata."""
     key = flown.formed.key if flown.formed is not None else 0
     return zlib.crc32(repr((key, [row.to_ints() for row in flown.rows])).encode())

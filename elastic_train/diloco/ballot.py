@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 
-from elastic_train.diloco.metadata import Standing, majority
+from elastic_train.diloco.metadata import MemberStatus, majority
 
-WIDTH = 2
+VOTE_WIDTH = 2
 """Integers in a vote."""
 
 
-class Choice(IntEnum):
+class VoteChoice(IntEnum):
     """What a replica votes. The numbers travel."""
 
     NO = 0
@@ -27,12 +27,12 @@ class Choice(IntEnum):
 class Vote:
     """One replica's vote."""
 
-    choice: Choice
+    choice: VoteChoice
     candidate: int = 0
     """Hash of the candidate over all its ranks, a signed 64-bit integer; meaningless unless it votes yes."""
 
     def to_ints(self) -> list[int]:
-        """The vote as ``WIDTH`` signed 64-bit integers."""
+        """The vote as ``REPORT_WIDTH`` signed 64-bit integers."""
         return [int(self.choice), self.candidate]
 
     @classmethod
@@ -40,14 +40,14 @@ class Vote:
         """The vote that ``to_ints`` gave.
 
         Raises:
-            ValueError: not ``WIDTH`` integers, or no choice.
+            ValueError: not ``REPORT_WIDTH`` integers, or no choice.
         """
-        if len(values) != WIDTH:
-            raise ValueError(f"a vote has {WIDTH} integers, not {len(values)}")
-        return cls(choice=Choice(values[0]), candidate=values[1])
+        if len(values) != VOTE_WIDTH:
+            raise ValueError(f"a vote has {VOTE_WIDTH} integers, not {len(values)}")
+        return cls(choice=VoteChoice(values[0]), candidate=values[1])
 
 
-class Result(Enum):
+class VoteResult(Enum):
     """What a complete vote says."""
 
     PASSED = "passed"
@@ -57,16 +57,16 @@ class Result(Enum):
     """All voted yes, for candidates that are not the same."""
 
 
-def count(votes: Sequence[Vote], standings: Sequence[Standing]) -> Result:
+def count_votes(votes: Sequence[Vote], standings: Sequence[MemberStatus]) -> VoteResult:
     """Count the votes of the members whose standing is OK, in whatever order the two sequences share.
 
     Raises:
         ValueError: sequences of different lengths.
     """
-    counted = [vote for vote, standing in zip(votes, standings, strict=True) if standing is Standing.OK]
-    if not counted or any(vote.choice is not Choice.YES for vote in counted):
-        return Result.REFUSED
-    return Result.PASSED if len({vote.candidate for vote in counted}) == 1 else Result.MISMATCH
+    counted = [vote for vote, standing in zip(votes, standings, strict=True) if standing is MemberStatus.OK]
+    if not counted or any(vote.choice is not VoteChoice.YES for vote in counted):
+        return VoteResult.REFUSED
+    return VoteResult.PASSED if len({vote.candidate for vote in counted}) == 1 else VoteResult.MISMATCH
 
 
 def minority(votes: Sequence[Vote], slots: Sequence[int]) -> frozenset[int]:
@@ -75,7 +75,7 @@ def minority(votes: Sequence[Vote], slots: Sequence[int]) -> frozenset[int]:
     Raises:
         ValueError: sequences of different lengths.
     """
-    yes = [(vote.candidate, slot) for vote, slot in zip(votes, slots, strict=True) if vote.choice is Choice.YES]
+    yes = [(vote.candidate, slot) for vote, slot in zip(votes, slots, strict=True) if vote.choice is VoteChoice.YES]
     if not yes:
         return frozenset()
     accepted = majority([candidate for candidate, _ in yes], [slot for _, slot in yes])

@@ -16,7 +16,7 @@ import torch
 from elastic_train.device import cache_spans, new_stream, side_stream
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.peer_ckpt.hashing import BLOCK_BYTES
 from elastic_train.peer_ckpt.shards import combine
 
@@ -27,7 +27,9 @@ _BUFFERS = 3
 _BLOCK = BLOCK_BYTES // 4
 
 
-def run_stages(wire: Wire, fragment: FlatFragment, bucket_numel: int, fill: Stage, reduce: Stage, step: Stage) -> None:
+def run_stages(
+    wire: PeerGroup, fragment: FlatFragment, bucket_numel: int, fill: Stage, reduce: Stage, step: Stage
+) -> None:
     """Pass a fragment through the stages. ``reduce`` runs in the calling thread. No stage outlives this call."""
     starts = range(0, fragment.numel, bucket_numel)
     size = min(bucket_numel, fragment.numel)

@@ -20,14 +20,14 @@ class ReplicaBroken(RuntimeError):
     """The ranks of this replica cannot reach each other any more; the replica must restart as a whole."""
 
 
-class Word:
+class Broadcast:
     """What rank 0 says, on its way to the other ranks."""
 
     def __init__(self, row: torch.Tensor, work: dist.Work | None) -> None:
         self._row = row
         self._work = work
 
-    def heard(self) -> list[int]:
+    def wait(self) -> list[int]:
         """The row, once it is here.
 
         Raises:
@@ -39,7 +39,7 @@ class Word:
         return [int(value) for value in self._row.tolist()]
 
 
-class ControlGroup:
+class ReplicaGroup:
     """Small exchanges between the ranks of one replica. Every rank calls each in the same order.
 
     Every method raises :class:`ReplicaBroken` when a rank does not answer within the timeout. A replica of one
@@ -78,14 +78,14 @@ class ControlGroup:
         """Whether something holds on any rank."""
         return any(row[0] for row in self.gather([int(holds)]))
 
-    def word(self, row: Sequence[int]) -> Word:
+    def broadcast(self, row: Sequence[int]) -> Broadcast:
         """Let rank 0 tell its ``row`` of int64 to all, without waiting. The others' rows give only the length."""
         self._check()
         tensor = torch.tensor(row, dtype=torch.int64)
         if self.ranks == 1:
-            return Word(tensor, None)
+            return Broadcast(tensor, None)
         with _broken_if_it_fails():
-            return Word(tensor, dist.broadcast(tensor, src=0, group=self._group, async_op=True))
+            return Broadcast(tensor, dist.broadcast(tensor, src=0, group=self._group, async_op=True))
 
     def sum(self, tensor: torch.Tensor) -> torch.Tensor:
         """The elementwise sum over the ranks, as a new host tensor."""

@@ -27,7 +27,7 @@ PAUSE_S = 0.02
 _INT64 = 2**63
 
 
-class Word(StrEnum):
+class AttemptState(StrEnum):
     """What a member can say about an attempt."""
 
     UNKNOWN = "unknown"
@@ -42,12 +42,14 @@ class Word(StrEnum):
     COMMITTED = "committed"
 
 
-_AFTER: dict[Word, frozenset[Word]] = {
-    Word.OPEN: frozenset({Word.NOVOTE, Word.DOUBT, Word.ABORTED, Word.COMMITTED}),
-    Word.DOUBT: frozenset({Word.ABORTED, Word.COMMITTED}),
-    Word.NOVOTE: frozenset(),
-    Word.ABORTED: frozenset(),
-    Word.COMMITTED: frozenset(),
+_AFTER: dict[AttemptState, frozenset[AttemptState]] = {
+    AttemptState.OPEN: frozenset(
+        {AttemptState.NOVOTE, AttemptState.DOUBT, AttemptState.ABORTED, AttemptState.COMMITTED}
+    ),
+    AttemptState.DOUBT: frozenset({AttemptState.ABORTED, AttemptState.COMMITTED}),
+    AttemptState.NOVOTE: frozenset(),
+    AttemptState.ABORTED: frozenset(),
+    AttemptState.COMMITTED: frozenset(),
 }
 
 
@@ -56,10 +58,10 @@ class IllegalWord(RuntimeError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class AttemptReply:
     """One member's answer about one attempt."""
 
-    word: Word
+    word: AttemptState
     candidate: int = 0
     """Hash of the state committed, a signed 64-bit integer; 0 unless committed."""
 
@@ -68,7 +70,7 @@ class Answer:
         return {"word": self.word.value, "candidate": self.candidate}
 
     @classmethod
-    def from_mapping(cls, values: Mapping[str, object]) -> Answer:
+    def from_mapping(cls, values: Mapping[str, object]) -> AttemptReply:
         """Read what a peer sent.
 
         Raises:
@@ -77,13 +79,13 @@ class Answer:
         word, candidate = values.get("word"), values.get("candidate")
         if not isinstance(word, str) or type(candidate) is not int or not -_INT64 <= candidate < _INT64:
             raise ValueError(f"no answer about an attempt: {dict(values)}")
-        return cls(word=Word(word), candidate=candidate)
+        return cls(word=AttemptState(word), candidate=candidate)
 
 
-_UNKNOWN = Answer(word=Word.UNKNOWN)
+_UNKNOWN = AttemptReply(word=AttemptState.UNKNOWN)
 
 
-class Outcome(StrEnum):
+class Resolution(StrEnum):
     """How a doubt ended."""
 
     COMMIT = "commit"
@@ -94,11 +96,11 @@ class Outcome(StrEnum):
 
 @dataclass(kw_only=True)
 class _Entry:
-    answer: Answer = field(default_factory=lambda: Answer(word=Word.OPEN))
+    answer: AttemptReply = field(default_factory=lambda: AttemptReply(word=AttemptState.OPEN))
     renounced: set[int] = field(default_factory=set)
 
 
-class Docket:
+class AttemptLog:
     """What a replica says about its last attempts, and what it promised. One per replica, on rank 0.
 
     The engine's thread writes; ``answer`` is called by the threads of a server.
@@ -135,19 +137,19 @@ class Docket:
 
     def novote(self, attempt: str) -> None:
         """This replica has not voted yes, and will not. Raises IllegalWord, as all that follow."""
-        self._say(attempt, Answer(word=Word.NOVOTE))
+        self._say(attempt, AttemptReply(word=AttemptState.NOVOTE))
 
     def doubt(self, attempt: str) -> None:
         """Every rank's vote is over, and none was seen to pass or to be refused."""
-        self._say(attempt, Answer(word=Word.DOUBT))
+        self._say(attempt, AttemptReply(word=AttemptState.DOUBT))
 
     def aborted(self, attempt: str) -> None:
         """The vote was refused, or the doubt ended so."""
-        self._say(attempt, Answer(word=Word.ABORTED))
+        self._say(attempt, AttemptReply(word=AttemptState.ABORTED))
 
     def committed(self, attempt: str, candidate: int) -> None:
         """Some rank saw the vote pass for ``candidate``."""
-        self._say(attempt, Answer(word=Word.COMMITTED, candidate=candidate))
+        self._say(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
 
     def accept(self, attempt: str, member: int, candidate: int) -> bool:
         """End a doubt by the word of a member that committed ``candidate``.
@@ -158,10 +160,10 @@ class Docket:
         with self._lock:
             if member in self._entry(attempt).renounced:
                 return False
-            self._write(attempt, Answer(word=Word.COMMITTED, candidate=candidate))
+            self._write(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
             return True
 
-    def answer(self, attempt: str, dead: Collection[int]) -> Answer:
+    def answer(self, attempt: str, dead: Collection[int]) -> AttemptReply:
         """Answer a peer that knows ``dead`` (slots) dead, and promise to believe none of them about this attempt."""
         with self._lock:
             entry = self._entries.get(attempt)
@@ -170,11 +172,11 @@ class Docket:
             entry.renounced.update(dead)
             return entry.answer
 
-    def _say(self, attempt: str, answer: Answer) -> None:
+    def _say(self, attempt: str, answer: AttemptReply) -> None:
         with self._lock:
             self._write(attempt, answer)
 
-    def _write(self, attempt: str, answer: Answer) -> None:
+    def _write(self, attempt: str, answer: AttemptReply) -> None:
         entry = self._entry(attempt)
         if answer == entry.answer:
             return
@@ -188,23 +190,23 @@ class Docket:
         return self._entries[attempt]
 
 
-Ask = Callable[[int, str, frozenset[int]], Answer | None]
+Ask = Callable[[int, str, frozenset[int]], AttemptReply | None]
 """Puts a member (slot) the question about an attempt, with the slots known dead. None: no answer, which says nothing.
 Must ask the incarnation that voted, and must return within a short time."""
 
 
-def settle(
+def resolve(
     attempt: str,
     candidate: int,
     peers: Collection[int],
-    docket: Docket,
+    docket: AttemptLog,
     *,
     ask: Ask,
     is_dead: Callable[[int], bool],
     bound_s: float,
     monotonic: Callable[[], float],
     wait: Callable[[float], None],
-) -> Outcome:
+) -> Resolution:
     """Settle a doubt, by rank 0 of the replica; the outcome is then in the docket, and is the word of all its ranks.
 
     It commits on meeting a peer that committed exactly ``candidate`` and was not renounced. It aborts when a peer never
@@ -237,17 +239,19 @@ def settle(
             answer = ask(peer, attempt, dead)
             if answer is None:
                 continue
-            if answer == Answer(word=Word.COMMITTED, candidate=candidate) and docket.accept(attempt, peer, candidate):
-                return Outcome.COMMIT
-            if answer.word is Word.NOVOTE:
+            if answer == AttemptReply(word=AttemptState.COMMITTED, candidate=candidate) and docket.accept(
+                attempt, peer, candidate
+            ):
+                return Resolution.COMMIT
+            if answer.word is AttemptState.NOVOTE:
                 docket.aborted(attempt)
-                return Outcome.ABORT
-            if answer.word in (Word.DOUBT, Word.ABORTED):
+                return Resolution.ABORT
+            if answer.word in (AttemptState.DOUBT, AttemptState.ABORTED):
                 answered_under[peer] = dead
         if all(peer in dead or answered_under.get(peer) == dead for peer in peers):
             docket.aborted(attempt)
-            return Outcome.ABORT
+            return Resolution.ABORT
         if monotonic() >= end:
-            return Outcome.UNSETTLED
+            return Resolution.UNSETTLED
         if dead == before:
             wait(PAUSE_S)

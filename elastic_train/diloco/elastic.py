@@ -17,11 +17,11 @@ import torch
 import xxhash
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.adoption import Adoption
-from elastic_train.diloco.agreement import Agreement, Landed, Landing
+from elastic_train.diloco.adoption import Healer
+from elastic_train.diloco.agreement import CommitOutcome, CommitProtocol, CommitResult
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.control import ControlGroup, ReplicaBroken
-from elastic_train.diloco.doubt import Docket
+from elastic_train.diloco.control import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.doubt import AttemptLog
 from elastic_train.diloco.engine import (
     Diverged,
     NonFinite,
@@ -33,25 +33,33 @@ from elastic_train.diloco.engine import (
     Trained,
 )
 from elastic_train.diloco.flat import FlatFragment
-from elastic_train.diloco.flight import Contribution, Flight, Flown, Guarded, NonFiniteMean, Pilot, StoredGradient
+from elastic_train.diloco.flight import (
+    AttemptResult,
+    AttemptRunner,
+    BackgroundAttempt,
+    Contribution,
+    LiveMemberMissing,
+    NonFiniteMean,
+    StoredGradient,
+)
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.ledger import Ledger
-from elastic_train.diloco.lookout import ANXIOUS_S, CALM_S, Lookout
-from elastic_train.diloco.metadata import Row, Standing, float_bits, float_of
+from elastic_train.diloco.ledger import CommittedState
+from elastic_train.diloco.lookout import FAST_POLL_S, SLOW_POLL_S, QuorumWaiter
+from elastic_train.diloco.metadata import MemberReport, MemberStatus, float_bits, float_of
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.pace import quotas
-from elastic_train.diloco.peers import Offer, Peers, PeerState
-from elastic_train.diloco.presence import Identity, Presence
-from elastic_train.diloco.publication import Publication
-from elastic_train.diloco.quorum import QuorumSeat
+from elastic_train.diloco.pace import steps_until_sync
+from elastic_train.diloco.peers import DonorOffer, Peers, PeerState
+from elastic_train.diloco.presence import EngineSettings, PeerEndpoint
+from elastic_train.diloco.publication import SnapshotPublisher
+from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.reduce import Feedback, Reducer
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.trainee import SyncJournal, Trainee
+from elastic_train.diloco.trainee import SyncListener, TrainerHooks
 from elastic_train.diloco.weights import weighted_mean
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.client import PeerClient
-from elastic_train.peer_ckpt.directory import Directory, RegistryUnreachable
+from elastic_train.peer_ckpt.directory import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.roll import Member
 from elastic_train.peer_ckpt.shards import combine, hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -67,16 +75,16 @@ class ElasticEngine(OuterSync):
 
     def __init__(
         self,
-        identity: Identity,
+        identity: EngineSettings,
         *,
         config: DilocoConfig,
         schedule: OuterSchedule,
         fragments: Sequence[FlatFragment],
-        control: ControlGroup,
+        control: ReplicaGroup,
         group: Group,
-        make_seat: Callable[[], QuorumSeat],
-        trainee: Trainee,
-        journal: SyncJournal,
+        make_seat: Callable[[], QuorumRequest],
+        trainee: TrainerHooks,
+        journal: SyncListener,
         memory: SharedMemory | None = None,
     ) -> None:
         """
@@ -94,10 +102,10 @@ class ElasticEngine(OuterSync):
         self._trainee = trainee
         self._journal = journal
         self._interval = Interval(schedule)
-        self._ledger = Ledger(fragments, control, quorums_before=identity.quorums_before)
-        self._wire = Wire(group, pin_memory=fragments[0].pin_memory, on_operation=trainee.alive)
+        self._ledger = CommittedState(fragments, control, quorums_before=identity.quorums_before)
+        self._wire = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=trainee.alive)
         self._feedback = [Feedback() if config.compression != "none" else None for _ in fragments]
-        directory, docket = Directory(identity.registry, identity.token, tls=identity.tls), Docket()
+        directory, docket = RegistryClient(identity.registry, identity.token, tls=identity.tls), AttemptLog()
         self._peers = Peers(
             identity.slot,
             control.rank,
@@ -107,8 +115,8 @@ class ElasticEngine(OuterSync):
             incarnation=identity.incarnation,
             host=identity.host,
         )
-        self._presence = Presence(identity, control, directory, docket, journal, memory)
-        self._publication = Publication(
+        self._presence = PeerEndpoint(identity, control, directory, docket, journal, memory)
+        self._publication = SnapshotPublisher(
             self._presence.server,
             fragments,
             trainee,
@@ -116,8 +124,8 @@ class ElasticEngine(OuterSync):
             memory=memory,
             on_shown=self._presence.holds,
         )
-        self._lookout = Lookout(control, lambda: self._peers.newest(self.outer_step + 1), self._waiting)
-        self._adoption = Adoption(
+        self._lookout = QuorumWaiter(control, lambda: self._peers.newest(self.outer_step + 1), self._waiting)
+        self._adoption = Healer(
             control=control,
             peers=self._peers,
             ledger=self._ledger,
@@ -128,7 +136,7 @@ class ElasticEngine(OuterSync):
             timeout_s=identity.transfers.timeout_s,
             remains=memory.remains if memory is not None else None,
         )
-        self._agreement = Agreement(
+        self._agreement = CommitProtocol(
             slot=identity.slot,
             control=control,
             wire=self._wire,
@@ -140,8 +148,8 @@ class ElasticEngine(OuterSync):
             combine=combine,
         )
         self._layout_digest = combine([row[0] for row in control.gather([_digest(fragments)])])
-        self._seat: QuorumSeat | None = None
-        self._pilot: Pilot | None = None
+        self._seat: QuorumRequest | None = None
+        self._pilot: AttemptRunner | None = None
         self._pause = threading.Event()
         self._early = False
         """A request for a quorum is pending in mid-interval: the interval ends with the step in which it fires."""
@@ -150,7 +158,7 @@ class ElasticEngine(OuterSync):
         """What is brought to the sync that is under way."""
         self._voted: tuple[int, int, Contribution] | None = None
         """Outer step and hash of the last candidate that this replica voted for, and what it brought."""
-        self._flight: Flight | None = None
+        self._flight: BackgroundAttempt | None = None
         largest = max(fragment.numel for fragment in fragments)
         self._stored = StoredGradient(self._wire, largest if config.overlap_steps else 0, memory)
         self._join_is_due = False
@@ -182,7 +190,7 @@ class ElasticEngine(OuterSync):
 
     def open_membership(self) -> None:
         self._seat = self._make_seat()
-        self._pilot = Pilot(
+        self._pilot = AttemptRunner(
             quorum=self._seat,
             count=self._ledger.count,
             wire=self._wire,
@@ -224,7 +232,7 @@ class ElasticEngine(OuterSync):
         interval = self._interval
         interval.add(trained)
         if self._early and self._flight is None:
-            fired, self._ahead = self._lookout.glance(self._place, self.outer_step)
+            fired, self._ahead = self._lookout.poll(self._place, self.outer_step)
             if fired and self._ahead is None:
                 interval.end_after(self._overlap_of(self.outer_step))
                 self._take_off()
@@ -244,7 +252,7 @@ class ElasticEngine(OuterSync):
         # At the end of a run syncs follow each other without an inner step: what the last one left may still be copied.
         self.before_optimizer()
         ahead, self._ahead = self._ahead, None
-        if ahead is not None and self._recall() and (caught_up := self._catch_up(Offer.of(ahead))) is not None:
+        if ahead is not None and self._recall() and (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None:
             return self._coming_back(caught_up)
         began, attempt, guarded_s = time.monotonic(), 0, 0.0
         while True:
@@ -254,12 +262,12 @@ class ElasticEngine(OuterSync):
                 return flown
             landed = self._land(flown)
             match landed.landing:
-                case Landing.COMMITTED:
+                case CommitOutcome.COMMITTED:
                     flown.wait_s += guarded_s
                     return self._commit(flown, landed)
-                case Landing.LEFT_OUT:
+                case CommitOutcome.LEFT_OUT:
                     sync = self._after_left_out(flown, landed)
-                case Landing.MISMATCH:
+                case CommitOutcome.MISMATCH:
                     sync = self._after_mismatch(landed)
                 case _:
                     sync = self._after_abort(flown)
@@ -315,7 +323,7 @@ class ElasticEngine(OuterSync):
         if self._flight is None or self._recall():
             return
         flight, self._flight = self._flight, None
-        flown = flight.land(self._trainee.alive)
+        flown = flight.wait(self._trainee.alive)
         flown.complete = False
         self._wire.abort()
         self._land(flown)
@@ -342,12 +350,12 @@ class ElasticEngine(OuterSync):
             self._trainee.alive()
             if self._control.any(time.monotonic() > end):
                 raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
-            self._pause.wait(ANXIOUS_S)
+            self._pause.wait(FAST_POLL_S)
 
     # -- one attempt -----------------------------------------------------------------------------------------------
 
     @property
-    def _place(self) -> QuorumSeat:
+    def _place(self) -> QuorumRequest:
         assert self._seat is not None, "the engine is a member from open_membership on"
         return self._seat
 
@@ -367,7 +375,7 @@ class ElasticEngine(OuterSync):
             return
         self._contribution = mine = self._capture(store=True)
         self._announce()
-        self._flight = Flight(self._place, self._wire, lambda: self._attempt(mine))
+        self._flight = BackgroundAttempt(self._place, self._wire, lambda: self._attempt(mine))
 
     def _capture(self, *, store: bool) -> Contribution:
         """What this replica has to bring now, with one row for all its ranks."""
@@ -375,7 +383,7 @@ class ElasticEngine(OuterSync):
         fragment = self._ledger.fragments[interval.fragment]
         stored = self._stored.begin(fragment) if store else None
         ranks = self._control.gather([int(fragment.is_finite()), _bits(interval.loss), _bits(interval.grad_norm)])
-        row = Row(
+        row = MemberReport(
             outer_step=self.outer_step,
             tokens=interval.unsettled,
             weight_tokens=interval.unsettled_of(interval.fragment),
@@ -393,7 +401,7 @@ class ElasticEngine(OuterSync):
             retired=len(self._peers.retired),
         )
         # Times differ between ranks; rank 0 speaks for all.
-        row = Row.from_ints(self._control.word(row.to_ints()).heard())
+        row = MemberReport.from_ints(self._control.broadcast(row.to_ints()).wait())
         return Contribution(
             fragment=interval.fragment,
             row=row,
@@ -411,13 +419,13 @@ class ElasticEngine(OuterSync):
         sound = fragment.is_finite() if mine.stored is None else bool(torch.isfinite(mine.stored.sum()))
         self._contribution = replace(mine, row=replace(mine.row, finite=self._control.all(sound)))
 
-    def _attempt(self, mine: Contribution) -> Flown:
+    def _attempt(self, mine: Contribution) -> AttemptResult:
         assert self._pilot is not None
         self._stored.finish()
         self._publication.retire_candidate_of(self._ledger.fragments[mine.fragment])
-        return self._pilot.fly(mine, self._feedback[mine.fragment])
+        return self._pilot.run(mine, self._feedback[mine.fragment])
 
-    def _fly(self, began: float, *, anxious: bool) -> Flown | Sync:
+    def _fly(self, began: float, *, anxious: bool) -> AttemptResult | Sync:
         """An attempt up to its candidate; or what became of this replica while it waited for the quorum."""
         arrived, early, self._early = time.monotonic(), self._early, False
         if self._contribution is None:
@@ -430,7 +438,7 @@ class ElasticEngine(OuterSync):
         there_at = time.monotonic()
         flight, self._flight = self._flight, None
         if flight is not None:
-            flown = flight.land(self._trainee.alive)
+            flown = flight.wait(self._trainee.alive)
         elif self._place.wait(self._config.timeout_s):
             flown = self._attempt(self._contribution)
         else:
@@ -440,7 +448,7 @@ class ElasticEngine(OuterSync):
 
     def _wait_for_quorum(self, began: float, *, anxious: bool) -> Sync | None:
         """None: it is there. Else this replica has caught up with a peer that was ahead meanwhile."""
-        self._lookout.start(ANXIOUS_S if anxious else CALM_S)
+        self._lookout.start(FAST_POLL_S if anxious else SLOW_POLL_S)
         end = began + self._config.quorum_timeout_s
         try:
             while True:
@@ -449,24 +457,24 @@ class ElasticEngine(OuterSync):
                 if ahead is None:
                     return None
                 if self._recall():
-                    if (caught_up := self._catch_up(Offer.of(ahead))) is not None:
+                    if (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None:
                         return caught_up
                     self._contribution = self._capture(store=False)
                     # What it has found is not to be had any more.
-                    self._lookout.start(ANXIOUS_S)
+                    self._lookout.start(FAST_POLL_S)
         finally:
             self._lookout.stop()
 
     def _recall(self) -> bool:
         """Take back an attempt that still waits for its quorum, on all ranks or on none; its request stays."""
         flight, mine = self._flight, self._contribution
-        recalled = flight is None or flight.recall()
+        recalled = flight is None or flight.cancel()
         if self._control.all(recalled):
             self._flight = self._contribution = None
             return True
         if flight is not None and recalled:
             assert mine is not None
-            self._flight = Flight(self._place, self._wire, lambda: self._attempt(mine))
+            self._flight = BackgroundAttempt(self._place, self._wire, lambda: self._attempt(mine))
         return False
 
     def _waiting(self) -> None:
@@ -479,12 +487,12 @@ class ElasticEngine(OuterSync):
             return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
         return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
 
-    def _absent(self, rows: Sequence[Row]) -> list[Member]:
+    def _absent(self, rows: Sequence[MemberReport]) -> list[Member]:
         """Return the members of the last commit that have no row; before the first commit, all replicas without one."""
         present = {row.slot for row in rows}
         return [member for member in self._ledger.members or self._peers.registered() if member[0] not in present]
 
-    def _guard(self, rows: list[Row]) -> None:
+    def _guard(self, rows: list[MemberReport]) -> None:
         """No commit without a member of the last one that lives on here or further on: two would go their own ways."""
         if self._control.rank != 0:
             return
@@ -493,9 +501,9 @@ class ElasticEngine(OuterSync):
                 continue
             there = self._peers.lives_on_at(slot, incarnation, self.outer_step)
             if there is not None:
-                raise Guarded(f"replica {slot} is not in this quorum and lives on at outer step {there}")
+                raise LiveMemberMissing(f"replica {slot} is not in this quorum and lives on at outer step {there}")
 
-    def _enters(self, number: int, rows: Sequence[Row]) -> None:
+    def _enters(self, number: int, rows: Sequence[MemberReport]) -> None:
         """An attempt knows its quorum; called before any data, in the thread that flies it."""
         self._journal.wait_ended()
         self._journal.quorum(number, [row.slot for row in rows])
@@ -503,21 +511,21 @@ class ElasticEngine(OuterSync):
             self._join_is_due = False
             self._journal.joined(self.outer_step, self.next_step - 1)
 
-    def _land(self, flown: Flown) -> Landed:
+    def _land(self, flown: AttemptResult) -> CommitResult:
         mine = self._contribution
         assert mine is not None
         part = self._ledger.rank_hash_with(mine.fragment, flown.candidate)
-        landed = self._agreement.land(flown, part)
+        landed = self._agreement.run(flown, part)
         if landed.doubt is not None:
             self._journal.doubt(self.outer_step + 1, landed.doubt, landed.doubt_s)
         if landed.voted:
             self._voted = (self.outer_step + 1, landed.candidate, mine)
-        if landed.landing is not Landing.COMMITTED and (feedback := self._feedback[mine.fragment]) is not None:
+        if landed.landing is not CommitOutcome.COMMITTED and (feedback := self._feedback[mine.fragment]) is not None:
             feedback.abort()
-        self._place.rebuild_group(broken=not (landed.unbroken and landed.landing is Landing.COMMITTED))
+        self._place.rebuild_group(broken=not (landed.unbroken and landed.landing is CommitOutcome.COMMITTED))
         return landed
 
-    def _commit(self, flown: Flown, landed: Landed) -> Sync:
+    def _commit(self, flown: AttemptResult, landed: CommitResult) -> Sync:
         """The candidate becomes the anchor, and the parameters become it."""
         mine, interval = self._contribution, self._interval
         assert mine is not None
@@ -560,38 +568,38 @@ class ElasticEngine(OuterSync):
         """Slots that are given up from this commit on: of the list of the retired, as many as all members know."""
         new = range(len(self._ledger.retired), known)
         speaks = self._control.rank == 0
-        slots = [self._control.word([self._peers.retired[i] if speaks else 0]).heard()[0] for i in new]
+        slots = [self._control.broadcast([self._peers.retired[i] if speaks else 0]).wait()[0] for i in new]
         self._ledger.retired += tuple(slots)
         return tuple(slots)
 
-    def _next_quota(self, counted: Sequence[Row]) -> int | None:
+    def _next_quota(self, counted: Sequence[MemberReport]) -> int | None:
         """Inner steps until the next sync, if they are not the same for all."""
         length = self._interval.schedule.quota(self.outer_step + 1)
         if self._config.interval == "steps" or length == 0:
             return None
-        shares = quotas([row.step_us / 1e6 for row in counted], length)
+        shares = steps_until_sync([row.step_us / 1e6 for row in counted], length)
         mine = next(i for i, row in enumerate(counted) if row.slot == self._identity.slot)
         return max(shares[mine], self._overlap_of(self.outer_step + 1) + 1)
 
-    def _why(self, flown: Flown, landed: Landed) -> tuple[bool, str]:
+    def _why(self, flown: AttemptResult, landed: CommitResult) -> tuple[bool, str]:
         """Whether the guard stopped an attempt that failed, the same on all ranks; and what stopped it, in words."""
-        guarded = self._control.word([int(isinstance(flown.error, Guarded))]).heard()[0]
+        guarded = self._control.broadcast([int(isinstance(flown.error, LiveMemberMissing))]).wait()[0]
         if flown.error is not None:
             return bool(guarded), str(flown.error)
         return bool(guarded), landed.why
 
     # -- a state from a peer ---------------------------------------------------------------------------------------
 
-    def _after_left_out(self, flown: Flown, landed: Landed) -> Sync | None:
+    def _after_left_out(self, flown: AttemptResult, landed: CommitResult) -> Sync | None:
         """The others average without this replica, and it needs the state of one of them."""
         counted = [row.slot for row in flown.counted]
         match flown.standing:
-            case Standing.BEHIND:
+            case MemberStatus.BEHIND:
                 # If the vote passed, the others are about to publish what came of it, and what they had is gone.
                 next_one = flown.newest + int(landed.unbroken)
                 offer = self._adoption.look(next_one, counted) or self._adoption.look(flown.newest, counted)
                 return self._catch_up(offer) if offer is not None else None
-            case Standing.NON_FINITE:
+            case MemberStatus.NON_FINITE:
                 if not counted:
                     raise NonFinite(
                         f"no replica's parameters are finite at step {self.next_step - 1}: the training has diverged; "
@@ -601,7 +609,7 @@ class ElasticEngine(OuterSync):
             case _:
                 return self._fence("diverged", Diverged, flown.newest, counted)
 
-    def _after_guarded(self, began: float, rows: Sequence[Row]) -> Sync | None:
+    def _after_guarded(self, began: float, rows: Sequence[MemberReport]) -> Sync | None:
         """Wait while a member that the quorum lacked still trains: the guard would stop each request before that.
 
         Returns:
@@ -615,13 +623,13 @@ class ElasticEngine(OuterSync):
                 return None
         return self._catch_up(offer)
 
-    def _after_abort(self, flown: Flown) -> Sync | None:
+    def _after_abort(self, flown: AttemptResult) -> Sync | None:
         """What was averaged may not be finite because an anchor that somebody subtracts from is not."""
         if not self._control.any(isinstance(flown.error, NonFiniteMean)) or self._control.all(self._ledger.is_sound()):
             return None
         return self._fence("diverged", Diverged, self.outer_step, None)
 
-    def _after_mismatch(self, landed: Landed) -> Sync | None:
+    def _after_mismatch(self, landed: CommitResult) -> Sync | None:
         """The same data gave different candidates: the memory of one of them is not what was agreed on."""
         if not self._control.all(self._ledger.is_sound()):
             return self._fence("diverged", Diverged, self.outer_step, None)
@@ -652,7 +660,7 @@ class ElasticEngine(OuterSync):
                     feedback.reset()
         return healed
 
-    def _catch_up(self, offer: Offer) -> Sync | None:
+    def _catch_up(self, offer: DonorOffer) -> Sync | None:
         """After the outer state of those that are ahead was taken over; None if it could not be had."""
         caught_up = self._adoption.catch_up(offer, self._voted)
         if caught_up is not None:
@@ -667,7 +675,7 @@ class ElasticEngine(OuterSync):
             self._place.rebuild_group(broken=True)
             self._announce()
             self._early = True
-            self._lookout.start(CALM_S)
+            self._lookout.start(SLOW_POLL_S)
         return sync
 
 

@@ -33,7 +33,7 @@ class NonFinite(RuntimeError):
     """This replica's parameters are not finite, and it could not be healed in place."""
 
 
-class ForeignReplica(RuntimeError):
+class IncompatibleReplica(RuntimeError):
     """This replica's config, or the shapes of its parameters, differ from those of the majority."""
 
 

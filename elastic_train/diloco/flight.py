@@ -16,20 +16,20 @@ import torch
 
 from elastic_train.device import side_stream
 from elastic_train.diloco.buckets import CandidateWriter, run_stages
-from elastic_train.diloco.engine import FaultHook, ForeignReplica
+from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
 from elastic_train.diloco.flat import FlatFragment
-from elastic_train.diloco.metadata import Row, Standing, judge
+from elastic_train.diloco.metadata import MemberReport, MemberStatus, classify
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.quorum import Formed, QuorumCount, QuorumSeat
+from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, Reducer
-from elastic_train.diloco.weights import shares
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.weights import averaging_weights
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 logger = logging.getLogger(__name__)
 
 
-class Guarded(RuntimeError):
+class LiveMemberMissing(RuntimeError):
     """A member of the last quorum lives on at the same outer step, and is not in this one: both would go on alone."""
 
 
@@ -42,7 +42,7 @@ class Contribution:
     """What a replica brings to a sync. Captured once, the same in every attempt."""
 
     fragment: int
-    row: Row
+    row: MemberReport
     """The replica's metadata, the same on all its ranks."""
     trained: int
     """Tokens that the replica had trained in this incarnation when it was captured."""
@@ -54,12 +54,12 @@ class Contribution:
 
 
 @dataclass(kw_only=True)
-class Flown:
+class AttemptResult:
     """How far an attempt came on this rank."""
 
-    formed: Formed | None = None
-    rows: list[Row] = field(default_factory=list)
-    standings: list[Standing] = field(default_factory=list)
+    formed: Quorum | None = None
+    rows: list[MemberReport] = field(default_factory=list)
+    standings: list[MemberStatus] = field(default_factory=list)
     progress: torch.Tensor | None = None
     """The sum over the members that count."""
     candidate: int = 0
@@ -72,15 +72,15 @@ class Flown:
     """When the replica had nothing to wait for any more but this attempt (seconds of a monotonic clock)."""
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> MemberStatus:
         """This replica's own."""
         assert self.formed is not None
         return self.standings[self.formed.rank]
 
     @property
-    def counted(self) -> list[Row]:
+    def counted(self) -> list[MemberReport]:
         """Of the members that count."""
-        return [row for row, standing in zip(self.rows, self.standings, strict=True) if standing is Standing.OK]
+        return [row for row, standing in zip(self.rows, self.standings, strict=True) if standing is MemberStatus.OK]
 
     @property
     def newest(self) -> int:
@@ -88,28 +88,28 @@ class Flown:
         return max(row.outer_step for row in self.rows)
 
 
-class Pilot:
+class AttemptRunner:
     """Flies attempts with the buffers of one rank."""
 
     def __init__(
         self,
         *,
-        quorum: QuorumSeat,
-        count: QuorumCount,
-        wire: Wire,
+        quorum: QuorumRequest,
+        count: QuorumNumbering,
+        wire: PeerGroup,
         reducer: Reducer,
         outer: OuterOptimizer,
         fragments: Sequence[FlatFragment],
         weighting: str,
         bucket_bytes: int,
         at_point: FaultHook,
-        guard: Callable[[list[Row]], None],
-        on_quorum: Callable[[int, Sequence[Row]], None],
+        guard: Callable[[list[MemberReport]], None],
+        on_quorum: Callable[[int, Sequence[MemberReport]], None],
     ) -> None:
         """
         Args:
             fragments: in the order in which they sync, one in each outer step.
-            guard: raises :class:`Guarded` if the members (their rows) must not commit.
+            guard: raises :class:`LiveMemberMissing` if the members (their rows) must not commit.
             on_quorum: told a quorum's number (for people) and its members' rows, after the guard and before any data.
         """
         self._quorum = quorum
@@ -124,16 +124,16 @@ class Pilot:
         self._guard = guard
         self._on_quorum = on_quorum
 
-    def fly(self, mine: Contribution, feedback: Feedback | None) -> Flown:
+    def run(self, mine: Contribution, feedback: Feedback | None) -> AttemptResult:
         """Take the quorum that was announced, and go as far as the candidate."""
-        flown = Flown()
+        flown = AttemptResult()
         try:
             flown.formed = self._quorum.take()
             self._wire.set_members(flown.formed.rank, len(flown.formed.replica_ids))
             self._exchange_metadata(mine, flown)
             self._reduce(mine, feedback, flown)
             flown.complete = True
-        except ForeignReplica:
+        except IncompatibleReplica:
             raise
         except Exception as error:
             logger.info("the attempt at outer step %d failed: %s", mine.row.outer_step + 1, error)
@@ -142,18 +142,18 @@ class Pilot:
             self._wire.abort()
         return flown
 
-    def _exchange_metadata(self, mine: Contribution, flown: Flown) -> None:
+    def _exchange_metadata(self, mine: Contribution, flown: AttemptResult) -> None:
         assert flown.formed is not None
         self._count.see(flown.formed)
         row = replace(mine.row, id_base=self._count.base)
-        flown.rows = [Row.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
+        flown.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
         # By incarnation, for torchft's id of a replica stays the same when it is restarted.
         self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in flown.rows)
         number = self._count.agree([row.id_base for row in flown.rows])
-        flown.standings = judge(flown.rows)
-        foreign = [row.slot for row, s in zip(flown.rows, flown.standings, strict=True) if s is Standing.FOREIGN]
+        flown.standings = classify(flown.rows)
+        foreign = [row.slot for row, s in zip(flown.rows, flown.standings, strict=True) if s is MemberStatus.FOREIGN]
         if mine.row.slot in foreign:
-            raise ForeignReplica(
+            raise IncompatibleReplica(
                 f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
                 f"({sorted({row.slot for row in flown.rows} - set(foreign))}), or another kind of device or version of "
                 "torch (see its log): start all replicas from one config and one installation"
@@ -163,12 +163,12 @@ class Pilot:
         self._guard(flown.rows)
         self._on_quorum(number, flown.rows)
 
-    def _reduce(self, mine: Contribution, feedback: Feedback | None, flown: Flown) -> None:
+    def _reduce(self, mine: Contribution, feedback: Feedback | None, flown: AttemptResult) -> None:
         # Who is behind would bring another fragment; it passes on zeros for the one that the others sync.
         fragment = self._fragments[flown.newest % len(self._fragments)]
-        counted = [standing is Standing.OK for standing in flown.standings]
-        weights = shares([row.weight_tokens for row in flown.rows], counted, self._weighting)  # type: ignore[arg-type]
-        counts = flown.standing is Standing.OK
+        counted = [standing is MemberStatus.OK for standing in flown.standings]
+        weights = averaging_weights([row.weight_tokens for row in flown.rows], counted, self._weighting)  # type: ignore[arg-type]
+        counts = flown.standing is MemberStatus.OK
         total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
         self._wire.all_reduce(total, metadata=True)
         flown.progress = total
@@ -204,7 +204,7 @@ class StoredGradient:
     It is computed beside the next forward and backward pass, which only read the parameters.
     """
 
-    def __init__(self, wire: Wire, numel: int, memory: SharedMemory | None = None) -> None:
+    def __init__(self, wire: PeerGroup, numel: int, memory: SharedMemory | None = None) -> None:
         if memory is not None and wire.device.type == "cpu":
             self._buffer = memory.allocate((numel,), torch.float32)
         else:
@@ -229,17 +229,17 @@ class StoredGradient:
             self._computing.result()
 
 
-class Flight:
+class BackgroundAttempt:
     """An attempt beside the inner steps: waits for the quorum, then flies, in a thread of its own."""
 
     _LOOK_S = 0.05
 
-    def __init__(self, quorum: QuorumSeat, wire: Wire, fly: Callable[[], Flown]) -> None:
+    def __init__(self, quorum: QuorumRequest, wire: PeerGroup, fly: Callable[[], AttemptResult]) -> None:
         self._quorum = quorum
         self._wire = wire
         self._fly = fly
         self._recalled = threading.Event()
-        self._flown: Flown | None = None
+        self._flown: AttemptResult | None = None
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self.began = False
@@ -247,7 +247,7 @@ class Flight:
         self._thread = threading.Thread(target=self._run, name="outer_sync", daemon=True)
         self._thread.start()
 
-    def recall(self) -> bool:
+    def cancel(self) -> bool:
         """Stop waiting for the quorum, which stays announced. False if the attempt has begun: land it."""
         with self._lock:
             if self.began:
@@ -256,7 +256,7 @@ class Flight:
         self._thread.join()
         return True
 
-    def land(self, alive: Callable[[], None]) -> Flown:
+    def wait(self, alive: Callable[[], None]) -> AttemptResult:
         """Wait for the end of the attempt, which has begun; ``alive`` is called as long as it gets somewhere."""
         seen = -1
         while self._thread.is_alive():

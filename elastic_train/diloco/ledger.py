@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.publication import OUTER
-from elastic_train.diloco.quorum import QuorumCount
+from elastic_train.diloco.quorum import QuorumNumbering
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 _HISTORY = 8
 
 
-class Ledger:
+class CommittedState:
     """The outer state of one rank with its hashes, and who agreed on it. Hashes are signed 64-bit integers."""
 
-    def __init__(self, fragments: Sequence[FlatFragment], control: ControlGroup, *, quorums_before: int = 0) -> None:
+    def __init__(self, fragments: Sequence[FlatFragment], control: ReplicaGroup, *, quorums_before: int = 0) -> None:
         """Every rank of a replica makes its own together.
 
         Args:
@@ -26,7 +26,7 @@ class Ledger:
             quorums_before: the highest number of a quorum that people have seen.
         """
         self.fragments = fragments
-        self.count = QuorumCount(quorums_before)
+        self.count = QuorumNumbering(quorums_before)
         self.members: list[tuple[int, int]] = []
         """Slot and incarnation of all who took part in the last commit."""
         self.history: dict[int, int] = {}

@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypeVar
 
-WIDTH = 15
+REPORT_WIDTH = 15
 """Integers in a row."""
 
 _Value = TypeVar("_Value", bound=Hashable)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
+class MemberReport:
     """One replica's metadata of one attempt. Hashes and digests are signed 64-bit integers."""
 
     outer_step: int
@@ -51,7 +51,7 @@ class Row:
     """How many slots it knows to be given up for good, of a list that all hear in the same order."""
 
     def to_ints(self) -> list[int]:
-        """The row as ``WIDTH`` signed 64-bit integers."""
+        """The row as ``REPORT_WIDTH`` signed 64-bit integers."""
         return [
             self.outer_step,
             self.tokens,
@@ -71,14 +71,14 @@ class Row:
         ]
 
     @classmethod
-    def from_ints(cls, values: Sequence[int]) -> Row:
+    def from_ints(cls, values: Sequence[int]) -> MemberReport:
         """The row that ``to_ints`` gave.
 
         Raises:
-            ValueError: not ``WIDTH`` integers.
+            ValueError: not ``REPORT_WIDTH`` integers.
         """
-        if len(values) != WIDTH:
-            raise ValueError(f"a row of metadata has {WIDTH} integers, not {len(values)}")
+        if len(values) != REPORT_WIDTH:
+            raise ValueError(f"a row of metadata has {REPORT_WIDTH} integers, not {len(values)}")
         return cls(
             outer_step=values[0],
             tokens=values[1],
@@ -98,7 +98,7 @@ class Row:
         )
 
 
-class Standing(Enum):
+class MemberStatus(Enum):
     """What a member is to the others in this attempt."""
 
     OK = "ok"
@@ -113,7 +113,7 @@ class Standing(Enum):
     """It runs another config or another model, so its numbers mean something else."""
 
 
-def judge(rows: Sequence[Row]) -> list[Standing]:
+def classify(rows: Sequence[MemberReport]) -> list[MemberStatus]:
     """The standing of each member, in the order of ``rows``. The same on every member; the first that applies:
 
     FOREIGN by config and layout, BEHIND the newest of the rest, DIVERGED from most of the newest, NON_FINITE, OK.
@@ -128,14 +128,14 @@ def judge(rows: Sequence[Row]) -> list[Standing]:
     newest_rows = [row for row in home if row.outer_step == newest]
     state = majority([row.state_hash for row in newest_rows], [row.slot for row in newest_rows])
 
-    def standing(row: Row) -> Standing:
+    def standing(row: MemberReport) -> MemberStatus:
         if (row.config_digest, row.layout_digest) != kind:
-            return Standing.FOREIGN
+            return MemberStatus.FOREIGN
         if row.outer_step < newest:
-            return Standing.BEHIND
+            return MemberStatus.BEHIND
         if row.state_hash != state:
-            return Standing.DIVERGED
-        return Standing.OK if row.finite else Standing.NON_FINITE
+            return MemberStatus.DIVERGED
+        return MemberStatus.OK if row.finite else MemberStatus.NON_FINITE
 
     return [standing(row) for row in rows]
 

@@ -55,7 +55,7 @@ class OuterOptimizer:
         torch.add(anchor, direction, alpha=-self.lr, out=anchor_out)
 
 
-def advice(outer_lr: float, replicas: int) -> str | None:
+def outer_lr_hint(outer_lr: float, replicas: int) -> str | None:
     """A hint, in one sentence, if experience speaks for another outer learning rate; None if it does not.
 
     By arXiv 2503.09799 (DiLoCo scaling laws) the best one depends on the number of replicas and not on the size of

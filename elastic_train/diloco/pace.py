@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 
-def quotas(step_s: Sequence[float], interval: int) -> list[int]:
+def steps_until_sync(step_s: Sequence[float], interval: int) -> list[int]:
     """Inner steps of each replica in the next interval, in the order of ``step_s``.
 
     All train for the same time ``T``, chosen so that together they train as many steps as if each trained

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from elastic_train.diloco.doubt import Answer
+from elastic_train.diloco.doubt import AttemptReply
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.roll import Member
 
 logger = logging.getLogger(__name__)
@@ -44,12 +44,12 @@ class PeerState:
         return cls(slot=slot, incarnation=incarnation, outer_step=outer_step, state_hash=state_hash)
 
 
-NOBODY = PeerState(slot=0, incarnation=0, outer_step=-1, state_hash=0)
+NO_PEER = PeerState(slot=0, incarnation=0, outer_step=-1, state_hash=0)
 """What stands for a peer where there is none."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Offer:
+class DonorOffer:
     """A state, and the replicas that give it."""
 
     outer_step: int
@@ -59,7 +59,7 @@ class Offer:
     """The best first, at most ``MAX_DONORS``."""
 
     @classmethod
-    def of(cls, state: PeerState) -> Offer:
+    def of(cls, state: PeerState) -> DonorOffer:
         """The state of one peer, from itself."""
         return cls(outer_step=state.outer_step, state_hash=state.state_hash, donors=(state.member,))
 
@@ -70,7 +70,7 @@ class Offer:
         return row + [0] * (len(NO_OFFER) - len(row))
 
     @classmethod
-    def from_ints(cls, row: Sequence[int]) -> Offer | None:
+    def from_ints(cls, row: Sequence[int]) -> DonorOffer | None:
         """From what ``to_ints`` gave, or ``NO_OFFER``."""
         outer_step, state_hash, count, *members = row
         donors = tuple(zip(members[: 2 * count : 2], members[1 : 2 * count : 2], strict=True))
@@ -101,7 +101,7 @@ class Peers:
         self,
         slot: int,
         rank: int,
-        directory: Directory,
+        directory: RegistryClient,
         client: PeerClient,
         *,
         transfers: Transfers = Transfers(),
@@ -130,7 +130,7 @@ class Peers:
 
     def offer(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
-    ) -> Offer | None:
+    ) -> DonorOffer | None:
         """The newest state that is to be had, ``at_least`` of that outer step, from the slots ``among``, if given.
 
         The registry chooses who gives it, as it knows who is busy. Where it is away, or has not heard of such a state
@@ -172,7 +172,7 @@ class Peers:
                 slots.append(slot)
         return slots
 
-    def confirms(self, offer: Offer) -> Member | None:
+    def confirms(self, offer: DonorOffer) -> Member | None:
         """A donor of the offer that says itself that this is its state now; None if none does."""
         known = self._directory.peers()
         for slot, incarnation in offer.donors:
@@ -186,7 +186,7 @@ class Peers:
                 return slot, incarnation
         return None
 
-    def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> Answer | None:
+    def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         """What that incarnation says about an attempt; None if it does not answer."""
         entry = self._directory.peers().get(slot)
         if entry is None:
@@ -195,7 +195,7 @@ class Peers:
         if status is None or status["incarnation"] != incarnation:
             return None
         try:
-            return Answer.from_mapping(status)
+            return AttemptReply.from_mapping(status)
         except ValueError as error:
             logger.warning("replica %d's answer about attempt %s means nothing: %s", slot, attempt, error)
             return None
@@ -211,7 +211,7 @@ class Peers:
 
     def fetch(
         self,
-        offer: Offer,
+        offer: DonorOffer,
         sections: Sequence[str],
         shared: Sequence[str],
         *,
@@ -277,7 +277,7 @@ class Peers:
 
     def _chosen(
         self, at_least: int, at_most: int | None, among: Collection[int] | None, avoid: Collection[Member], count: int
-    ) -> Offer | None:
+    ) -> DonorOffer | None:
         """By the registry."""
         answer = self._directory.donors(
             self._slot,
@@ -291,7 +291,7 @@ class Peers:
         )
         if answer is None or not answer.donors:
             return None
-        return Offer(
+        return DonorOffer(
             outer_step=answer.outer_step,
             state_hash=answer.state_hash,
             donors=tuple((donor.slot, donor.incarnation) for donor in answer.donors),
@@ -299,14 +299,14 @@ class Peers:
 
     def _found(
         self, at_least: int, among: Collection[int] | None, avoid: Collection[Member], count: int
-    ) -> Offer | None:
+    ) -> DonorOffer | None:
         """By asking the peers."""
         standings = [state for state in self._standings(at_least, among) if state.member not in avoid]
         if not standings:
             return None
         first = standings[0]
         same = [state for state in standings if state.state_hash == first.state_hash]
-        return Offer(
+        return DonorOffer(
             outer_step=first.outer_step,
             state_hash=first.state_hash,
             donors=tuple(state.member for state in same[:count]),
@@ -342,7 +342,7 @@ def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
 
 
 def status_of(
-    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: Answer
+    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: AttemptReply
 ) -> Mapping[str, Any]:
     """What a replica says of itself, as ``Peers`` reads it. An outer step below 0: it has no state. One that has left
     gives its state, and commits nothing any more."""

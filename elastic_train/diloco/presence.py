@@ -9,19 +9,19 @@ from typing import Any
 
 import torch
 
-from elastic_train.diloco.control import ControlGroup
-from elastic_train.diloco.doubt import Docket
+from elastic_train.diloco.control import ReplicaGroup
+from elastic_train.diloco.doubt import AttemptLog
 from elastic_train.diloco.peers import Transfers, status_of
-from elastic_train.diloco.trainee import SyncJournal
+from elastic_train.diloco.trainee import SyncListener
 from elastic_train.peer_ckpt.channel import Channels
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.tls import Tls
 
 
 @dataclass(frozen=True, kw_only=True)
-class Identity:
+class EngineSettings:
     """Whose engine it is."""
 
     slot: int
@@ -43,16 +43,16 @@ class Identity:
     """The highest number of a quorum that was shown before this replica and its peers began together."""
 
 
-class Presence:
+class PeerEndpoint:
     """One rank's server. Peers ask rank 0 how the replica stands, and each rank for its part of the state."""
 
     def __init__(
         self,
-        identity: Identity,
-        control: ControlGroup,
-        directory: Directory,
-        docket: Docket,
-        journal: SyncJournal,
+        identity: EngineSettings,
+        control: ReplicaGroup,
+        directory: RegistryClient,
+        docket: AttemptLog,
+        journal: SyncListener,
         memory: SharedMemory | None = None,
     ) -> None:
         """
@@ -94,7 +94,7 @@ class Presence:
         heard = False
         if self._control.rank == 0:
             heard = self._directory.register(self._identity.slot, self._identity.incarnation, addresses)
-        return bool(self._control.word([int(heard)]).heard()[0])
+        return bool(self._control.broadcast([int(heard)]).wait()[0])
 
     def show(self, outer_step: int, state_hash: int) -> None:
         """The state that peers may ask for from now on; until the first call there is none."""

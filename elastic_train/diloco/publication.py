@@ -18,10 +18,10 @@ import torch
 
 from elastic_train.device import side_stream
 from elastic_train.diloco.flat import FlatFragment, OuterState
-from elastic_train.diloco.trainee import Trainee
+from elastic_train.diloco.trainee import TrainerHooks
 from elastic_train.peer_ckpt.client import Destination
 from elastic_train.peer_ckpt.hashing import hash_tensors
-from elastic_train.peer_ckpt.layout import Place
+from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -33,7 +33,7 @@ OUTER = "outer"
 INNER = "inner"
 
 
-class _Shelf:
+class _Buffers:
     """Host memory for what one snapshot cannot show where it lies; used again for a later one."""
 
     def __init__(self) -> None:
@@ -44,14 +44,14 @@ class _Shelf:
         """What was put into it last."""
 
 
-class Publication:
+class SnapshotPublisher:
     """The snapshots of one rank: the last one, and with two shelves the one before it."""
 
     def __init__(
         self,
         server: PeerServer,
         fragments: Sequence[FlatFragment],
-        trainee: Trainee,
+        trainee: TrainerHooks,
         *,
         snapshots: int = 2,
         memory: SharedMemory | None = None,
@@ -70,7 +70,7 @@ class Publication:
         self._trainee = trainee
         self._memory = memory
         self._on_shown = on_shown
-        self._shelves = [_Shelf() for _ in range(snapshots)]
+        self._shelves = [_Buffers() for _ in range(snapshots)]
         self._shown: list[Snapshot] = []
         self._kept: Snapshot | None = None
         self._spares: dict[FlatFragment, OuterState] = {}
@@ -149,7 +149,7 @@ class Publication:
         if INNER in sections or shelf.mirrors:
             self._clear(shelf)
 
-        def destination(place: Place) -> torch.Tensor:
+        def destination(place: TensorSpec) -> torch.Tensor:
             if place.section == INNER:
                 return self._buffer(shelf.moments, place.name, place.shape, place.dtype)
             candidate = candidates.get(place.name)
@@ -171,7 +171,7 @@ class Publication:
             self._kept = snapshot
         return snapshot is self._kept
 
-    def _clear(self, shelf: _Shelf) -> None:
+    def _clear(self, shelf: _Buffers) -> None:
         """Its memory is about to be written."""
         if shelf.snapshot is None:
             return
@@ -190,7 +190,7 @@ class Publication:
             error, self._error = self._error, None
             raise error
 
-    def _make(self, shelf: _Shelf, header: Mapping[str, Any], moments: Mapping[str, torch.Tensor]) -> None:
+    def _make(self, shelf: _Buffers, header: Mapping[str, Any], moments: Mapping[str, torch.Tensor]) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:
             with side_stream(device):
@@ -212,7 +212,7 @@ class Publication:
         self._on_shown(whole)
 
     def _copy(
-        self, shelf: _Shelf, moments: Mapping[str, torch.Tensor]
+        self, shelf: _Buffers, moments: Mapping[str, torch.Tensor]
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """What the sections of the next snapshot hold."""
         self._trainee.at_point("snapshot")

@@ -27,7 +27,7 @@ class QuorumFailed(RuntimeError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Formed:
+class Quorum:
     """A quorum as one rank sees it."""
 
     key: int
@@ -40,11 +40,11 @@ class Formed:
     """This replica's place among them."""
 
 
-Rendezvous = Callable[[Formed, str], None]
+Rendezvous = Callable[[Quorum, str], None]
 """Called with a quorum and its store's address before a new group is set up; raises if that cannot succeed."""
 
 
-class FencedClient:
+class UniqueQuorumClient:
     """Stands before torchft's ManagerClient: makes quorum ids unique, and keeps the last answer.
 
     A group may only stay if all members keep it, and otherwise all must set it up anew under the same key, one that
@@ -73,7 +73,7 @@ class FencedClient:
         self._key = 0
         self._seen: tuple[int, tuple[str, ...]] | None = None
         self._stamp = 0
-        self.formed: Formed | None = None
+        self.formed: Quorum | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -95,7 +95,7 @@ class FencedClient:
             text = repr((seen, answer.max_step)).encode()
             self._key = int.from_bytes(hashlib.blake2b(text, digest_size=7).digest(), "big")
             self._seen = seen
-        self.formed = Formed(key=self._key, number=answer.quorum_id, replica_ids=members, rank=answer.replica_rank)
+        self.formed = Quorum(key=self._key, number=answer.quorum_id, replica_ids=members, rank=answer.replica_rank)
         if self._key != before and self._rendezvous is not None:
             self._rendezvous(self.formed, answer.store_address)
         answer.quorum_id = self._key
@@ -103,7 +103,7 @@ class FencedClient:
         return answer
 
 
-class QuorumSeat:
+class QuorumRequest:
     """The requests of one rank. All ranks of a replica announce together."""
 
     def __init__(
@@ -111,7 +111,7 @@ class QuorumSeat:
     ) -> None:
         """``manager`` is in asynchronous quorum mode, without state functions: it never heals anybody."""
         self._manager = manager
-        self._client = FencedClient(manager._client, rendezvous)
+        self._client = UniqueQuorumClient(manager._client, rendezvous)
         self._on_shutdown = on_shutdown
         manager._client = self._client
         self._request: concurrent.futures.Future[None] | None = None
@@ -140,7 +140,7 @@ class QuorumSeat:
         request = self._request
         return request is None or bool(concurrent.futures.wait([request], timeout=timeout_s).done)
 
-    def take(self) -> Formed:
+    def take(self) -> Quorum:
         """The quorum that the pending request got. Its group is ready.
 
         Raises:
@@ -170,7 +170,7 @@ class QuorumSeat:
         self._on_shutdown()
 
 
-class QuorumCount:
+class QuorumNumbering:
     """Numbers quorums for people: the Lighthouse's number, plus the highest seen before each of its restarts."""
 
     def __init__(self, base: int = 0) -> None:
@@ -178,7 +178,7 @@ class QuorumCount:
         self._last = 0
         self._key = 0
 
-    def see(self, formed: Formed) -> None:
+    def see(self, formed: Quorum) -> None:
         """A quorum came. A number that went back, or that stands for another group now, tells of a restart."""
         anew = formed.number == self._last and self._key not in (0, formed.key)
         if formed.number < self._last or anew:

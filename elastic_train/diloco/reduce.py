@@ -13,7 +13,7 @@ import torch
 
 from elastic_train.device import cache_spans
 from elastic_train.diloco.compress import BLOCK, Codec, Scratch
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 
 
 class Feedback:
@@ -99,7 +99,7 @@ class Residual:
 class Reducer:
     """Reduces buckets over a wire. All members use the same codec and bucket sizes."""
 
-    def __init__(self, wire: Wire, codec: Codec | None) -> None:
+    def __init__(self, wire: PeerGroup, codec: Codec | None) -> None:
         """``codec`` is this reducer's own; None sends float32."""
         self._wire = wire
         self._codec = codec

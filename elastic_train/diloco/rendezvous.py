@@ -13,14 +13,14 @@ from datetime import timedelta
 
 from torch.distributed import TCPStore
 
-from elastic_train.diloco.quorum import Formed, QuorumFailed
+from elastic_train.diloco.quorum import Quorum, QuorumFailed
 
 _FIRST_PAUSE_S = 0.002
 _LONGEST_PAUSE_S = 0.05
 
 
 def await_members(
-    formed: Formed, store_address: str, *, rank: int, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
+    formed: Quorum, store_address: str, *, rank: int, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
 ) -> None:
     """Return once the same rank of every member has called.
 

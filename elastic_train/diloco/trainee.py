@@ -11,7 +11,7 @@ import torch
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 
-class Source(StrEnum):
+class StateSource(StrEnum):
     """Where a whole state came from."""
 
     PEERS = "peers"
@@ -19,7 +19,7 @@ class Source(StrEnum):
     """This rank's own of an earlier incarnation, left on the same host."""
 
 
-class Trainee(Protocol):
+class TrainerHooks(Protocol):
     """The trainer of one rank."""
 
     def at_point(self, point: str) -> None:
@@ -57,7 +57,7 @@ class Trainee(Protocol):
         """
 
 
-class SyncJournal(Protocol):
+class SyncListener(Protocol):
     """Whom the engine tells. Every rank calls each in the same order; rank 0 writes."""
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
@@ -91,7 +91,7 @@ class SyncJournal(Protocol):
         outer_step: int,
         duration_s: float,
         rank_hash: int,
-        source: Source = Source.PEERS,
+        source: StateSource = StateSource.PEERS,
     ) -> None:
         """It is in place. ``donors`` gave this rank so many bytes each, ``primary`` among them what no other has;
         ``rank_hash`` is of what this rank now holds. From memory they gave none, and confirmed it. Every rank calls."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 
-def shares(
+def averaging_weights(
     tokens: Sequence[int], counted: Sequence[bool], weighting: Literal["tokens", "uniform"] = "tokens"
 ) -> list[float]:
     """The weight of each member's pseudo-gradient, in the order of ``tokens``.

@@ -13,7 +13,7 @@ from elastic_train.exchange.communicator import Collective, ExchangeError, Opera
 from elastic_train.exchange.group import Group
 
 
-class Wire:
+class PeerGroup:
     """The connection of one rank to the same rank of the other replicas.
 
     All members call the same operations in the same order, with tensors of the same sizes.

@@ -31,7 +31,7 @@ _SKEW_S = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class SchedulerReply:
     """What a host said by the remote shell."""
 
     host: str
@@ -77,9 +77,9 @@ def judge_job(config: RunConfig | None) -> Iterator[Finding]:
         yield ok("a replica's job would be taken")
 
 
-def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[Answer]:
+def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[SchedulerReply]:
     """Ask each of ``scheduler.hosts`` for its time and its version, all at once."""
-    answers: dict[str, Answer] = {}
+    answers: dict[str, SchedulerReply] = {}
 
     def ask_one(host: str) -> None:
         answers[host] = _ask(config, host, clock, within_s)
@@ -92,7 +92,7 @@ def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> l
     return [answers[host] for host in config.scheduler.hosts]
 
 
-def judge_hosts(answers: Sequence[Answer], needs: str = __version__) -> Iterator[Finding]:
+def judge_hosts(answers: Sequence[SchedulerReply], needs: str = __version__) -> Iterator[Finding]:
     """Whether they can be used."""
     fine = [each for each in answers if not each.failure]
     for each in answers:
@@ -112,18 +112,18 @@ def judge_hosts(answers: Sequence[Answer], needs: str = __version__) -> Iterator
         yield ok(f"{len(fine)} of {len(answers)} hosts answer")
 
 
-def _ask(config: RunConfig, host: str, clock: Clock, within_s: float) -> Answer:
+def _ask(config: RunConfig, host: str, clock: Clock, within_s: float) -> SchedulerReply:
     python = config.scheduler.python or sys.executable
     words = [*shlex.split(config.scheduler.ssh_command), host, shlex.join(["exec", python, "-c", _ASK])]
     asked = clock.now()
     try:
         said = ask(words, within_s)
     except NoAnswer as silence:
-        return Answer(host=host, failure=str(silence))
+        return SchedulerReply(host=host, failure=str(silence))
     match said.output.split():
         case [*_, seconds, version] if said.code == 0:
-            return Answer(host=host, version=version, skew_s=_skew(float(seconds), asked, clock.now()))
-    return Answer(host=host, failure=said.end)
+            return SchedulerReply(host=host, version=version, skew_s=_skew(float(seconds), asked, clock.now()))
+    return SchedulerReply(host=host, failure=said.end)
 
 
 def _skew(said: float, asked: float, heard: float) -> float:

@@ -97,7 +97,7 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Chec
     return [Check(name=name, examine=examine) for name, examine in found]
 
 
-def examine(checks: Sequence[Check], *, bound_s: float = BOUND_S, clock: Clock | None = None) -> list[Checked]:
+def run_checks(checks: Sequence[Check], *, bound_s: float = BOUND_S, clock: Clock | None = None) -> list[Checked]:
     """Make all of them at once; what they have found, in their order."""
     clock = clock or SystemClock()
     ends_at = clock.monotonic() + bound_s

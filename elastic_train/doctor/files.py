@@ -25,7 +25,7 @@ _SNAPSHOT_BYTES = 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Folder:
+class FolderFacts:
     """A folder that is there, or the nearest one above it that is."""
 
     wanted: Path
@@ -36,12 +36,12 @@ class Folder:
     """Its type."""
 
 
-def look_at(wanted: Path, mounts: Path = _MOUNTS) -> Folder:
+def look_at(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
     """The folder as it is."""
     absolute = wanted.expanduser().absolute()
     there = next(folder for folder in (absolute, *absolute.parents) if folder.exists())
     room = os.statvfs(there)
-    return Folder(
+    return FolderFacts(
         wanted=absolute,
         there=there,
         is_writable=there.is_dir() and os.access(there, os.W_OK | os.X_OK),
@@ -125,7 +125,7 @@ def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
     yield ok(f"{tls.certificate}{_everywhere(config)}")
 
 
-def judge_folder(folder: Folder, config: RunConfig) -> Iterator[Finding]:
+def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
     """Whether runs can be written there, and read back by all who must."""
     if not folder.is_writable:
         yield error(

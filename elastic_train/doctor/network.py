@@ -11,7 +11,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.doctor.hardware import ON_THIS_MACHINE
 from elastic_train.orchestrator.addresses import address_of, with_addresses
-from elastic_train.orchestrator.held_port import HeldPort
+from elastic_train.orchestrator.held_port import ReservedPort
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 
 _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -81,7 +81,7 @@ def judge_ports(
 def why_taken(host: str, port: int) -> str:
     """Why nothing can listen there; "" if it can."""
     try:
-        HeldPort(host, port).close()
+        ReservedPort(host, port).close()
     except OSError as failure:
         return failure.strerror or str(failure)
     return ""

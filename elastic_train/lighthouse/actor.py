@@ -15,9 +15,9 @@ from elastic_train.config import RunConfig
 from elastic_train.lighthouse.native import load_native
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.relay import HeartbeatRelay
-from elastic_train.peer_ckpt.roll import Roll
+from elastic_train.peer_ckpt.roll import Membership
 from elastic_train.peer_ckpt.tls import Tls
-from elastic_train.process_log import print_to
+from elastic_train.process_log import redirect_output
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +52,7 @@ class LighthouseActor(Actor):
             token: what a request to the registry must show.
             tls: how the registry is reached; None: in plain text.
         """
-        print_to(log)
+        redirect_output(log)
         self._config = config.lighthouse
         self._timeout_ms = config.known_death_ms
         self._relay: HeartbeatRelay | None = None
@@ -62,7 +62,7 @@ class LighthouseActor(Actor):
         self._registry: RegistryServer | None = None
 
     @concurrent_endpoint
-    async def start(self, ports: Ports, roll: Roll) -> Listening:
+    async def start(self, ports: Ports, roll: Membership) -> Listening:
         """Listen.
 
         Args:

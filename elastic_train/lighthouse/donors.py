@@ -44,7 +44,7 @@ class Holder:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Wish:
+class DonorRequest:
     """What a joiner asks for."""
 
     slot: int
@@ -85,7 +85,7 @@ class Wish:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choice:
+class DonorChoice:
     """One state, and who is to give it."""
 
     state: HeldState
@@ -93,7 +93,7 @@ class Choice:
     """At least one, the best first."""
 
 
-def choose(wish: Wish, holders: Iterable[Holder]) -> Choice | None:
+def choose(wish: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | None:
     """The donors for a joiner: all with the same state, of the newest outer step that can be had.
 
     Where holders of that outer step differ, the state that most of them have is taken, on a tie the one with the
@@ -115,7 +115,7 @@ def choose(wish: Wish, holders: Iterable[Holder]) -> Choice | None:
         (holder for holder in able if state in holder.held),
         key=lambda holder: (holder.load, holder.host != wish.host, holder.slot < wish.slot, holder.slot),
     )
-    return Choice(state=state, donors=tuple(having[: wish.count]))
+    return DonorChoice(state=state, donors=tuple(having[: wish.count]))
 
 
 @dataclass(frozen=True, kw_only=True)

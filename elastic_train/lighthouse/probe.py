@@ -6,7 +6,7 @@ from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
 
-def answers(address: str, timeout_s: float) -> bool:
+def is_responding(address: str, timeout_s: float) -> bool:
     """Whether the Lighthouse shows its status page, for which it looks into what it knows of all replicas.
 
     Args:

@@ -15,10 +15,10 @@ from http import HTTPStatus
 from typing import Any
 
 from elastic_train.clock import Clock, SystemClock
-from elastic_train.lighthouse.donors import HeldState, Holder, Leases, Wish, choose
+from elastic_train.lighthouse.donors import DonorRequest, HeldState, Holder, Leases, choose
 from elastic_train.peer_ckpt.donor_list import DonorList, ListedDonor
-from elastic_train.peer_ckpt.roll import Member, PeerEntry, Roll
-from elastic_train.peer_ckpt.service import BadRequest, Exchange, TokenServer
+from elastic_train.peer_ckpt.roll import Member, Membership, PeerEntry
+from elastic_train.peer_ckpt.service import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.tls import Tls
 
 _HELD = 2
@@ -33,14 +33,14 @@ class IncarnationEnded(ValueError):
 class Registry:
     """What is known, kept consistent while several tell it at once."""
 
-    def __init__(self, clock: Clock | None = None, roll: Roll | None = None) -> None:
+    def __init__(self, clock: Clock | None = None, roll: Membership | None = None) -> None:
         """
         Args:
             clock: tells when a joiner has been silent for too long.
             roll: what is known from the beginning; None: nothing.
         """
         self._clock = clock or SystemClock()
-        self._roll = roll or Roll()
+        self._roll = roll or Membership()
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
         self._heartbeats: dict[int, tuple[int, str, float]] = {}
@@ -48,7 +48,7 @@ class Registry:
         self._guard = threading.Lock()
 
     @property
-    def roll(self) -> Roll:
+    def roll(self) -> Membership:
         return self._roll
 
     def register(self, slot: int, entry: PeerEntry) -> None:
@@ -109,7 +109,7 @@ class Registry:
                 slot=slot, incarnation=incarnation, host=host, held=(*held, state)[-_HELD:], load=load
             )
 
-    def donors(self, wish: Wish) -> DonorList:
+    def donors(self, wish: DonorRequest) -> DonorList:
         """Choose donors for a joiner, which count as busy with it from now on.
 
         Raises:
@@ -170,7 +170,7 @@ class RegistryServer:
         *,
         clock: Clock | None = None,
         tls: Tls | None = None,
-        roll: Roll | None = None,
+        roll: Membership | None = None,
     ) -> None:
         """
         Args:
@@ -198,7 +198,7 @@ class RegistryServer:
         """Stop listening; a second call does nothing."""
         self._server.close()
 
-    def _respond(self, exchange: Exchange) -> None:
+    def _respond(self, exchange: HttpRequest) -> None:
         try:
             match exchange.command, exchange.place:
                 case "GET", "/roll":
@@ -244,7 +244,7 @@ class RegistryServer:
         self._registry.held(*_member(told), state, host=_text(told, "host"), load=_number(told, "load"))
 
 
-def _told(exchange: Exchange) -> dict[str, Any]:
+def _told(exchange: HttpRequest) -> dict[str, Any]:
     """What was sent along. Raises BadRequest, as all that follow."""
     told = exchange.read_json()
     if not isinstance(told, dict):
@@ -252,14 +252,14 @@ def _told(exchange: Exchange) -> dict[str, Any]:
     return told
 
 
-def _wish(told: dict[str, Any]) -> Wish:
+def _wish(told: dict[str, Any]) -> DonorRequest:
     slot, incarnation = _member(told)
     among, avoid = told.get("among"), told.get("avoid")
     if among is not None and not (isinstance(among, list) and all(type(slot) is int for slot in among)):
         raise BadRequest("among must be a list of slots, or null")
     if not isinstance(avoid, list) or not all(_is_member(member) for member in avoid):
         raise BadRequest("avoid must be a list of pairs, each a slot and an incarnation")
-    return Wish(
+    return DonorRequest(
         slot=slot,
         incarnation=incarnation,
         host=_text(told, "host"),

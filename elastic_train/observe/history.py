@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from elastic_train.events import Record
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe import words
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.steps import LoggedStep, LoggedSteps
@@ -41,7 +41,7 @@ class Commit:
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class EventMessage:
     """An event that a person wants to hear of, as a sentence."""
 
     t: float
@@ -54,10 +54,10 @@ class RunHistory:
     """A run's way through time, after the events and metrics records that were applied to it."""
 
     def __init__(self) -> None:
-        self.fold = RunFold(keep_stretches=True)
+        self.fold = RunState(keep_stretches=True)
         self.steps: dict[int, LoggedSteps] = {}
         """By replica."""
-        self.happenings: list[Happening] = []
+        self.happenings: list[EventMessage] = []
         self._commits: dict[int, Commit] = {}
         self._retries: Counter[tuple[int, int]] = Counter()
 
@@ -102,9 +102,9 @@ class RunHistory:
             self._commits = {k: commit for k, commit in self._commits.items() if k <= event["outer_step"]}
         if self.fold.is_echo:
             return
-        told = words.happening(event, self.fold)
+        told = words.event_message(event, self.fold)
         if told is not None:
-            self.happenings.append(Happening(event["t"], event.get("seq", 0), name, told))
+            self.happenings.append(EventMessage(event["t"], event.get("seq", 0), name, told))
 
     def apply_metrics(self, record: Record) -> None:
         """Takes one record of metrics.jsonl."""

@@ -20,7 +20,7 @@ from rich.text import Text
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe import table, words
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class LiveView:
     ) -> None:
         """`notes` are shown first, a line each: what the config loader wants the user to know."""
         self.console = console or Console()
-        self.fold = RunFold()
+        self.fold = RunState()
         self.has_reader = True
         """Whether the output still has a reader."""
         self._notes = tuple(notes)
@@ -133,7 +133,7 @@ class LiveView:
             self.fold.apply(event)
             if self.fold.is_echo:
                 return
-            told = words.happening(event, self.fold)
+            told = words.event_message(event, self.fold)
             line = None if told is None else f"{event['t'] - (self.fold.started_t or 0.0):7.1f} s  {told}"
             if line is not None:
                 self._happenings.append(line)

@@ -18,7 +18,7 @@ from rich.text import Text
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe import table
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.summary import recovery_lines, summary_lines
@@ -83,9 +83,9 @@ def find_run(path: Path) -> Path:
     raise EnvironmentProblem(f"{path}: no events.jsonl, so no run; {_HINT}")
 
 
-def read_fold(run_dir: Path) -> RunFold:
+def read_fold(run_dir: Path) -> RunState:
     """The whole log of a run folder, folded. Raises EnvironmentProblem if it holds no event."""
-    fold = RunFold()
+    fold = RunState()
     RunLog(run_dir, on_event=fold.apply, on_metrics=fold.apply_metrics).read()
     if fold.started_t is None:
         raise EnvironmentProblem(f"{run_dir}: the log is still empty; try again in a moment, or {_HINT}")
@@ -105,18 +105,18 @@ def read_controller(run_dir: Path) -> Controller | None:
     return Controller(pid, _is_alive(pid, written) if is_here else None, host)
 
 
-def lasts_until(fold: RunFold, controller: Controller | None, clock: Clock) -> float | None:
+def lasts_until(fold: RunState, controller: Controller | None, clock: Clock) -> float | None:
     """The present time if the run goes on; None if it has ended, or its controller is gone."""
     is_over = fold.ended_t is not None or controller is None or controller.is_gone
     return None if is_over else clock.now()
 
 
-def as_dict(fold: RunFold, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
+def as_dict(fold: RunState, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
     """The status as plain values; times that go on are counted to `now`, else to the last event."""
     return present(fold, controller, now) | past(fold)
 
 
-def present(fold: RunFold, controller: Controller | None, now: float | None) -> dict[str, Any]:
+def present(fold: RunState, controller: Controller | None, now: float | None) -> dict[str, Any]:
     """The part of the status that is of one size, however long the run lasts."""
     status: dict[str, Any] = plain(
         {
@@ -149,7 +149,7 @@ def present(fold: RunFold, controller: Controller | None, now: float | None) -> 
     return status
 
 
-def past(fold: RunFold, latest: int = 0) -> dict[str, Any]:
+def past(fold: RunState, latest: int = 0) -> dict[str, Any]:
     """The failures, faults and validations of the run, or the `latest` of each; 0: all."""
     recoveries, faults, validations = fold.recoveries[-latest:], fold.faults[-latest:], fold.validations[-latest:]
     told: dict[str, Any] = plain(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from pathlib import Path
 
-from elastic_train.metrics import Recovery, RunFold
+from elastic_train.metrics import Recovery, RunState
 from elastic_train.observe import words
 from elastic_train.timeline import BUCKETS
 
@@ -13,15 +13,15 @@ from elastic_train.timeline import BUCKETS
 _RECOVERIES_TOLD = 10
 
 
-def summary_lines(fold: RunFold) -> list[str]:
+def summary_lines(fold: RunState) -> list[str]:
     """The run in a few sentences, one a line."""
     return [*_outcome(fold), *words.waited(fold), *_recoveries(fold), *_retired(fold), *_places(fold)]
 
 
-def recovery_lines(recovery: Recovery, fold: RunFold) -> list[str]:
+def recovery_lines(recovery: Recovery, fold: RunState) -> list[str]:
     """One failure: what died, which donor gave the state, how long each phase took, what it cost."""
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
-    lines = [f"{words.victim(recovery)}{injected}"]
+    lines = [f"{words.failure_message(recovery)}{injected}"]
     if recovery.stacks:
         lines.append(f"  where its threads stood: {Path(fold.run_dir) / recovery.stacks}")
     if recovery.t_healed is not None:
@@ -33,7 +33,7 @@ def recovery_lines(recovery: Recovery, fold: RunFold) -> list[str]:
     return lines
 
 
-def _outcome(fold: RunFold) -> list[str]:
+def _outcome(fold: RunState) -> list[str]:
     named = f"run {fold.name}" if fold.name else "run"
     why = f" ({words.cause(fold.cause)})" if fold.cause else ""
     of_steps = "" if fold.steps is None else f" of {fold.steps}"
@@ -60,7 +60,7 @@ def _outcome(fold: RunFold) -> list[str]:
     return lines
 
 
-def _recoveries(fold: RunFold) -> list[str]:
+def _recoveries(fold: RunState) -> list[str]:
     recoveries = fold.recoveries
     if not recoveries:
         return ["nothing failed"]
@@ -84,7 +84,7 @@ def _transfer(recovery: Recovery) -> str:
     return f", {' '.join(moved)}" if moved else ""
 
 
-def _cost(recovery: Recovery, fold: RunFold) -> str:
+def _cost(recovery: Recovery, fold: RunState) -> str:
     away_s = _away_until(recovery, fold) - recovery.t_origin
     everybody_s = fold.wall_s() * len(fold.replicas)
     share = away_s / everybody_s if everybody_s > 0 else 0.0
@@ -100,13 +100,13 @@ def _cost(recovery: Recovery, fold: RunFold) -> str:
     return "; ".join(parts)
 
 
-def _never_back(recovery: Recovery, fold: RunFold) -> str:
+def _never_back(recovery: Recovery, fold: RunState) -> str:
     if recovery.replica in fold.retired:
         return "it did not come back"
     return "it is not back yet" if fold.ended_t is None else "it was not back when the run ended"
 
 
-def _away_until(recovery: Recovery, fold: RunFold) -> float:
+def _away_until(recovery: Recovery, fold: RunState) -> float:
     """Its first step, else its next failure, else the end of what the log tells."""
     for t in (recovery.t_first_step, recovery.t_failed_again):
         if t is not None:
@@ -114,12 +114,12 @@ def _away_until(recovery: Recovery, fold: RunFold) -> float:
     return (fold.started_t or 0.0) + fold.wall_s()
 
 
-def _retired(fold: RunFold) -> list[str]:
+def _retired(fold: RunState) -> list[str]:
     retired = sorted(fold.retired.items())
     return [f"replica {slot} was given up: {words.cause(name)}" for slot, name in retired]
 
 
-def _places(fold: RunFold) -> list[str]:
+def _places(fold: RunState) -> list[str]:
     lines = []
     if fold.run_dir:
         lines.append(f"log: {Path(fold.run_dir) / 'events.jsonl'}")

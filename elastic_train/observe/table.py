@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.metrics import ReplicaView, RunFold
+from elastic_train.metrics import ReplicaView, RunState
 from elastic_train.observe import words
 
 _STYLES = {
@@ -44,7 +44,7 @@ _COLUMNS = {
 }
 
 
-def heading(fold: RunFold, now: float | None) -> Text:
+def heading(fold: RunState, now: float | None) -> Text:
     """The run in one line."""
     parts = [f"{fold.name or 'run'} {fold.status}", words.seconds(fold.wall_s(now))]
     efficiency = fold.efficiency(now)
@@ -59,12 +59,12 @@ def heading(fold: RunFold, now: float | None) -> Text:
     return Text("  ".join(parts), style="bold", no_wrap=True, overflow="ellipsis")
 
 
-def progress(fold: RunFold, now: float | None) -> RenderableType:
+def progress(fold: RunState, now: float | None) -> RenderableType:
     """A bar over the nominal steps of the run, how long the rest may take, and the tokens that are in the model."""
     count = Text(f"step {fold.inner_step}/{fold.steps or '?'}  outer step {fold.outer_step}", no_wrap=True)
     left_s = fold.time_left_s(now)
     if left_s is not None:
-        count.append(f"  about {words.roughly(left_s)} left")
+        count.append(f"  about {words.approximate(left_s)} left")
     tokens = Text(words.tokens_in_model(fold), no_wrap=True)
     if not fold.steps:
         return Group(count, tokens)
@@ -73,7 +73,7 @@ def progress(fold: RunFold, now: float | None) -> RenderableType:
     return Group(row, tokens)
 
 
-def replicas(fold: RunFold, now: float | None, limit: int | None = None) -> RenderableType:
+def replicas(fold: RunState, now: float | None, limit: int | None = None) -> RenderableType:
     """A row for each replica, then what they wait for; where only `limit` lines have room, those that do not run come
     first.
     """
@@ -99,7 +99,7 @@ def replicas(fold: RunFold, now: float | None, limit: int | None = None) -> Rend
     return Group(table, *more, *waits)
 
 
-def _cells(view: ReplicaView, fold: RunFold, now: float | None) -> Sequence[str | Text]:
+def _cells(view: ReplicaView, fold: RunState, now: float | None) -> Sequence[str | Text]:
     quorum = fold.quorum if fold.quorum is not None and view.slot in fold.quorum.participants else None
     sync = view.last_sync
     return (

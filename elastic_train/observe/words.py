@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from elastic_train.events import Record
-from elastic_train.metrics import Recovery, RunFold, Wait
+from elastic_train.metrics import Recovery, RunState, Wait
 
 _CAUSES: Mapping[str, str] = {
     "proc_exit": "a process ended",
@@ -58,7 +58,7 @@ def seconds(value: float) -> str:
     return f"{minutes // 60} h {minutes % 60:02} min"
 
 
-def roughly(value: float) -> str:
+def approximate(value: float) -> str:
     """An estimate, without digits that cannot be known: `40 s`, `5 min`, `3 h 10 min`."""
     if value < 55:
         return f"{max(5, 5 * round(value / 5))} s"
@@ -99,7 +99,7 @@ def tokens(trained: int, planned: int | None) -> str:
     return f"{amount(trained)} of {amount(planned)} tokens ({100 * trained // planned} %)"
 
 
-def tokens_in_model(fold: RunFold) -> str:
+def tokens_in_model(fold: RunState) -> str:
     """How much of what the run was to train is in its model; empty if nothing can be said of it."""
     if not fold.tokens_planned and not fold.tokens_in_model:
         return ""
@@ -118,7 +118,7 @@ def slots(numbers: Iterable[int]) -> str:
     return ("replica " if len(listed) == 1 else "replicas ") + (" ".join(listed) or "none")
 
 
-def victim(recovery: Recovery) -> str:
+def failure_message(recovery: Recovery) -> str:
     """What died, where and of what: the beginning of a sentence about a failure."""
     where = f"replica {recovery.replica}"
     if recovery.rank is not None:
@@ -130,38 +130,38 @@ def victim(recovery: Recovery) -> str:
     return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{what}"
 
 
-def happening(event: Record, fold: RunFold) -> str | None:
+def event_message(event: Record, fold: RunState) -> str | None:
     """A sentence for an event that a person wants to hear of, given the fold that it was just applied to."""
     teller = _TELLERS.get(event["event"])
     return None if teller is None else teller(event, fold)
 
 
-def _since_failure(event: Record, fold: RunFold) -> str | None:
+def _since_failure(event: Record, fold: RunState) -> str | None:
     """How long after its failure a restarted replica got here; None for one that never failed."""
     recovery = fold.recovery(event["replica"], event.get("incarnation", 0))
     return None if recovery is None else f"{seconds(event['t'] - recovery.t_origin)} after its failure"
 
 
-def _failure_detected(event: Record, fold: RunFold) -> str:
+def _failure_detected(event: Record, fold: RunState) -> str:
     recovery = fold.recovery(event["replica"], event.get("incarnation", 0) + 1)
     if recovery is None:
         return f"replica {event['replica']} failed: {cause(event['cause'])}"
     noticed = "" if recovery.t_fault is None else f", noticed after {seconds(event['t'] - recovery.t_fault)}"
     stacks = f"; where its threads stood: {recovery.stacks}" if recovery.stacks else ""
-    return victim(recovery) + noticed + stacks
+    return failure_message(recovery) + noticed + stacks
 
 
-def _wait_started(event: Record, fold: RunFold) -> str:
+def _wait_started(event: Record, fold: RunState) -> str:
     why = f": {event['reason']}" if event.get("reason") else ""
     return f"replica {event['replica']} waits for {event['what']}{why}"
 
 
-def _wait_ended(event: Record, fold: RunFold) -> str:
+def _wait_ended(event: Record, fold: RunState) -> str:
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"replica {event['replica']} no longer waits for {event['what']}{took}"
 
 
-def waits(fold: RunFold, now: float | None) -> list[str]:
+def waits(fold: RunState, now: float | None) -> list[str]:
     """What replicas wait for at the moment outside of them, a sentence for each thing."""
     waiting: dict[str, list[tuple[int, Wait]]] = {}
     for slot, view in fold.replicas.items():
@@ -178,7 +178,7 @@ def _waiting(what: str, waiters: Sequence[tuple[int, Wait]], now: float | None) 
     return f"{named} {'waits' if len(waiters) == 1 else 'wait'} for {what}{lasts}{f': {reason}' if reason else ''}"
 
 
-def waited(fold: RunFold) -> list[str]:
+def waited(fold: RunState) -> list[str]:
     """What replicas have waited for, outside of them, a sentence for each thing."""
     return [
         f"replicas waited for {what} {'once' if wait.times == 1 else f'{wait.times} times'}, "
@@ -187,66 +187,66 @@ def waited(fold: RunFold) -> list[str]:
     ]
 
 
-def _restart_scheduled(event: Record, fold: RunFold) -> str:
+def _restart_scheduled(event: Record, fold: RunState) -> str:
     delay_s = event.get("delay_s", 0.0)
     when = f"in {seconds(delay_s)}" if delay_s else "now"
     return f"replica {event['replica']} {_LEVELS.get(event['level'], event['level'])} {when}"
 
 
-def _procs_started(event: Record, fold: RunFold) -> str | None:
+def _procs_started(event: Record, fold: RunState) -> str | None:
     if event.get("first_rank") or (after := _since_failure(event, fold)) is None:
         return None
     whose = "goes on in its standby" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {whose}, {after}"
 
 
-def _standby_ready(event: Record, fold: RunFold) -> str:
+def _standby_ready(event: Record, fold: RunState) -> str:
     took = f", made in {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"replica {event['replica']} has a standby{took}"
 
 
-def _donor_selected(event: Record, fold: RunFold) -> str:
+def _donor_selected(event: Record, fold: RunState) -> str:
     which = f" of outer step {event['outer_step']}" if "outer_step" in event else ""
     return f"replica {event['replica']} gets the state{which} from {slots(event['donors'])}"
 
 
-def _transfer_progress(event: Record, fold: RunFold) -> str:
+def _transfer_progress(event: Record, fold: RunState) -> str:
     share = 100 * event["bytes"] // event["total_bytes"]
     return f"replica {event['replica']} has {share} % of {size(event['total_bytes'])}"
 
 
-def _heal_finished(event: Record, fold: RunFold) -> str:
+def _heal_finished(event: Record, fold: RunState) -> str:
     text = f"replica {event['replica']} has its state from {origin(event.get('source', ''), event['donors'])}"
     if event.get("bytes") and "duration_s" in event:
         text += f": {size(event['bytes'])} in {seconds(event['duration_s'])}"
     return text
 
 
-def _joined(event: Record, fold: RunFold) -> str:
+def _joined(event: Record, fold: RunState) -> str:
     after = _since_failure(event, fold)
     again = "is a member of a quorum" if after is None else f"is a member of a quorum again, {after}"
     return f"replica {event['replica']} {again}"
 
 
-def _first_step(event: Record, fold: RunFold) -> str | None:
+def _first_step(event: Record, fold: RunState) -> str | None:
     after = _since_failure(event, fold)
     if after is None:
         return None
     return f"replica {event['replica']} trains again at step {event['inner_step']}, {after}"
 
 
-def _quorum_changed(event: Record, fold: RunFold) -> str:
+def _quorum_changed(event: Record, fold: RunState) -> str:
     return f"quorum {event['quorum_id']}: {slots(event['participants'])}"
 
 
-def _fault_injected(event: Record, fold: RunFold) -> str:
+def _fault_injected(event: Record, fold: RunState) -> str:
     where = f"replica {event['replica']}" if "replica" in event else "the run"
     if "rank" in event:
         where += f" rank {event['rank']}"
     return f"fault injected: {event['kind']} in {where} at point {event.get('point', 'step')}"
 
 
-def _control(event: Record, fold: RunFold) -> str:
+def _control(event: Record, fold: RunState) -> str:
     asked = [
         event["request"],
         *(f"{name} {event[name]}" for name in ("replica", "rank", "kind") if name in event),
@@ -254,14 +254,14 @@ def _control(event: Record, fold: RunFold) -> str:
     return f"asked from outside: {' '.join(asked)}"
 
 
-def _sync_retried(event: Record, fold: RunFold) -> str:
+def _sync_retried(event: Record, fold: RunState) -> str:
     return (
         f"replica {event['replica']} tries outer step {event['outer_step']} again "
         f"(attempt {event['attempt']}): {cause(event['cause'])}"
     )
 
 
-def _doubt_settled(event: Record, fold: RunFold) -> str:
+def _doubt_settled(event: Record, fold: RunState) -> str:
     said = {"commit": "it was committed", "abort": "no replica committed it"}.get(event["outcome"], event["outcome"])
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return (
@@ -269,23 +269,23 @@ def _doubt_settled(event: Record, fold: RunFold) -> str:
     )
 
 
-def _drain_started(event: Record, fold: RunFold) -> str:
+def _drain_started(event: Record, fold: RunState) -> str:
     why = f" ({cause(event['cause'])})" if "cause" in event else ""
     return f"replica {event['replica']} leaves at its next sync{why}"
 
 
-def _caught_up(event: Record, fold: RunFold) -> str:
+def _caught_up(event: Record, fold: RunState) -> str:
     source = f" with the state of replica {event['donor']}" if "donor" in event else ""
     return f"replica {event['replica']} caught up to outer step {event['outer_step']}{source}"
 
 
-def _validated(event: Record, fold: RunFold) -> str:
+def _validated(event: Record, fold: RunState) -> str:
     loss = math.nan if event.get("loss") is None else event["loss"]
     took = f", in {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"validation loss {loss:.4f} after outer step {event['outer_step']}, by replica {event['replica']}{took}"
 
 
-_TELLERS: Mapping[str, Callable[[Record, RunFold], str | None]] = {
+_TELLERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_started": lambda e, _: f"run started with {e['replicas']} replicas",
     "run_degraded": lambda e, _: f"going on with {e['live']} replicas",
     "run_restored": lambda e, _: f"all replicas take the snapshot of outer step {e['outer_step']}",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 
-class ColdStart:
+class StartBarrier:
     """The one release of a run."""
 
     def __init__(self, slots: int) -> None:

@@ -56,7 +56,7 @@ class ControlServer:
             return {"ok": False, "text": f"the request failed: {error}"}
 
 
-def ask(run_dir: Path, request: Request) -> Reply:
+def send_request(run_dir: Path, request: Request) -> Reply:
     """Send a request to the controller of the run in ``run_dir``.
 
     Returns:

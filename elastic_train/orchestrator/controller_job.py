@@ -23,7 +23,7 @@ _NUMBER = "SLURM_JOB_ID"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Life:
+class JobRun:
     """One run of the job."""
 
     run_dir: Path
@@ -31,7 +31,7 @@ class Life:
     """Folder of the run that it goes on from."""
 
 
-def next_life(run_dir: Path, resume: Path | None, checkpoint_folder: str) -> Life:
+def next_job_run(run_dir: Path, resume: Path | None, checkpoint_folder: str) -> JobRun:
     """The first life that has not begun.
 
     Args:
@@ -44,7 +44,7 @@ def next_life(run_dir: Path, resume: Path | None, checkpoint_folder: str) -> Lif
         folder = run_dir if number == 1 else run_dir.with_name(f"{run_dir.name}-{number}")
         if not runfolder.holds_run(folder):
             found = next((life for life in reversed(earlier) if has_whole(life / checkpoint_folder)), resume)
-            return Life(run_dir=folder, resume=found)
+            return JobRun(run_dir=folder, resume=found)
         earlier.append(folder)
     raise AssertionError("numbers do not end")
 
@@ -75,7 +75,7 @@ class TimeLimit:
         signal.raise_signal(signal.SIGTERM)
 
 
-def queue_again(config: RunConfig, life: Life) -> str:
+def queue_again(config: RunConfig, life: JobRun) -> str:
     """Queue the job again, if there is something to go on from; what came of it, for people."""
     if not config.scheduler.slurm.controller_requeue:
         return "the job is not queued again: scheduler.slurm.controller_requeue = false"

@@ -8,19 +8,19 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.orchestrator.slot import ReplicaSlot, RunContext
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.1
+_DRAIN_POLL_S = 0.1
 
 
 class Drain:
     """Empties a run."""
 
     def __init__(
-        self, run: RunContext, slots: Sequence[ReplicaSlot], fold: RunFold, hear_all: Callable[[], Awaitable[None]]
+        self, run: RunContext, slots: Sequence[ReplicaSlot], fold: RunState, hear_all: Callable[[], Awaitable[None]]
     ) -> None:
         """
         Args:
@@ -55,7 +55,7 @@ class Drain:
         try:
             async with asyncio.timeout(bound_s):
                 while not training.done() and any(slot.state is ReplicaState.DRAINING for slot in holders):
-                    await asyncio.sleep(_LOOK_S)
+                    await asyncio.sleep(_DRAIN_POLL_S)
         except TimeoutError:
             logger.warning("not all replicas have left within %.0f s", bound_s)
         if any(slot.finished for slot in self._slots):

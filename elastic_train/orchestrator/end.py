@@ -7,7 +7,7 @@ from typing import Literal
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunEnd:
+class RunResult:
     """The end of a run, as its event log and its exit code tell it."""
 
     status: Literal["succeeded", "failed", "interrupted"]

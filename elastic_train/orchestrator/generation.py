@@ -11,20 +11,20 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from elastic_train.orchestrator.barrier import ColdStart
-from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.orchestrator.barrier import StartBarrier
+from elastic_train.replica.durable.folder import Checkpoint
 
 _Result = TypeVar("_Result")
 
 _LOOK_S = 0.2
 
 
-class GenerationOver(Exception):
+class RunAttemptEnded(Exception):
     """What was waited for has lost its meaning: all replicas start anew."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plea:
+class RestoreRequest:
     """A replica cannot go on, and without it the others are too few."""
 
     cause: str
@@ -34,13 +34,13 @@ class Plea:
 
 
 @dataclass(eq=False, kw_only=True)
-class Generation:
+class RunAttempt:
     """One common beginning, and what became of it."""
 
-    barrier: ColdStart
+    barrier: StartBarrier
     number: int = 0
     """How often all replicas went back to a durable snapshot before."""
-    snapshot: DurableSnapshot | None = None
+    snapshot: Checkpoint | None = None
     """What it begins from; None: new parameters."""
     quorums_before: int = 0
     """The highest number of a quorum that was shown before it: its own count on from there, although nobody is left who
@@ -49,7 +49,7 @@ class Generation:
     """The highest number that its own replicas have shown."""
     holders: set[int] = field(default_factory=set)
     """Slots whose replicas hold the run's state, so that others can get it from them."""
-    plea: Plea | None = None
+    plea: RestoreRequest | None = None
     """The first one that was made."""
     _asked: asyncio.Event = field(default_factory=asyncio.Event)
     _over: asyncio.Event = field(default_factory=asyncio.Event)
@@ -59,12 +59,12 @@ class Generation:
         """The outer step that it begins from."""
         return 0 if self.snapshot is None else self.snapshot.facts.outer_step
 
-    def ask_to_restore(self, plea: Plea) -> None:
+    def ask_to_restore(self, plea: RestoreRequest) -> None:
         """Ask for the next generation; what comes of it shows in ``over``."""
         self.plea = self.plea or plea
         self._asked.set()
 
-    async def asked(self) -> Plea:
+    async def asked(self) -> RestoreRequest:
         """Wait for a plea."""
         await self._asked.wait()
         assert self.plea is not None
@@ -82,14 +82,14 @@ class Generation:
         """What comes of ``work``.
 
         Raises:
-            GenerationOver: there is a next generation; ``work`` is cancelled.
+            RunAttemptEnded: there is a next generation; ``work`` is cancelled.
         """
         working, over = asyncio.ensure_future(work), asyncio.ensure_future(self.over())
         try:
             await asyncio.wait({working, over}, return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 return working.result()
-            raise GenerationOver
+            raise RunAttemptEnded
         finally:
             over.cancel()
             if not working.done():

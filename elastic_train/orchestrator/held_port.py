@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 
 
-class HeldPort:
+class ReservedPort:
     """Bound here, without listening: whoever is to listen there can, if it reuses the address as servers do, and nobody
     else gets the port by chance. That is how Linux does it."""
 

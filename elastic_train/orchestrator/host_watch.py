@@ -15,7 +15,7 @@ _SLICES = 10
 """In which silence is counted: a controller that was stopped itself has missed one of them, however long it was."""
 
 
-class HostWatch:
+class HostMonitor:
     """Asks a ReplicaActor all the time, which thereby knows that it is heard."""
 
     def __init__(

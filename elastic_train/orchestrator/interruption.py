@@ -8,7 +8,7 @@ import signal
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
-class Interruption:
+class ShutdownSignals:
     """What the user, or whoever owns this machine, has asked for."""
 
     def __init__(self) -> None:

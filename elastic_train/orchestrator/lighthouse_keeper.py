@@ -17,13 +17,13 @@ from urllib.parse import urlsplit
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
 from elastic_train.lighthouse.actor import Listening, Ports
-from elastic_train.lighthouse.probe import answers
-from elastic_train.orchestrator.end import RunEnd
-from elastic_train.orchestrator.held_port import HeldPort
+from elastic_train.lighthouse.probe import is_responding
+from elastic_train.orchestrator.end import RunResult
+from elastic_train.orchestrator.held_port import ReservedPort
 from elastic_train.orchestrator.lighthouse_process import LighthouseProcess
 from elastic_train.orchestrator.scheduler.local import this_machine
 from elastic_train.orchestrator.slot import RunContext
-from elastic_train.peer_ckpt.roll import Roll
+from elastic_train.peer_ckpt.roll import Membership
 from elastic_train.replica.watch.process_end import ProcessEnd
 
 logger = logging.getLogger(__name__)
@@ -39,10 +39,10 @@ _TOKEN_BYTES = 32
 _LARGEST_EXPONENT = 64
 
 
-class Served(Protocol):
+class ServiceProcess(Protocol):
     """One life of the process, as ``LighthouseProcess``."""
 
-    async def start(self, ports: Ports, roll: Roll) -> Listening: ...
+    async def start(self, ports: Ports, roll: Membership) -> Listening: ...
 
     async def ended(self) -> ProcessEnd: ...
 
@@ -51,23 +51,23 @@ class Served(Protocol):
     async def stop(self) -> None: ...
 
 
-class LighthouseKeeper:
+class LighthouseSupervisor:
     """Owns the process of the Lighthouse and the registry, through all its lives.
 
     Where ``lighthouse.address`` names a Lighthouse that somebody else runs, there is only the registry in it.
     """
 
-    def __init__(self, run: RunContext, *, make: Callable[[int], Served] | None = None) -> None:
+    def __init__(self, run: RunContext, *, make: Callable[[int], ServiceProcess] | None = None) -> None:
         """
         Args:
             make: makes a life of the process, given its number from 0; None: a real one.
         """
         self._run = run
         self._make = make
-        self._served: Served | None = None
+        self._served: ServiceProcess | None = None
         self._lives = 0
         self._started_at = 0.0
-        self._held: list[HeldPort] = []
+        self._held: list[ReservedPort] = []
         self._ports = Ports(lighthouse=run.config.lighthouse.port, registry=0)
         self._spent = 0
         """Losses that still count."""
@@ -86,11 +86,11 @@ class LighthouseKeeper:
         if self._make is None:
             host = this_machine(run.config.lighthouse.host)
             self._make = lambda number: LighthouseProcess(run, host, number)
-        listening = await self._start(Roll())
+        listening = await self._start(Membership())
         run.lighthouse, run.registry = listening.lighthouse, listening.registry
         self._ports = Ports(lighthouse=_port_of(listening.lighthouse), registry=_port_of(listening.registry))
 
-    async def keep(self) -> RunEnd:
+    async def keep(self) -> RunResult:
         """Start them again whenever they are lost; returns when that does not help any more."""
         settings, recovery, clock = self._run.config.lighthouse, self._run.config.recovery, self._run.clock
         while True:
@@ -121,7 +121,7 @@ class LighthouseKeeper:
         for port in self._held:
             port.close()
 
-    async def _start(self, roll: Roll) -> Listening:
+    async def _start(self, roll: Membership) -> Listening:
         assert self._make is not None, "it is started for the first time by start"
         # Known before it starts: whoever is interrupted in the middle still ends it.
         self._served = served = self._make(self._lives)
@@ -166,7 +166,7 @@ class LighthouseKeeper:
     def _answers(self) -> bool:
         """Whether both answer. What the registry says is kept for its successor."""
         heard = self._run.directory.refresh()
-        return heard and (bool(self._run.config.lighthouse.address) or answers(self._run.lighthouse, _PROBE_S))
+        return heard and (bool(self._run.config.lighthouse.address) or is_responding(self._run.lighthouse, _PROBE_S))
 
     def _discard(self) -> asyncio.Task[None]:
         """Let go of a life, whose remains may take long to clear away; gives what does that."""
@@ -178,17 +178,17 @@ class LighthouseKeeper:
         stopping.add_done_callback(self._stopping.discard)
         return stopping
 
-    def _given_up(self, lost: ProcessEnd) -> RunEnd:
+    def _given_up(self, lost: ProcessEnd) -> RunResult:
         what = "the registry of the replicas" if self._run.config.lighthouse.address else "the Lighthouse"
         often = f"lost {self._spent} times in a row" if self._spent > 1 else "gone"
-        return RunEnd(status="failed", cause=lost.cause, reason=f"{what} is {often}: {lost.error}")
+        return RunResult(status="failed", cause=lost.cause, reason=f"{what} is {often}: {lost.error}")
 
     def _hold_ports(self) -> Ports:
         settings = self._run.config.lighthouse
         try:
             wanted = [0] if settings.address else [0, settings.port]
             for port in wanted:
-                self._held.append(HeldPort(settings.host, port))
+                self._held.append(ReservedPort(settings.host, port))
         except OSError as error:
             remedy = "lighthouse.port to a free port, or to 0 for any" if self._held else "lighthouse.host to its own"
             raise EnvironmentProblem(

@@ -11,7 +11,7 @@ from elastic_train.lighthouse.actor import LighthouseActor, Listening, Ports
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.orchestrator.slot import RunContext
-from elastic_train.peer_ckpt.roll import Roll
+from elastic_train.peer_ckpt.roll import Membership
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.watch.process_end import TOLD_S, ProcessEnd, of_process, of_status
 from elastic_train.replica.watch.process_watch import ProcessWatch, kill_process
@@ -42,7 +42,7 @@ class LighthouseProcess:
         )
         self._watch: ProcessWatch | None = None
 
-    async def start(self, ports: Ports, roll: Roll) -> Listening:
+    async def start(self, ports: Ports, roll: Membership) -> Listening:
         """Let it listen.
 
         Raises:

@@ -12,13 +12,13 @@ from typing import Any
 from elastic_train.config import ConfigError, EnvironmentProblem, digest
 from elastic_train.config.faults import FaultSpec
 from elastic_train.lifecycle import ReplicaState, Trigger
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.orchestrator.chance import random_faults
 from elastic_train.orchestrator.control import ControlServer, Reply, Request
 from elastic_train.orchestrator.drain import Drain
-from elastic_train.orchestrator.end import RunEnd
-from elastic_train.orchestrator.interruption import Interruption
-from elastic_train.orchestrator.lighthouse_keeper import LighthouseKeeper
+from elastic_train.orchestrator.end import RunResult
+from elastic_train.orchestrator.interruption import ShutdownSignals
+from elastic_train.orchestrator.lighthouse_keeper import LighthouseSupervisor
 from elastic_train.orchestrator.restore import Restorer
 from elastic_train.orchestrator.slot import ReplicaSlot, RunContext, SlotEnd
 from elastic_train.orchestrator.token_plan import token_plan
@@ -39,16 +39,16 @@ class OrchestrationManager:
     def __init__(self, run: RunContext, name: str) -> None:
         self._run = run
         self._name = name
-        self._fold = RunFold()
+        self._fold = RunState()
         run.log.subscribe(self._fold.apply)
         run.on_metrics.append(self._fold.apply_metrics)
         slots = range(run.config.orchestrator.replicas)
         self._slots = [ReplicaSlot(slot, run, self._others_live) for slot in slots]
-        self._lighthouse = LighthouseKeeper(run)
+        self._lighthouse = LighthouseSupervisor(run)
         self._control = ControlServer(self._answer)
         self._background: list[asyncio.Task[None]] = []
 
-    async def run(self, interruption: Interruption) -> RunEnd:
+    async def run(self, interruption: ShutdownSignals) -> RunResult:
         """Train to the end of the run, or until it is interrupted. Nothing is left running afterwards."""
         config, log = self._run.config, self._run.log
         # Of a resumed run it reads the log before.
@@ -64,13 +64,13 @@ class OrchestrationManager:
             name=self._name,
             run_dir=str(self._run.folder.path),
         )
-        end = RunEnd(status="failed", cause="exception", reason="the controller failed")
+        end = RunResult(status="failed", cause="exception", reason="the controller failed")
         try:
             await self._control.start()
             self._run.folder.announce_controller(self._control.socket)
             end = await self._until(interruption)
         except EnvironmentProblem as problem:
-            end = RunEnd(status="failed", cause="config_error", reason=str(problem))
+            end = RunResult(status="failed", cause="config_error", reason=str(problem))
             raise
         finally:
             try:
@@ -86,7 +86,7 @@ class OrchestrationManager:
                 )
         return end
 
-    async def _until(self, interruption: Interruption) -> RunEnd:
+    async def _until(self, interruption: ShutdownSignals) -> RunResult:
         training, asked = asyncio.ensure_future(self._train()), asyncio.ensure_future(interruption.asked())
         drain = Drain(self._run, self._slots, self._fold, self._pump_all)
         tasks: list[asyncio.Future[Any]] = [training, asked]
@@ -103,13 +103,13 @@ class OrchestrationManager:
             # Its last sync may have been the run's last.
             if training.done() and training.result().status == "succeeded":
                 return training.result()
-            return RunEnd(status="interrupted")
+            return RunResult(status="interrupted")
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _train(self) -> RunEnd:
+    async def _train(self) -> RunResult:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         pumps = [self._pump(slot) for slot in self._slots]
@@ -124,7 +124,7 @@ class OrchestrationManager:
                 task.cancel()
             await asyncio.gather(*slots, *ends, return_exceptions=True)
 
-    async def _follow(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunEnd:
+    async def _follow(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunResult:
         """Wait for the slots to end; once one has trained to the end, the others soon must."""
         loop = asyncio.get_running_loop()
         running = set(slots)
@@ -136,7 +136,7 @@ class OrchestrationManager:
             for task in done:
                 last = task.result()
                 if last.stops_run and not any(slot.finished for slot in self._slots):
-                    return RunEnd(status="failed", cause=last.cause, reason=last.reason)
+                    return RunResult(status="failed", cause=last.cause, reason=last.reason)
                 if last.state is ReplicaState.FAILED:
                     self._run.log.emit("run_degraded", live=self._others_live(None))
             running -= done
@@ -152,10 +152,10 @@ class OrchestrationManager:
                         running.discard(task)
                         slots[task].apply(Trigger.PEERS_FINISHED)
         if await self._save_last_state():
-            return RunEnd(status="succeeded")
+            return RunResult(status="succeeded")
         if last is not None and last.cause is not None:
-            return RunEnd(status="failed", cause=last.cause, reason=f"no replica is left: {last.reason}")
-        return RunEnd(status="failed", cause="exception", reason="no replica could write the last state")
+            return RunResult(status="failed", cause=last.cause, reason=f"no replica is left: {last.reason}")
+        return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
 
     async def _save_last_state(self) -> bool:
         """One of the replicas that trained to the end writes what they all hold; the next one if it cannot."""
@@ -187,14 +187,14 @@ class OrchestrationManager:
     async def _pump(self, slot: ReplicaSlot) -> None:
         while True:
             try:
-                await slot.pump()
-                await slot.has_news(_NEWS_S)
+                await slot.merge_events()
+                await slot.wait_for_events(_NEWS_S)
             except Exception:
                 logger.exception("replica %d: merging its events failed, and is tried again", slot.slot)
             await asyncio.sleep(_PUMP_S)
 
     async def _pump_all(self) -> None:
-        for ended in await asyncio.gather(*(slot.pump() for slot in self._slots), return_exceptions=True):
+        for ended in await asyncio.gather(*(slot.merge_events() for slot in self._slots), return_exceptions=True):
             if isinstance(ended, Exception):
                 logger.error("merging the events of a replica failed", exc_info=ended)
 

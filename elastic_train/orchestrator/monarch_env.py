@@ -12,7 +12,7 @@ import os
 import re
 from collections.abc import MutableMapping
 
-from elastic_train.name_service import be_impatient
+from elastic_train.name_service import limit_dns_timeout
 
 POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
 RARELY = "25s"
@@ -44,7 +44,7 @@ def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool 
     """
     if is_local and _kernel_tells_exit_status():
         environ.setdefault(POLL, RARELY)
-    be_impatient(environ)
+    limit_dns_timeout(environ)
     for name, value in SETTINGS.items():
         environ.setdefault(name, value)
 

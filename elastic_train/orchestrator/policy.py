@@ -81,7 +81,7 @@ class Retire:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Loss:
+class RunFailure:
     """The run cannot go on from what its replicas hold."""
 
     cause: str
@@ -97,7 +97,7 @@ class Loss:
 
 
 @dataclass(frozen=True)
-class AskToRestore:
+class RequestRestore:
     """The others are too few without this replica, so only a common new beginning can help."""
 
     level: ClassVar[str] = "restore"
@@ -124,7 +124,7 @@ class Stop:
     """One line for the person who started the run."""
 
 
-Decision = RestartInPlace | Reallocate | Retire | AskToRestore | Stop
+Decision = RestartInPlace | Reallocate | Retire | RequestRestore | Stop
 """About one replica."""
 
 
@@ -181,8 +181,8 @@ def decide(
     return RestartInPlace(delay_s)
 
 
-def decide_for_all(
-    loss: Loss, history: Sequence[Loss], *, recovery: RecoveryConfig, jitter: float
+def decide_restore(
+    loss: RunFailure, history: Sequence[RunFailure], *, recovery: RecoveryConfig, jitter: float
 ) -> RestoreAll | Stop:
     """The last level of escalation that may still help, or the end.
 
@@ -197,7 +197,7 @@ def decide_for_all(
     return RestoreAll(_delay(spent, recovery, jitter))
 
 
-def _restores_spent(losses: Sequence[Loss], forgive_after_s: float) -> int:
+def _restores_spent(losses: Sequence[RunFailure], forgive_after_s: float) -> int:
     """How many losses still count. Health forgives one only if there is a newer snapshot than the last time: else the
     run would go round in a circle for ever.
     """
@@ -267,7 +267,7 @@ def _signature(failure: Failure) -> str:
 def _give_up(failure: Failure, why: str, live: int, min_replicas: int) -> Decision:
     if live >= min_replicas:
         return Retire(failure.cause)
-    return AskToRestore(
+    return RequestRestore(
         failure.cause,
         f"replica {failure.slot} {why} ({failure.error}), and without it only {live} of at least "
         f"{min_replicas} replicas would be left",

@@ -14,13 +14,13 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.barrier import ColdStart
-from elastic_train.orchestrator.end import RunEnd
-from elastic_train.orchestrator.generation import Generation, Plea
-from elastic_train.orchestrator.policy import Loss, Stop, decide_for_all
+from elastic_train.orchestrator.barrier import StartBarrier
+from elastic_train.orchestrator.end import RunResult
+from elastic_train.orchestrator.generation import RestoreRequest, RunAttempt
+from elastic_train.orchestrator.policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import find_snapshot
 from elastic_train.orchestrator.slot import ReplicaSlot, RunContext
-from elastic_train.replica.durable.folder import Damaged, DurableSnapshot, check
+from elastic_train.replica.durable.folder import Checkpoint, CorruptCheckpoint, check
 
 logger = logging.getLogger(__name__)
 
@@ -41,9 +41,9 @@ class Restorer:
         self._slots = slots
         self._hear_all = hear_all
         self._first = run.generation.snapshot
-        self._history: list[Loss] = []
+        self._history: list[RunFailure] = []
 
-    async def keep(self) -> RunEnd:
+    async def keep(self) -> RunResult:
         """Release every generation, and begin the next one when it is lost; returns once none can help any more."""
         run = self._run
         while True:
@@ -55,23 +55,23 @@ class Restorer:
             plea = await self._lost(generation)
             healthy_s = run.clock.monotonic() - began
             snapshot, without = await asyncio.to_thread(last_snapshot, run.config, run.folder.path, self._first)
-            loss = Loss(
+            loss = RunFailure(
                 cause=plea.cause,
                 reason=plea.reason,
                 outer_step=snapshot.facts.outer_step if snapshot is not None else None,
                 without=without,
                 healthy_s=healthy_s,
             )
-            decision = decide_for_all(loss, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
+            decision = decide_restore(loss, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
             if isinstance(decision, Stop):
-                return RunEnd(status="failed", cause=decision.cause, reason=decision.reason)
+                return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
             assert snapshot is not None, "without one the decision is to stop"
             self._history.append(loss)
             run.log.emit("note", text=f"{plea.reason}: all replicas begin again from {snapshot.path}")
             await asyncio.sleep(decision.delay_s)
             self._begin(snapshot)
 
-    async def _release(self, generation: Generation) -> RunEnd | None:
+    async def _release(self, generation: RunAttempt) -> RunResult | None:
         """Let a generation begin; the end of the run, if it cannot."""
         orchestrator = self._run.config.orchestrator
         released = asyncio.ensure_future(
@@ -84,10 +84,10 @@ class Restorer:
             await asyncio.wait({released, asked}, return_when=asyncio.FIRST_COMPLETED)
             if not released.done():
                 # It has not trained a step: going back would change nothing.
-                return RunEnd(status="failed", cause=asked.result().cause, reason=asked.result().reason)
+                return RunResult(status="failed", cause=asked.result().cause, reason=asked.result().reason)
             slots = released.result()
         except TimeoutError:
-            return RunEnd(
+            return RunResult(
                 status="failed",
                 cause="start_timeout",
                 reason="fewer than lighthouse.min_replicas were ready within orchestrator.start_timeout_s",
@@ -106,7 +106,7 @@ class Restorer:
             )
         return None
 
-    async def _lost(self, generation: Generation) -> Plea:
+    async def _lost(self, generation: RunAttempt) -> RestoreRequest:
         """Why this generation cannot go on, once it cannot."""
         while True:
             await asyncio.sleep(_LOOK_S)
@@ -118,7 +118,7 @@ class Restorer:
             if not generation.holders and await self._is_lost(generation) and (why := self._why_lost()) is not None:
                 return why
 
-    def _why_lost(self) -> Plea | None:
+    def _why_lost(self) -> RestoreRequest | None:
         """None: it does not show yet."""
         lost = "no replica holds the state any more"
         last = max(
@@ -127,12 +127,12 @@ class Restorer:
             default=None,
         )
         if last is not None:
-            return Plea(cause=last.cause, reason=f"{lost}, since replica {last.slot} failed ({last.error})")
+            return RestoreRequest(cause=last.cause, reason=f"{lost}, since replica {last.slot} failed ({last.error})")
         if any(slot.state is ReplicaState.HEALING for slot in self._slots):
-            return Plea(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
+            return RestoreRequest(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
         return None
 
-    async def _is_lost(self, generation: Generation) -> bool:
+    async def _is_lost(self, generation: RunAttempt) -> bool:
         """Whether nobody will turn out to hold the state after all: what replicas say is heard a little later."""
         clock = self._run.clock
         deadline = clock.monotonic() + _HEALING_S
@@ -144,13 +144,13 @@ class Restorer:
                 return True
             await asyncio.sleep(_LOOK_S)
 
-    def _begin(self, snapshot: DurableSnapshot) -> None:
+    def _begin(self, snapshot: Checkpoint) -> None:
         before = self._run.generation
-        barrier = ColdStart(len(self._slots))
+        barrier = StartBarrier(len(self._slots))
         for slot in self._slots:
             if slot.state.is_end:
                 barrier.give_up(slot.slot)
-        self._run.generation = Generation(
+        self._run.generation = RunAttempt(
             barrier=barrier,
             number=before.number + 1,
             snapshot=snapshot,
@@ -159,9 +159,7 @@ class Restorer:
         before.end()
 
 
-def last_snapshot(
-    config: RunConfig, run_dir: Path, first: DurableSnapshot | None
-) -> tuple[DurableSnapshot | None, str]:
+def last_snapshot(config: RunConfig, run_dir: Path, first: Checkpoint | None) -> tuple[Checkpoint | None, str]:
     """The newest sound snapshot that a run can go back to, and if there is none, why and what to do about it.
 
     Reads every byte of it.
@@ -176,7 +174,7 @@ def last_snapshot(
     if first is not None:
         try:
             return check(first.path), ""
-        except Damaged as damaged:
+        except CorruptCheckpoint as damaged:
             logger.warning("%s", damaged)
     return None, f"there is no durable snapshot to go back to: {_advice(config)}"
 

@@ -9,7 +9,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.replica.data.folders import DataFile
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, data_of, with_files
-from elastic_train.replica.durable.folder import DurableSnapshot, sound
+from elastic_train.replica.durable.folder import Checkpoint, valid_checkpoints
 from elastic_train.replica.durable.origin import differences
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 
@@ -17,7 +17,7 @@ _NAMED = 3
 """How many files a message names."""
 
 
-def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[DurableSnapshot, list[str]]:
+def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[str]]:
     """The newest sound snapshot below ``run_dir`` that this config can go on from, and why newer ones were passed over.
 
     Reads every byte of it.
@@ -36,7 +36,7 @@ def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[DurableSnapshot, li
     schedule = OuterSchedule(steps=config.training.steps, sync_every=settings.sync_every, fragments=settings.fragments)
     passed: list[str] = []
     misplaced: list[str] = []
-    for snapshot in sound(folder, passed):
+    for snapshot in valid_checkpoints(folder, passed):
         _check_origin(snapshot, config)
         facts = snapshot.facts
         if facts.step >= config.training.steps:
@@ -64,7 +64,7 @@ def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[DurableSnapshot, li
     )
 
 
-def continued(data: RunData, snapshot: DurableSnapshot) -> tuple[RunData, list[str]]:
+def continued(data: RunData, snapshot: Checkpoint) -> tuple[RunData, list[str]]:
     """Return the data of a run that goes on from a snapshot, and remarks: just the files that its positions count.
 
     Where the files are does not matter, nor when they were written. A snapshot of the first release has no list of
@@ -127,7 +127,7 @@ def _how_it_differs(before: DataFile, now: DataFile | None) -> str:
     return "" if before.is_like(now) else "has another content"
 
 
-def _check_origin(snapshot: DurableSnapshot, config: RunConfig) -> None:
+def _check_origin(snapshot: Checkpoint, config: RunConfig) -> None:
     """
     Raises:
         ConfigError: its numbers mean something else here.

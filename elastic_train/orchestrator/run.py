@@ -19,10 +19,10 @@ from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import accelerators, monarch_env, runfolder
 from elastic_train.orchestrator.addresses import bracketed, with_addresses
-from elastic_train.orchestrator.end import RunEnd
+from elastic_train.orchestrator.end import RunResult
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
-from elastic_train.orchestrator.held_port import HeldPort
-from elastic_train.orchestrator.interruption import Interruption
+from elastic_train.orchestrator.held_port import ReservedPort
+from elastic_train.orchestrator.interruption import ShutdownSignals
 from elastic_train.orchestrator.resume import continued, find_snapshot
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
@@ -31,7 +31,7 @@ from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.preparation import mended_notes, prepare
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.replica.data.sources import check_dataset, check_tokenizer
-from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.replica.durable.folder import Checkpoint
 from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.weights.beginning import find_beginning
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
@@ -60,7 +60,7 @@ class View(Protocol):
 
 def run(
     config: RunConfig, notes: tuple[str, ...], *, name: str, run_dir: Path | None, resume: Path | None, view: View
-) -> RunEnd:
+) -> RunResult:
     """Run a training from its start to its end. Nothing is left running afterwards.
 
     Args:
@@ -134,7 +134,7 @@ def _fork_server(config: RunConfig, folder: runfolder.RunFolder, view: View) -> 
 
 
 def _ready_data(
-    config: RunConfig, snapshot: DurableSnapshot | None, progress: Callable[[str], None]
+    config: RunConfig, snapshot: Checkpoint | None, progress: Callable[[str], None]
 ) -> tuple[RunData, list[str]]:
     """Settle what the run reads, and convert it if replicas will read it on this machine.
 
@@ -160,16 +160,16 @@ async def _run(
     notes: tuple[str, ...],
     folder: runfolder.RunFolder,
     name: str,
-    snapshot: DurableSnapshot | None,
+    snapshot: Checkpoint | None,
     view: View,
-) -> RunEnd:
-    interruption = Interruption()
+) -> RunResult:
+    interruption = ShutdownSignals()
     interruption.listen()
     # Monarch reads its environment when it is imported.
     import monarch.actor
 
-    from elastic_train.orchestrator.barrier import ColdStart
-    from elastic_train.orchestrator.generation import Generation
+    from elastic_train.orchestrator.barrier import StartBarrier
+    from elastic_train.orchestrator.generation import RunAttempt
     from elastic_train.orchestrator.manager import OrchestrationManager
     from elastic_train.orchestrator.scheduler import make_scheduler
     from elastic_train.orchestrator.slot import RunContext
@@ -191,7 +191,7 @@ async def _run(
         metrics=LineFile(folder.metrics),
         clock=clock,
         scheduler=scheduler,
-        generation=Generation(barrier=ColdStart(config.orchestrator.replicas), snapshot=snapshot),
+        generation=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), snapshot=snapshot),
         on_metrics=[view.on_metrics],
     )
     for note in notes:
@@ -257,7 +257,7 @@ def _check_port(config: RunConfig) -> None:
     if settings.address or not settings.port:
         return
     try:
-        HeldPort(settings.host, settings.port).close()
+        ReservedPort(settings.host, settings.port).close()
     except OSError as error:
         raise EnvironmentProblem(
             f"lighthouse.port = {settings.port} cannot be used on {settings.host} ({error.strerror}): "

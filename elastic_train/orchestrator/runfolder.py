@@ -13,7 +13,7 @@ from pathlib import Path
 from socket import gethostname
 
 from elastic_train.config import EnvironmentProblem, RunConfig, to_toml
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
 
@@ -57,7 +57,7 @@ class RunFolder:
     def announce_controller(self, socket: Path) -> None:
         """Say where the controller of this run can be reached."""
         told = {"pid": os.getpid(), "host": gethostname(), "socket": str(socket)}
-        write_whole(self.controller, json.dumps(told).encode())
+        write_atomically(self.controller, json.dumps(told).encode())
 
 
 def create(config: RunConfig, name: str, run_dir: Path | None) -> RunFolder:

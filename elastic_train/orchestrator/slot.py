@@ -21,12 +21,12 @@ from elastic_train.config.faults import FaultSpec
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
 from elastic_train.orchestrator.accelerators import find
-from elastic_train.orchestrator.generation import Generation, GenerationOver, Plea
+from elastic_train.orchestrator.generation import RestoreRequest, RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.monarch_env import trainer_environment
 from elastic_train.orchestrator.policy import (
-    AskToRestore,
     Failure,
     Reallocate,
+    RequestRestore,
     RestartInPlace,
     Retire,
     Stop,
@@ -35,14 +35,14 @@ from elastic_train.orchestrator.policy import (
 )
 from elastic_train.orchestrator.runfolder import RunFolder
 from elastic_train.orchestrator.scheduler import Allocation, Host, Scheduler
-from elastic_train.orchestrator.supervisor import Supervisor, SupervisorLost
-from elastic_train.orchestrator.troupe import Troupe
-from elastic_train.orchestrator.turns import StandbyTurns
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.orchestrator.supervisor import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.troupe import ReplicaActorGroup
+from elastic_train.orchestrator.turns import StandbyGate
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.ending import Ending
+from elastic_train.replica.ending import TrainResult
 from elastic_train.replica.rank import Incarnation
 from elastic_train.replica.watch.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
 from elastic_train.replica.watch.process_watch import ProcessId, end_all, is_alive
@@ -81,7 +81,7 @@ class RunContext:
     metrics: LineFile
     clock: Clock
     scheduler: Scheduler
-    generation: Generation
+    generation: RunAttempt
     """The present one."""
     on_metrics: list[Callable[[Record], None]]
     """Called with every record of metrics.jsonl."""
@@ -93,7 +93,7 @@ class RunContext:
     """The registry's address, once it is known."""
     token: str = field(default="", repr=False)
     """What a request to the registry or to a replica must show; for this run alone, and written nowhere."""
-    turns: StandbyTurns = field(default_factory=StandbyTurns)
+    turns: StandbyGate = field(default_factory=StandbyGate)
     """When a standby may be made."""
     draining: bool = False
     """Whether the run is interrupted: nobody is started again."""
@@ -106,9 +106,9 @@ class RunContext:
     jitter: random.Random = field(default_factory=random.Random)
 
     @cached_property
-    def directory(self) -> Directory:
+    def directory(self) -> RegistryClient:
         """By which the controller talks to the registry, once that listens."""
-        return Directory(self.registry, self.token, tls=tls_of(self.config.peer_ckpt))
+        return RegistryClient(self.registry, self.token, tls=tls_of(self.config.peer_ckpt))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,7 +146,7 @@ class ReplicaSlot:
         self._number = -1
         self._incarnation: Incarnation | None = None
         self._allocation: Allocation | None = None
-        self._troupe: Troupe | None = None
+        self._troupe: ReplicaActorGroup | None = None
         self._leaving: asyncio.Future[None] | None = None
         """The end of the troupe before, one of which was lost."""
         self._processes: list[ProcessId] = []
@@ -196,16 +196,16 @@ class ReplicaSlot:
                 return self._interrupted()
             try:
                 outcome = await self._live()
-            except GenerationOver:
+            except RunAttemptEnded:
                 await self._begin_anew()
                 continue
-            await self.pump()
+            await self.merge_events()
             self._trains.clear()
-            if outcome is Ending.FINISHED:
+            if outcome is TrainResult.FINISHED:
                 self.finished = True
                 self.apply(Trigger.FINISHED)
                 return SlotEnd(state=self.state)
-            if outcome is Ending.LEFT:
+            if outcome is TrainResult.LEFT:
                 self.has_left = True
                 if not self._is_draining():
                     await self._save_what_nobody_else_holds()
@@ -232,7 +232,7 @@ class ReplicaSlot:
     def last_failure(self) -> Failure | None:
         return self._failures[-1] if self._failures else None
 
-    async def pump(self) -> None:
+    async def merge_events(self) -> None:
         """Merge what the slot's processes wrote since the last time into the run's log."""
         async with self._pumping:
             troupe, incarnation = self._troupe, self._incarnation
@@ -242,11 +242,11 @@ class ReplicaSlot:
                 *(self._pump_part(troupe, incarnation, part) for part in range(len(incarnation.hosts)))
             )
 
-    async def _pump_part(self, troupe: Troupe, incarnation: Incarnation, part: int) -> None:
+    async def _pump_part(self, troupe: ReplicaActorGroup, incarnation: Incarnation, part: int) -> None:
         while True:
             try:
                 written = await troupe.read_segment(part, self._offsets[part])
-            except (SupervisorLost, TimeoutError) as error:
+            except (ReplicaActorLost, TimeoutError) as error:
                 # A dead supervisor shows in the call that is pending on it; its successor reads on from here.
                 logger.info("replica %d: its events could not be read: %s", self.slot, error)
                 return
@@ -254,14 +254,14 @@ class ReplicaSlot:
                 return
             self._take(written, part)
 
-    async def has_news(self, within_s: float) -> None:
+    async def wait_for_events(self, within_s: float) -> None:
         """Returns once the slot's processes have written something that was not merged yet, or that may be so."""
         troupe, incarnation = self._troupe, self._incarnation
         if troupe is None or incarnation is None:
             return
         try:
             await troupe.segment_grows(self._offsets, within_s)
-        except (SupervisorLost, TimeoutError) as error:
+        except (ReplicaActorLost, TimeoutError) as error:
             logger.info("replica %d: its ReplicaActor sends no news: %s", self.slot, error)
 
     def _take(self, written: SegmentPart, part: int = 0) -> None:
@@ -283,7 +283,7 @@ class ReplicaSlot:
             return False
         try:
             return await self._troupe.inject(spec)
-        except (SupervisorLost, TimeoutError):
+        except (ReplicaActorLost, TimeoutError):
             # A fault that ends the ReplicaActor itself leaves no answer.
             return spec.kind == "replica_actor"
 
@@ -297,7 +297,7 @@ class ReplicaSlot:
             return
         try:
             await self._troupe.leave(within_s)
-        except (SupervisorLost, TimeoutError) as error:
+        except (ReplicaActorLost, TimeoutError) as error:
             logger.warning("replica %d could not be asked to leave: %s", self.slot, error)
 
     async def save(self, *, whole: bool) -> bool:
@@ -305,10 +305,10 @@ class ReplicaSlot:
         assert self._troupe is not None, "a slot whose replica trains no more has its supervisors"
         try:
             failure = await self._troupe.save(whole)
-        except SupervisorLost as error:
+        except ReplicaActorLost as error:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
             return False
-        await self.pump()
+        await self.merge_events()
         return failure is None
 
     async def shut_down(self, grace_s: float | None = None, *, failed: bool = False, surely: bool = False) -> None:
@@ -327,7 +327,7 @@ class ReplicaSlot:
             await asyncio.wait({self._leaving})
         if self._troupe is not None:
             await self._troupe.close(grace_s)
-            await self.pump()
+            await self.merge_events()
             troupe, self._troupe = self._troupe, None
             self._silent_since = troupe.heard_at
             await troupe.stop()
@@ -406,7 +406,7 @@ class ReplicaSlot:
             self._offsets = [(0, 0) for _ in self._allocation.hosts]
         self.apply(Trigger.ALLOCATED)
 
-    async def _live(self) -> Ending | ReplicaFailure:
+    async def _live(self) -> TrainResult | ReplicaFailure:
         """One incarnation, from its processes' start to its end."""
         run, allocation = self._run, self._allocation
         assert allocation is not None, "whoever lives has hosts"
@@ -437,10 +437,10 @@ class ReplicaSlot:
         )
         try:
             return await generation.unless_over(self._train_to_end(incarnation, generation))
-        except SupervisorLost as lost:
+        except ReplicaActorLost as lost:
             return self._supervisor_lost(lost)
 
-    async def _train_to_end(self, incarnation: Incarnation, generation: Generation) -> Ending | ReplicaFailure:
+    async def _train_to_end(self, incarnation: Incarnation, generation: RunAttempt) -> TrainResult | ReplicaFailure:
         troupe = self._ensure_troupe()
         if not self._has_data and (data := self._run.data) is not None:
             generation.barrier.hold_up(self.slot)
@@ -480,18 +480,18 @@ class ReplicaSlot:
                 await generation.unless_over(self.save(whole=True))
         except TimeoutError:
             logger.warning("replica %d did not write its state within %.0f s", self.slot, bound_s)
-        except GenerationOver:
+        except RunAttemptEnded:
             logger.info("replica %d's state is not wanted any more: all begin anew", self.slot)
 
     async def _begin_anew(self) -> None:
         """All replicas go back to a durable snapshot, this one with them, whatever it was doing."""
-        await self.pump()
+        await self.merge_events()
         self._trains.clear()
         self._run.log.emit(
             "restart_scheduled",
             replica=self.slot,
             incarnation=self._number + 1,
-            level=AskToRestore.level,
+            level=RequestRestore.level,
             delay_s=0.0,
         )
         self.apply(Trigger.RESTORE if self._allocation is not None else Trigger.REALLOCATE)
@@ -507,11 +507,11 @@ class ReplicaSlot:
         environment |= find(os.environ).share(self.slot, settings.procs_per_replica)
         return tuple(environment.items())
 
-    def _ensure_troupe(self) -> Troupe:
+    def _ensure_troupe(self) -> ReplicaActorGroup:
         if self._troupe is None:
             assert self._allocation is not None
             parts = [
-                Supervisor(
+                ReplicaActorHandle(
                     host,
                     f"replica_actor_{self.slot}_{self._number}_{part}",
                     self.slot,
@@ -522,7 +522,7 @@ class ReplicaSlot:
                 )
                 for part, host in enumerate(self._allocation.hosts)
             ]
-            self._troupe = Troupe(
+            self._troupe = ReplicaActorGroup(
                 parts,
                 ranks=self._run.config.orchestrator.procs_per_replica,
                 grace_s=self._run.config.recovery.preemption_grace_s,
@@ -534,10 +534,10 @@ class ReplicaSlot:
     async def _say(self, name: str, **fields: Any) -> None:
         """Write down what concerns all parts of the replica, after what they have written."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.pump(), _LAST_WORDS_S)
+            await asyncio.wait_for(self.merge_events(), _LAST_WORDS_S)
         self._follow(self._run.log.emit(name, replica=self.slot, incarnation=self._number, **fields))
 
-    async def _leave(self, troupe: Troupe) -> None:
+    async def _leave(self, troupe: ReplicaActorGroup) -> None:
         """Go on without it: what its living actors have is ended, and they with it."""
         await troupe.end_others()
         self._silent_since = troupe.heard_at
@@ -546,7 +546,7 @@ class ReplicaSlot:
         self._background.add(stopping)
         stopping.add_done_callback(self._background.discard)
 
-    def _supervisor_lost(self, lost: SupervisorLost) -> ReplicaFailure:
+    def _supervisor_lost(self, lost: ReplicaActorLost) -> ReplicaFailure:
         troupe, self._troupe = self._troupe, None
         silence_s, host = 0.0, None
         if troupe is not None:
@@ -640,7 +640,7 @@ class ReplicaSlot:
                     return False
                 await troupe.make_standby(number)
             return await troupe.standby_gone(number)
-        except SupervisorLost as lost:
+        except ReplicaActorLost as lost:
             logger.info("replica %d: its standby went with its supervisor: %s", self.slot, lost)
             return False
 
@@ -678,8 +678,8 @@ class ReplicaSlot:
             jitter=run.jitter.random(),
         )
         match decision:
-            case AskToRestore():
-                self._generation.ask_to_restore(Plea(cause=decision.cause, reason=decision.reason))
+            case RequestRestore():
+                self._generation.ask_to_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
                 if failure.cause == "host_lost":
                     await self._give_hosts_back(failure.cause, failed=True)
                 await self._generation.over()
@@ -723,7 +723,7 @@ class ReplicaSlot:
             await asyncio.sleep(delay_s)
             await self._generation.worth_joining()
 
-        with contextlib.suppress(GenerationOver):
+        with contextlib.suppress(RunAttemptEnded):
             await self._generation.unless_over(pausing())
 
     async def _give_hosts_back(self, cause: str, *, failed: bool = False) -> None:

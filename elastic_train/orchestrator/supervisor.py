@@ -14,7 +14,7 @@ from monarch.actor import ActorError, Channel, PortReceiver
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.futures import result, within
-from elastic_train.orchestrator.host_watch import HostWatch
+from elastic_train.orchestrator.host_watch import HostMonitor
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
@@ -35,7 +35,7 @@ _HOST_S = 1.5
 """How much later than its actor a host may show to be lost."""
 
 
-class SupervisorLost(Exception):
+class ReplicaActorLost(Exception):
     """The ReplicaActor is gone, and with it whoever could have written a failure down."""
 
     def __init__(self, end: ProcessEnd | None, text: str) -> None:
@@ -44,7 +44,7 @@ class SupervisorLost(Exception):
         """How its process ended, if anybody saw it."""
 
 
-class Supervisor:
+class ReplicaActorHandle:
     """One ReplicaActor in a process of its own: that of the part of a replica that is on one host."""
 
     def __init__(
@@ -70,12 +70,12 @@ class Supervisor:
         self._actor = self._mesh.spawn("replica", ReplicaActor, slot, run_dir, host.place, isolation_s)
         self._on_this_host = host.is_here
         self._answers: PortReceiver[int]
-        self._host: HostWatch | None = None
+        self._host: HostMonitor | None = None
         self._host_lost: asyncio.Future[str] | None = None
         if not host.is_here:
             port, self._answers = Channel.open()
             self._actor.answer_at.broadcast(port)
-            self._host = HostWatch(
+            self._host = HostMonitor(
                 self._hold,
                 host.lost,
                 timeout_s=config.recovery.host_timeout_s,
@@ -102,21 +102,21 @@ class Supervisor:
         """What the actor answers, however long it takes.
 
         Raises:
-            SupervisorLost: its process has ended, or the actor has failed.
+            ReplicaActorLost: its process has ended, or the actor has failed.
         """
         async with self._getting_known:
             if self._on_this_host and self._watch is None:
                 try:
                     self._watch = ProcessWatch(await asyncio.wait_for(self._answer("identity", ()), _STARTED_S))
                 except TimeoutError as error:
-                    raise SupervisorLost(None, f"its process did not start within {_STARTED_S:.0f} s") from error
+                    raise ReplicaActorLost(None, f"its process did not start within {_STARTED_S:.0f} s") from error
         return await self._answer(endpoint, arguments)
 
     async def ask_soon(self, endpoint: str, *arguments: Any) -> Any:
         """What the actor answers to something that it can answer at once.
 
         Raises:
-            SupervisorLost: as ``ask``.
+            ReplicaActorLost: as ``ask``.
             TimeoutError: it does not answer.
         """
         return await asyncio.wait_for(self.ask(endpoint, *arguments), _ANSWER_S)
@@ -138,10 +138,10 @@ class Supervisor:
         except TimeoutError:
             raise
         except Exception as error:
-            raise SupervisorLost(None, repr(error)) from error
+            raise ReplicaActorLost(None, repr(error)) from error
         finally:
             del self._requests[number]
-        raise SupervisorLost(None, "its process has ended")
+        raise ReplicaActorLost(None, "its process has ended")
 
     async def _receive(self, replies: PortReceiver[tuple[int, Any]]) -> None:
         while True:
@@ -190,12 +190,12 @@ class Supervisor:
             await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
             if work.done():
                 return work.result()
-            raise SupervisorLost(await self._end(work), "its process has ended")
-        except SupervisorLost:
+            raise ReplicaActorLost(await self._end(work), "its process has ended")
+        except ReplicaActorLost:
             raise
         except Exception as error:
             text = str(error).strip()
-            raise SupervisorLost(await self._end(work), text.splitlines()[-1] if text else repr(error)) from error
+            raise ReplicaActorLost(await self._end(work), text.splitlines()[-1] if text else repr(error)) from error
         finally:
             work.cancel()
             gone.cancel()

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from elastic_train.config import RunConfig
 from elastic_train.config.token_count import tokens_of_step
 from elastic_train.events import read_all
-from elastic_train.metrics import RunFold
-from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.metrics import RunState
+from elastic_train.replica.durable.folder import Checkpoint
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ class TokenPlan:
     """Of them, in the snapshot that the run goes on from."""
 
 
-def token_plan(config: RunConfig, snapshot: DurableSnapshot | None) -> TokenPlan:
+def token_plan(config: RunConfig, snapshot: Checkpoint | None) -> TokenPlan:
     """Read the log beside the snapshot, if there is one: a snapshot does not say how many tokens it holds."""
     of_step = tokens_of_step(config) * config.orchestrator.replicas
     if snapshot is None:
@@ -38,11 +38,11 @@ def token_plan(config: RunConfig, snapshot: DurableSnapshot | None) -> TokenPlan
     return TokenPlan(whole=until_there + of_step * (config.training.steps - snapshot.facts.step), before=before)
 
 
-def _fold_beside(snapshot: DurableSnapshot) -> RunFold:
+def _fold_beside(snapshot: Checkpoint) -> RunState:
     """Return the state after the log of the run that wrote the snapshot; an empty one if it cannot be read."""
     log = next((path for folder in snapshot.path.parents if (path := folder / "events.jsonl").is_file()), None)
     try:
-        return RunFold.of(read_all(log)) if log is not None else RunFold()
+        return RunState.of(read_all(log)) if log is not None else RunState()
     except (OSError, LookupError, TypeError, ValueError):
         logger.exception("%s cannot be read: the tokens before the snapshot are not counted", log)
-        return RunFold()
+        return RunState()

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from elastic_train.config.faults import FaultSpec
-from elastic_train.orchestrator.supervisor import Supervisor, SupervisorLost
+from elastic_train.orchestrator.supervisor import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.ending import Ending
+from elastic_train.replica.ending import TrainResult
 from elastic_train.replica.rank import Incarnation
 from elastic_train.replica.watch.failure import ReplicaFailure
 
@@ -37,12 +37,12 @@ class Say(Protocol):
     def __call__(self, name: str, **fields: Any) -> Coroutine[Any, Any, None]: ...
 
 
-class Troupe:
+class ReplicaActorGroup:
     """All parts of a replica, in the order of its hosts."""
 
     def __init__(
         self,
-        parts: Sequence[Supervisor],
+        parts: Sequence[ReplicaActorHandle],
         *,
         ranks: int,
         grace_s: float,
@@ -63,8 +63,8 @@ class Troupe:
         self._tell_end = tell_end
         self._number = -1
         self._told_end = -1
-        self._lost: Supervisor | None = None
-        self._closed: list[Supervisor] = []
+        self._lost: ReplicaActorHandle | None = None
+        self._closed: list[ReplicaActorHandle] = []
         """Those that have said that nothing is left of their part."""
         self._growing: dict[int, asyncio.Task[None]] = {}
         """By part, what waits for it to write more."""
@@ -91,7 +91,7 @@ class Troupe:
         """Prepare the run's data on all hosts, before an incarnation starts there. It may take any time.
 
         Raises:
-            SupervisorLost: one of the actors is gone.
+            ReplicaActorLost: one of the actors is gone.
         """
         self._number = incarnation.number
         prepared = await self._together([part.prepare_data(incarnation, data) for part in self._parts])
@@ -101,7 +101,7 @@ class Troupe:
         """Bring an incarnation up to where it waits for its release; replaces the one before, in place.
 
         Raises:
-            SupervisorLost: one of the actors is gone; also by everything else here that asks them.
+            ReplicaActorLost: one of the actors is gone; also by everything else here that asks them.
         """
         self._number = incarnation.number
         if self._is_several:
@@ -117,7 +117,7 @@ class Troupe:
             await self._say("replica_ready")
         return None
 
-    async def train(self, late: bool = False) -> Ending | ReplicaFailure:
+    async def train(self, late: bool = False) -> TrainResult | ReplicaFailure:
         """Train to the end of the run, or until the replica is to leave; ``late`` as for ``ReplicaActor``."""
         heeding = asyncio.ensure_future(self._heed_warnings())
         try:
@@ -128,7 +128,7 @@ class Troupe:
             await asyncio.gather(heeding, return_exceptions=True)
         if isinstance(endings, ReplicaFailure):
             return endings
-        ending: Ending = endings[0]
+        ending: TrainResult = endings[0]
         return ending
 
     async def leave(self, within_s: float) -> None:
@@ -209,7 +209,7 @@ class Troupe:
             rank = min(warned.result() for warned in done)
             await self._say("drain_started", rank=rank, within_s=self._grace_s, cause="preempted")
             await self.leave(self._grace_s)
-        except (SupervisorLost, TimeoutError) as error:
+        except (ReplicaActorLost, TimeoutError) as error:
             logger.info("nobody can be asked to leave: %s", error)
         finally:
             await _cancel(waiting)
@@ -245,7 +245,7 @@ class Troupe:
         """The failure that explains the others, as far as it shows within a moment.
 
         Raises:
-            SupervisorLost: that is it.
+            ReplicaActorLost: that is it.
         """
         deadline = asyncio.get_running_loop().time() + _SETTLE_S
         while True:
@@ -265,7 +265,7 @@ class Troupe:
         self, answers: Sequence[asyncio.Future[Any]], among: Sequence[asyncio.Future[Any]] | None = None
     ) -> None:
         for answer in answers:
-            if answer.done() and isinstance(lost := answer.exception(), SupervisorLost):
+            if answer.done() and isinstance(lost := answer.exception(), ReplicaActorLost):
                 self._lost = self._parts[(among or answers).index(answer)]
                 raise lost
 
@@ -285,23 +285,23 @@ class Troupe:
             await self._tell_end(number)
             self._told_end = number
 
-    async def _close(self, parts: Sequence[Supervisor], grace_s: float) -> None:
+    async def _close(self, parts: Sequence[ReplicaActorHandle], grace_s: float) -> None:
         closed = await asyncio.gather(*(part.close(grace_s) for part in parts))
         self._closed = [part for part, done in zip(parts, closed, strict=True) if done]
 
 
-def _failure(answer: asyncio.Future[Any]) -> ReplicaFailure | SupervisorLost | None:
+def _failure(answer: asyncio.Future[Any]) -> ReplicaFailure | ReplicaActorLost | None:
     """That of a part, if it has answered by one. Raises what else has gone wrong."""
     if not answer.done():
         return None
     error = answer.exception()
-    if isinstance(error, SupervisorLost):
+    if isinstance(error, ReplicaActorLost):
         return error
     result = answer.result()
     return result if isinstance(result, ReplicaFailure) else None
 
 
-def _doubt(failure: ReplicaFailure | SupervisorLost) -> int:
+def _doubt(failure: ReplicaFailure | ReplicaActorLost) -> int:
     if isinstance(failure, ReplicaFailure):
         return failure.doubt
     return 0 if failure.end is not None else _UNEXPLAINED

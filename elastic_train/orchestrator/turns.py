@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
-class StandbyTurns:
+class StandbyGate:
     """Shared by all replicas whose processes run on the same machine."""
 
     def __init__(self) -> None:

@@ -28,7 +28,7 @@ from elastic_train.device import detect, side_stream
 from elastic_train.exchange.communicator import Collective, Operation
 from elastic_train.exchange.group import Group, Pending
 from elastic_train.exchange.libraries import accelerator_library
-from elastic_train.peer_ckpt.parts import Part, views
+from elastic_train.peer_ckpt.parts import Chunk, views
 from elastic_train.store import open_store
 
 DONOR, JOINER = 0, 1
@@ -57,7 +57,7 @@ def library_of(device: torch.device) -> str:
     return "gloo" if device.type == "cpu" else "nccl"
 
 
-def pieces(tensors: Sequence[torch.Tensor], part: Part) -> list[memoryview]:
+def pieces(tensors: Sequence[torch.Tensor], part: Chunk) -> list[memoryview]:
     """What a part is cut into on a channel: its memory in the host tensors of its section, in order.
 
     Raises:

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import torch
 
-from elastic_train.peer_ckpt.request import Connection, RequestFailed, ask
+from elastic_train.peer_ckpt.request import Connection, RequestFailed, request_json
 from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.peer_ckpt.transfer import (
     Destination,
@@ -35,7 +35,7 @@ def _on_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     return torch.empty(shape, dtype=dtype)
 
 
-def _nobody(lost: Collection[Donor]) -> Sequence[Donor]:
+def _no_donors(lost: Collection[Donor]) -> Sequence[Donor]:
     return ()
 
 
@@ -66,7 +66,7 @@ class PeerClient:
         """
         query = urlencode({"attempt": attempt, "dead": ",".join(map(str, sorted(dead)))})
         try:
-            answer = ask(address, f"/status?{query}", self._token, timeout_s=timeout_s, tls=self._tls)
+            answer = request_json(address, f"/status?{query}", self._token, timeout_s=timeout_s, tls=self._tls)
         except RequestFailed:
             return None
         return answer if isinstance(answer, dict) else None
@@ -82,7 +82,7 @@ class PeerClient:
         joiner: str = "",
         streams: int = _STREAMS,
         idle_s: float = _IDLE_S,
-        replace: Replace = _nobody,
+        replace: Replace = _no_donors,
         on_progress: OnProgress = _unseen,
         alive: Callable[[], None] = lambda: None,
         into: Allocate = _on_host,
@@ -142,7 +142,7 @@ class PeerClient:
         """
         query = urlencode({"outer_step": outer_step, "for": joiner})
         try:
-            ask(donor.address, f"/taken?{query}", self._token, timeout_s=timeout_s, body={}, tls=self._tls)
+            request_json(donor.address, f"/taken?{query}", self._token, timeout_s=timeout_s, body={}, tls=self._tls)
         except RequestFailed:
             return False
         return True

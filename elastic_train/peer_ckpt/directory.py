@@ -13,9 +13,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from elastic_train.peer_ckpt.donor_list import DonorList
-from elastic_train.peer_ckpt.outage import Outage
-from elastic_train.peer_ckpt.request import RequestFailed, RequestRefused, ask
-from elastic_train.peer_ckpt.roll import PeerEntry, Roll
+from elastic_train.peer_ckpt.outage import OutageLogger
+from elastic_train.peer_ckpt.request import RequestFailed, RequestRefused, request_json
+from elastic_train.peer_ckpt.roll import Membership, PeerEntry
 from elastic_train.peer_ckpt.tls import Tls
 
 logger = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class RegistrationRefused(RuntimeError):
     """The registry does not let this incarnation in: it has ended, as far as anybody knows."""
 
 
-class Directory:
+class RegistryClient:
     """The view of one process; may be used from several threads."""
 
     def __init__(self, url: str, token: str, *, tls: Tls | None = None) -> None:
@@ -47,10 +47,10 @@ class Directory:
         self._url = url
         self._token = token
         self._tls = tls
-        self._known = Roll()
+        self._known = Membership()
         self._registered: dict[str, Any] | None = None
         """What was told of ourselves."""
-        self._outage = Outage("the registry of the replicas", logger)
+        self._outage = OutageLogger("the registry of the replicas", logger)
         self._guard = threading.Lock()
 
     def register(self, slot: int, incarnation: int, addresses: Sequence[str]) -> bool:
@@ -188,7 +188,7 @@ class Directory:
             return False
         return True
 
-    def roll(self) -> Roll:
+    def roll(self) -> Membership:
         """All that is known, just asked for; what was known before, if the registry does not answer."""
         try:
             self._learn(self._ask("/roll", timeout_s=_LOOK_S))
@@ -197,7 +197,7 @@ class Directory:
         return self._known
 
     @property
-    def known(self) -> Roll:
+    def known(self) -> Membership:
         """What was last heard, without asking."""
         return self._known
 
@@ -209,13 +209,13 @@ class Directory:
         """Whether certainly no process of that incarnation is left."""
         return self._known.is_dead(slot, incarnation) or self.roll().is_dead(slot, incarnation)
 
-    def _tell(self, target: str, body: Mapping[str, Any], *, timeout_s: float = _TELL_S) -> Roll:
+    def _tell(self, target: str, body: Mapping[str, Any], *, timeout_s: float = _TELL_S) -> Membership:
         """What the registry knows after that. Raises RequestFailed."""
         return self._learn(self._ask(target, body, timeout_s=timeout_s))
 
     def _ask(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
         try:
-            answer = ask(self._url, target, self._token, timeout_s=timeout_s, body=body, tls=self._tls)
+            answer = request_json(self._url, target, self._token, timeout_s=timeout_s, body=body, tls=self._tls)
         except RequestRefused as error:
             self._outage.is_over()
             logger.warning("%s", error)
@@ -235,7 +235,7 @@ class Directory:
                 return False
         return True
 
-    def _remind(self, told: Roll) -> None:
+    def _remind(self, told: Membership) -> None:
         """Tell the registry again what it has forgotten: of ourselves, of the dead and of the retired."""
         known = self._known
         for slot, incarnation in known.ended.items():
@@ -250,10 +250,10 @@ class Directory:
         if retired[: len(told.retired)] == told.retired:
             self._tell_retired(retired[len(told.retired) :])
 
-    def _learn(self, answer: object) -> Roll:
+    def _learn(self, answer: object) -> Membership:
         """What the answer says, by itself. Raises RequestFailed."""
         try:
-            told = Roll.from_json(answer)
+            told = Membership.from_json(answer)
         except ValueError as error:
             raise RequestFailed(f"{self._url}: {error}") from error
         with self._guard:

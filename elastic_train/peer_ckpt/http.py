@@ -17,7 +17,7 @@ from elastic_train.peer_ckpt.shards import tensor_bytes
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transfer:
+class TorchftTransfer:
     """One state received from a donor."""
 
     bytes: int
@@ -37,7 +37,7 @@ class MeteredHTTPTransport(HTTPTransport):
         """
         self._advertise_host = advertise_host
         self._on_receive = on_receive
-        self.received: Transfer | None = None
+        self.received: TorchftTransfer | None = None
         super().__init__(timedelta(seconds=timeout_s), chunks)
 
     def address(self) -> str:
@@ -48,5 +48,5 @@ class MeteredHTTPTransport(HTTPTransport):
         self._on_receive()
         began = time.monotonic()
         state = super().recv_checkpoint(src_rank, metadata, step, timeout)
-        self.received = Transfer(bytes=tensor_bytes(state), duration_s=time.monotonic() - began)
+        self.received = TorchftTransfer(bytes=tensor_bytes(state), duration_s=time.monotonic() - began)
         return state

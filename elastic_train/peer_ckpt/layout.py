@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from elastic_train.peer_ckpt.parts import PART_BYTES, Part, cut
+from elastic_train.peer_ckpt.parts import PART_BYTES, Chunk, cut
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 LENGTH_BYTES = 8
@@ -50,7 +50,7 @@ class LayoutError(ValueError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class TensorSpec:
     """One tensor on the wire."""
 
     section: str
@@ -71,7 +71,7 @@ class Layout:
     header: Mapping[str, Any]
     """The snapshot's."""
     sections: tuple[str, ...]
-    places: tuple[Place, ...]
+    places: tuple[TensorSpec, ...]
     """Section by section."""
     part_bytes: int = PART_BYTES
     """The most that a part has."""
@@ -90,7 +90,7 @@ class Layout:
         """Of parts."""
         return sum(-(-self.size_of(section) // self.part_bytes) for section in self.sections)
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[Chunk]:
         """All parts, in order."""
         for section in self.sections:
             yield from cut(section, self.size_of(section), self.part_bytes)
@@ -99,7 +99,7 @@ class Layout:
     def of(cls, snapshot: Snapshot, sections: Sequence[str], part_bytes: int = PART_BYTES) -> Layout:
         """Raises KeyError if there is no such section."""
         places = tuple(
-            Place(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
+            TensorSpec(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
             for section in sections
             for name, tensor in snapshot.sections[section].items()
         )
@@ -152,7 +152,7 @@ class Layout:
                 if (at := sections.index(section)) < last:
                     raise LayoutError(f"{full_name} lies behind another section")
                 last = at
-                place = Place(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
+                place = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
                 if entry["data_offsets"] != [end, end + place.size]:
                     raise LayoutError(f"{full_name} is not where it must be")
                 end += place.size

@@ -9,7 +9,7 @@ from __future__ import annotations
 import xxhash
 
 from elastic_train.peer_ckpt.layout import HEADER_LIMIT, LENGTH_BYTES, Layout, LayoutError
-from elastic_train.peer_ckpt.request import Answer
+from elastic_train.peer_ckpt.request import HttpResponse
 
 CHECKSUM_BYTES = 8
 """xxh3, 64 bit, big-endian."""
@@ -21,7 +21,7 @@ def encode_manifest(layout: Layout) -> bytes:
     return head + xxhash.xxh3_64_digest(head)
 
 
-def read_manifest(answer: Answer) -> Layout:
+def read_manifest(answer: HttpResponse) -> Layout:
     """The layout that a donor sends.
 
     Raises:

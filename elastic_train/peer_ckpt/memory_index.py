@@ -15,7 +15,7 @@ from typing import Any
 
 import xxhash
 
-from elastic_train.peer_ckpt.layout import DTYPE_NAMES, DTYPES, Place
+from elastic_train.peer_ckpt.layout import DTYPE_NAMES, DTYPES, TensorSpec
 
 HEAD_BYTES = 16 << 20
 """Of the file, for the index: far above what a model needs. What is not written takes no memory."""
@@ -37,7 +37,7 @@ class Index:
 
     header: Mapping[str, Any]
     """The snapshot's."""
-    sections: Mapping[str, Mapping[str, tuple[Place, int]]]
+    sections: Mapping[str, Mapping[str, tuple[TensorSpec, int]]]
     """By section and name: the tensor, and the byte of the file at which it begins."""
 
     def encode(self) -> bytes:
@@ -121,11 +121,11 @@ def read_index(file: int) -> Index | None:
     return Index.decode(text, os.fstat(file).st_size)
 
 
-def _tensor(section: str, name: str, entry: Mapping[str, Any], size: int) -> tuple[Place, int]:
+def _tensor(section: str, name: str, entry: Mapping[str, Any], size: int) -> tuple[TensorSpec, int]:
     shape, start = tuple(entry["shape"]), entry["offset"]
     if not all(type(number) is int and number >= 0 for number in (*shape, start)):
         raise IndexDamaged(f"{section}/{name} has no place in it")
-    place = Place(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
+    place = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
     if place.size and (start < HEAD_BYTES or start % ALIGN or start + place.size > size):
         raise IndexDamaged(f"{section}/{name} cannot lie at byte {start}")
     return place, start

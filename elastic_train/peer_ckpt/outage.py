@@ -13,7 +13,7 @@ from elastic_train.clock import Clock, SystemClock
 _REMINDER_S = 60.0
 
 
-class Outage:
+class OutageLogger:
     """What is logged of somebody who does not answer; may be used from several threads."""
 
     def __init__(self, who: str, logger: logging.Logger, clock: Clock | None = None) -> None:

@@ -49,7 +49,7 @@ def map_aligned(file: int, size: int) -> memoryview:
     return memory
 
 
-def make_pages(target: memoryview) -> bool:
+def prefault(target: memoryview) -> bool:
     """Make the pages of writable memory at once: a fault for each would cost more than the copy into them."""
     if not target:
         return False
@@ -62,7 +62,7 @@ def make_huge_pages(target: memoryview) -> bool:
     """Make whole huge pages of memory from ``map_aligned``."""
     # The kernel collapses only ranges that have a page, and takes the NUMA node from it.
     for start in range(0, len(target), HUGE_PAGE):
-        make_pages(target[start : start + 1])
+        prefault(target[start : start + 1])
     return bool(_libc.madvise(address_of(target), len(target), _COLLAPSE) == 0)
 
 

@@ -17,7 +17,7 @@ _WANTED = 16
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class Chunk:
     """Some bytes of a section, counted from the section's first."""
 
     section: str
@@ -36,7 +36,7 @@ def part_bytes_of(size: int, most: int = PART_BYTES) -> int:
     return min(most, max(_LEAST, size // _WANTED))
 
 
-def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Part, ...]:
+def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Chunk, ...]:
     """The parts of a section of ``size`` bytes, in order and without a gap, ``limit`` bytes each but for the last.
 
     Raises:
@@ -44,10 +44,10 @@ def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Part, ...]:
     """
     if size < 0 or limit < 1:
         raise ValueError(f"{size} bytes cannot be cut into parts of {limit}")
-    return tuple(Part(section=section, start=at, stop=min(at + limit, size)) for at in range(0, size, limit))
+    return tuple(Chunk(section=section, start=at, stop=min(at + limit, size)) for at in range(0, size, limit))
 
 
-def spans(sizes: Sequence[int], part: Part) -> Iterator[tuple[int, int, int]]:
+def spans(sizes: Sequence[int], part: Chunk) -> Iterator[tuple[int, int, int]]:
     """Where a part lies in tensors of those ``sizes`` (bytes), which make up its section one behind the other.
 
     Yields:
@@ -67,7 +67,7 @@ def spans(sizes: Sequence[int], part: Part) -> Iterator[tuple[int, int, int]]:
     raise ValueError(f"{part.section} ends at byte {end}, before byte {part.stop}")
 
 
-def views(tensors: Sequence[torch.Tensor], part: Part) -> Iterator[memoryview]:
+def views(tensors: Sequence[torch.Tensor], part: Chunk) -> Iterator[memoryview]:
     """The memory of a part in the host tensors of its section, piece by piece; ValueError as for ``spans``."""
     for index, start, stop in spans([tensor.nbytes for tensor in tensors], part):
         yield raw_bytes(tensors[index])[start:stop]

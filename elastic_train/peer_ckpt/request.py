@@ -14,7 +14,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from elastic_train.peer_ckpt.tls import Tls
-from elastic_train.peer_ckpt.wire import BadHead, Head, Wire
+from elastic_train.peer_ckpt.wire import BadHead, Headers, HttpConnection
 
 _SILENCE_S = 10.0
 """A side that says nothing for so long is gone, however much time the whole may take."""
@@ -31,10 +31,10 @@ class RequestRefused(RequestFailed):
     """Who was asked has answered that it will not do it."""
 
 
-class Answer:
+class HttpResponse:
     """The body of an answer, read as it comes in."""
 
-    def __init__(self, head: Head, wire: Wire, deadline: float, idle_s: float) -> None:
+    def __init__(self, head: Headers, wire: HttpConnection, deadline: float, idle_s: float) -> None:
         """
         Raises:
             BadHead: this is the head of no answer.
@@ -98,7 +98,7 @@ class Connection:
         self._token = token
         self._idle_s = idle_s
         self._tls = tls
-        self._wire: Wire | None = None
+        self._wire: HttpConnection | None = None
         self._asking = False
         self._closed = False
         self._guard = threading.Lock()
@@ -121,7 +121,7 @@ class Connection:
                 self._wire = None
 
     @contextmanager
-    def request(self, target: str, *, deadline: float, body: object = None) -> Iterator[Answer]:
+    def request(self, target: str, *, deadline: float, body: object = None) -> Iterator[HttpResponse]:
         """Ask for ``target``. If the server has closed the connection since the last request, it is asked again.
 
         An answer that is not read to its end closes the connection, and the next request makes a new one.
@@ -162,7 +162,7 @@ class Connection:
         head += f"Content-Type: application/json\r\nContent-Length: {len(content)}\r\n"
         return f"POST {target} HTTP/1.1\r\n{head}\r\n".encode("iso-8859-1") + content
 
-    def _ask(self, message: bytes, deadline: float) -> Answer:
+    def _ask(self, message: bytes, deadline: float) -> HttpResponse:
         if self._wire is not None:
             try:
                 return self._exchange(self._wire, message, deadline)
@@ -173,11 +173,11 @@ class Connection:
         wire.shake_hands(deadline, self._idle_s)
         return self._exchange(wire, message, deadline)
 
-    def _exchange(self, wire: Wire, message: bytes, deadline: float) -> Answer:
+    def _exchange(self, wire: HttpConnection, message: bytes, deadline: float) -> HttpResponse:
         wire.send(message, deadline, self._idle_s)
-        return Answer(wire.read_head(deadline, self._idle_s), wire, deadline, self._idle_s)
+        return HttpResponse(wire.read_head(deadline, self._idle_s), wire, deadline, self._idle_s)
 
-    def _connect(self, deadline: float) -> Wire:
+    def _connect(self, deadline: float) -> HttpConnection:
         parts = urlsplit(self._address)
         scheme = "http" if self._tls is None else "https"
         if parts.scheme != scheme or not parts.hostname or not parts.port:
@@ -188,7 +188,7 @@ class Connection:
             connection = socket.socket(family, kind, protocol)
             if context is not None:
                 connection = context.wrap_socket(connection, do_handshake_on_connect=False)
-            wire = self._hold(Wire(connection))
+            wire = self._hold(HttpConnection(connection))
             try:
                 wire.connect(place, deadline, self._idle_s)
             except OSError as error:
@@ -198,7 +198,7 @@ class Connection:
             return wire
         raise failure
 
-    def _hold(self, wire: Wire) -> Wire:
+    def _hold(self, wire: HttpConnection) -> HttpConnection:
         with self._guard:
             if self._closed:
                 wire.close()
@@ -216,7 +216,7 @@ class Connection:
 @contextmanager
 def request(
     address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None
-) -> Iterator[Answer]:
+) -> Iterator[HttpResponse]:
     """Ask for ``target`` at ``address`` (``http://host:port``; with ``tls``: ``https://host:port``), only this.
 
     Args:
@@ -236,7 +236,9 @@ def request(
         yield answer
 
 
-def ask(address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None) -> Any:
+def request_json(
+    address: str, target: str, token: str, *, timeout_s: float, body: object = None, tls: Tls | None = None
+) -> Any:
     """The JSON that is answered; arguments and errors as for ``request``."""
     with request(address, target, token, timeout_s=timeout_s, body=body, tls=tls) as answer:
         if answer.length > _JSON_LIMIT:

@@ -23,7 +23,7 @@ class PeerEntry:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Roll:
+class Membership:
     """What is known of all slots; a value.
 
     Incarnations of a slot follow one another, so the end of one holds for those before it too.
@@ -43,23 +43,23 @@ class Roll:
         newer = entry is not None and entry.incarnation > incarnation
         return newer or self.ended.get(slot, -1) >= incarnation
 
-    def with_peer(self, slot: int, entry: PeerEntry) -> Roll:
+    def with_peer(self, slot: int, entry: PeerEntry) -> Membership:
         """With ``entry`` in its slot, unless its incarnation is dead."""
         if self.is_dead(slot, entry.incarnation):
             return self
         return replace(self, peers={**self.peers, slot: entry})
 
-    def with_end(self, slot: int, incarnation: int) -> Roll:
+    def with_end(self, slot: int, incarnation: int) -> Membership:
         """Without that incarnation, and all before it."""
         ended = {**self.ended, slot: max(incarnation, self.ended.get(slot, incarnation))}
         peers = {other: entry for other, entry in self.peers.items() if entry.incarnation > ended.get(other, -1)}
         return replace(self, peers=peers, ended=ended)
 
-    def with_retired(self, slot: int) -> Roll:
+    def with_retired(self, slot: int) -> Membership:
         """With that slot given up for good."""
         return self if slot in self.retired else replace(self, retired=(*self.retired, slot))
 
-    def merged(self, other: Roll) -> Roll:
+    def merged(self, other: Membership) -> Membership:
         """Both together; where they differ, ``other`` is the later one. Whoever is dead in one is dead in both.
 
         Of the retired, the longer list counts. If neither continues the other, ours stays: what has been acted upon
@@ -90,7 +90,7 @@ class Roll:
         }
 
     @classmethod
-    def from_json(cls, value: Any) -> Roll:
+    def from_json(cls, value: Any) -> Membership:
         """From what ``to_json`` gave. Raises ValueError."""
         try:
             return cls(

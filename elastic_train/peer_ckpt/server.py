@@ -16,8 +16,8 @@ import xxhash
 from elastic_train.peer_ckpt.channel import CHECKSUMS, Channel, ChannelBroken, Channels, pieces
 from elastic_train.peer_ckpt.layout import Layout
 from elastic_train.peer_ckpt.manifest import CHECKSUM_BYTES, encode_manifest
-from elastic_train.peer_ckpt.parts import PART_BYTES, Part, part_bytes_of, spans
-from elastic_train.peer_ckpt.service import BadRequest, Exchange, TokenServer
+from elastic_train.peer_ckpt.parts import PART_BYTES, Chunk, part_bytes_of, spans
+from elastic_train.peer_ckpt.service import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Retired, Snapshot
@@ -138,7 +138,7 @@ class PeerServer:
             self._changed.notify_all()
         self._server.close()
 
-    def _respond(self, exchange: Exchange) -> None:
+    def _respond(self, exchange: HttpRequest) -> None:
         match exchange.place:
             case "/status":
                 self._say_status(exchange)
@@ -153,7 +153,7 @@ class PeerServer:
             case other:
                 exchange.refuse(HTTPStatus.NOT_FOUND, f"there is no {other}")
 
-    def _say_status(self, exchange: Exchange) -> None:
+    def _say_status(self, exchange: HttpRequest) -> None:
         listed = exchange.arguments.get("dead", "")
         try:
             dead = frozenset(int(slot) for slot in listed.split(",") if slot)
@@ -161,7 +161,7 @@ class PeerServer:
             raise BadRequest(f"dead={listed} is no list of slots") from error
         exchange.answer(dict(self._status(exchange.arguments.get("attempt", ""), dead)))
 
-    def _send_manifest(self, exchange: Exchange) -> None:
+    def _send_manifest(self, exchange: HttpRequest) -> None:
         joiner = _joiner(exchange)
         sections = [section for section in exchange.arguments.get("sections", "").split(",") if section]
         shown = self._await(exchange)
@@ -181,15 +181,15 @@ class PeerServer:
         with self._sending_to(joiner):
             self._send_layout(exchange, layout)
 
-    def _send_layout(self, exchange: Exchange, layout: Layout) -> None:
+    def _send_layout(self, exchange: HttpRequest, layout: Layout) -> None:
         manifest = encode_manifest(layout)
         exchange.begin(len(manifest), _BYTES)
         exchange.send(memoryview(manifest))
 
-    def _send_part(self, exchange: Exchange) -> None:
+    def _send_part(self, exchange: HttpRequest) -> None:
         joiner = _joiner(exchange)
         section = exchange.arguments.get("section", "")
-        part = Part(section=section, start=_number(exchange, "start"), stop=_number(exchange, "stop"))
+        part = Chunk(section=section, start=_number(exchange, "start"), stop=_number(exchange, "stop"))
         shown = self._await(exchange)
         if shown is None:
             return
@@ -218,7 +218,7 @@ class PeerServer:
             exchange.refuse(HTTPStatus.GONE, f"being written anew: {section}")
 
     def _send_bytes(
-        self, exchange: Exchange, tensor: torch.Tensor, start: int, stop: int, digest: xxhash.xxh3_64
+        self, exchange: HttpRequest, tensor: torch.Tensor, start: int, stop: int, digest: xxhash.xxh3_64
     ) -> None:
         """Send some bytes of a tensor, and let them be part of the checksum."""
         place = None
@@ -233,7 +233,7 @@ class PeerServer:
             else:
                 exchange.send_file(place.file, place.start + start + at, len(piece))
 
-    def _open_channel(self, exchange: Exchange) -> None:
+    def _open_channel(self, exchange: HttpRequest) -> None:
         match exchange.read_json():
             case {"library": str(library), "bound_s": int() | float() as bound_s} if bound_s > 0:
                 pass
@@ -254,7 +254,7 @@ class PeerServer:
             return
         exchange.companions[_CHANNEL] = channel
 
-    def _note_taken(self, exchange: Exchange) -> None:
+    def _note_taken(self, exchange: HttpRequest) -> None:
         outer_step, joiner = _number(exchange, "outer_step"), _joiner(exchange)
         with self._changed:
             header = self._begun.pop((outer_step, joiner), None)
@@ -264,7 +264,7 @@ class PeerServer:
         self._on_served(header, joiner)
         exchange.answer({})
 
-    def _await(self, exchange: Exchange) -> dict[int, Snapshot] | None:
+    def _await(self, exchange: HttpRequest) -> dict[int, Snapshot] | None:
         """What is published once the outer step that is asked for can be; None: it is not, which was answered."""
         wanted = _number(exchange, "outer_step", 0)
         wait_s = min(_number(exchange, "wait_ms", 0) / 1000, _WAIT_S)
@@ -302,7 +302,7 @@ class PeerServer:
                     del self._taking[joiner]
 
 
-def _send_over_channel(exchange: Exchange, content: list[memoryview]) -> None:
+def _send_over_channel(exchange: HttpRequest, content: list[memoryview]) -> None:
     """Send pieces over the connection's channel, and here the checksum of each once it has left.
 
     When the section is retired, a few may still be on their way. Their checksums are from before, and never leave.
@@ -320,7 +320,7 @@ def _send_over_channel(exchange: Exchange, content: list[memoryview]) -> None:
     channel.send(checked(), lambda: exchange.send(memoryview(checksums.popleft())))
 
 
-def _may_be_read(exchange: Exchange, snapshot: Snapshot, sections: list[str]) -> bool:
+def _may_be_read(exchange: HttpRequest, snapshot: Snapshot, sections: list[str]) -> bool:
     """Whether those sections can be sent; if not, that was answered."""
     if unknown := [section for section in sections if section not in snapshot.sections]:
         exchange.refuse(HTTPStatus.NOT_FOUND, f"there is no section {', '.join(unknown)}")
@@ -338,7 +338,7 @@ def _outer_step(snapshot: Snapshot) -> int:
     return outer_step
 
 
-def _number(exchange: Exchange, name: str, default: int | None = None) -> int:
+def _number(exchange: HttpRequest, name: str, default: int | None = None) -> int:
     """An argument that is a whole number, not below 0."""
     text = exchange.arguments.get(name)
     if text is None and default is not None:
@@ -348,7 +348,7 @@ def _number(exchange: Exchange, name: str, default: int | None = None) -> int:
     return int(text)
 
 
-def _joiner(exchange: Exchange) -> str:
+def _joiner(exchange: HttpRequest) -> str:
     """Whom it is for; "" if that is not said."""
     joiner = exchange.arguments.get("for", "")
     if joiner and not _JOINER.fullmatch(joiner):

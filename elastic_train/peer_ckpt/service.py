@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
 from elastic_train.peer_ckpt.tls import Tls
-from elastic_train.peer_ckpt.wire import BadHead, Head, Wire
+from elastic_train.peer_ckpt.wire import BadHead, Headers, HttpConnection
 
 logger = logging.getLogger(__name__)
 
@@ -49,10 +49,12 @@ class Closeable(Protocol):
     def close(self) -> None: ...
 
 
-class Exchange:
+class HttpRequest:
     """One request of somebody who has the token, and its answer."""
 
-    def __init__(self, wire: Wire, peer: str, head: Head, companions: dict[str, Closeable] | None = None) -> None:
+    def __init__(
+        self, wire: HttpConnection, peer: str, head: Headers, companions: dict[str, Closeable] | None = None
+    ) -> None:
         """
         Args:
             peer: who asks, for the log.
@@ -140,7 +142,7 @@ class Exchange:
 
     def send_file(self, file: int, start: int, size: int) -> None:
         """Send bytes of a file as a part of the answer, without a copy. They are not fixed before the other side has
-        them, so a checksum must follow (``Wire.send_file``).
+        them, so a checksum must follow (``HttpConnection.send_file``).
 
         Args:
             file: descriptor.
@@ -177,7 +179,7 @@ class TokenServer:
     """Listens from when it is made until ``close``, and answers each connection's requests in a thread of its own."""
 
     def __init__(
-        self, host: str, port: int, token: str, respond: Callable[[Exchange], None], *, tls: Tls | None = None
+        self, host: str, port: int, token: str, respond: Callable[[HttpRequest], None], *, tls: Tls | None = None
     ) -> None:
         """
         Args:
@@ -195,8 +197,8 @@ class TokenServer:
         self._token = f"Bearer {token}".encode()
         self._respond = respond
         self._context = None if tls is None else tls.server_context()
-        self._guests = _Guests()
-        self._strangers = _Strangers()
+        self._guests = _Connections()
+        self._strangers = _RejectionLog()
         self._closing = threading.Event()
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
@@ -241,7 +243,7 @@ class TokenServer:
             connection.close()
             self._strangers.note(f"a connection of {peer} ended at once: {error}")
             return
-        wire = Wire(connection)
+        wire = HttpConnection(connection)
         if not self._guests.admit(wire):
             wire.close()
             return
@@ -252,7 +254,7 @@ class TokenServer:
             self._strangers.note(f"a connection of {peer} gets no thread: {error}")
             self._guests.see_off(wire)
 
-    def _attend(self, wire: Wire, peer: str) -> None:
+    def _attend(self, wire: HttpConnection, peer: str) -> None:
         try:
             self._converse(wire, peer)
         except OSError as error:
@@ -263,7 +265,7 @@ class TokenServer:
         finally:
             self._guests.see_off(wire)
 
-    def _converse(self, wire: Wire, peer: str) -> None:
+    def _converse(self, wire: HttpConnection, peer: str) -> None:
         companions: dict[str, Closeable] = {}
         try:
             self._answer_requests(wire, peer, companions)
@@ -271,7 +273,7 @@ class TokenServer:
             for companion in companions.values():
                 companion.close()
 
-    def _answer_requests(self, wire: Wire, peer: str, companions: dict[str, Closeable]) -> None:
+    def _answer_requests(self, wire: HttpConnection, peer: str, companions: dict[str, Closeable]) -> None:
         deadline = time.monotonic() + _HEAD_S
         wire.shake_hands(deadline, _HEAD_S)
         while True:
@@ -281,7 +283,7 @@ class TokenServer:
                     self._strangers.note(f"{peer} has not the token of the run")
                     _turn_away(wire, HTTPStatus.UNAUTHORIZED, "this needs the token of the run")
                     return
-                exchange = Exchange(wire, peer, head, companions)
+                exchange = HttpRequest(wire, peer, head, companions)
             except (BadHead, BadRequest) as error:
                 self._strangers.note(f"{peer} sends what is no request")
                 _turn_away(wire, HTTPStatus.BAD_REQUEST, str(error))
@@ -292,11 +294,11 @@ class TokenServer:
                 return
             deadline = time.monotonic() + _HEAD_S
 
-    def _has_token(self, head: Head) -> bool:
+    def _has_token(self, head: Headers) -> bool:
         given = head.fields.get("authorization", "").encode("iso-8859-1")
         return hmac.compare_digest(given, self._token)
 
-    def _serve(self, exchange: Exchange) -> None:
+    def _serve(self, exchange: HttpRequest) -> None:
         try:
             self._respond(exchange)
         except BadRequest as error:
@@ -309,16 +311,16 @@ class TokenServer:
             exchange.refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered")
 
 
-class _Guests:
+class _Connections:
     """The connections that are open, and those among them that have not shown the token, in the order they came."""
 
     def __init__(self) -> None:
-        self._open: set[Wire] = set()
-        self._unproven: dict[Wire, None] = {}
+        self._open: set[HttpConnection] = set()
+        self._unproven: dict[HttpConnection, None] = {}
         self._is_closed = False
         self._changed = threading.Condition()
 
-    def admit(self, wire: Wire) -> bool:
+    def admit(self, wire: HttpConnection) -> bool:
         """Give it a place, the oldest stranger's if need be, and not before that one's thread is done; False: closed.
 
         A peer shows the token with its first bytes, so that however many strangers come, it is rarely the oldest.
@@ -332,17 +334,17 @@ class _Guests:
                 self._unproven[wire] = None
             return not self._is_closed
 
-    def prove(self, wire: Wire) -> None:
+    def prove(self, wire: HttpConnection) -> None:
         """It has shown the token."""
         with self._changed:
             self._unproven.pop(wire, None)
             self._changed.notify_all()
 
-    def is_proven(self, wire: Wire) -> bool:
+    def is_proven(self, wire: HttpConnection) -> bool:
         with self._changed:
             return wire not in self._unproven
 
-    def see_off(self, wire: Wire) -> None:
+    def see_off(self, wire: HttpConnection) -> None:
         """Close it, and give its place back."""
         with self._changed:
             # Under the lock: nobody may cut off a socket whose number belongs to another by then.
@@ -374,7 +376,7 @@ class _Guests:
             return
 
 
-class _Strangers:
+class _RejectionLog:
     """What is logged of those who have no business here: a line a second, however many they are."""
 
     def __init__(self) -> None:
@@ -401,7 +403,7 @@ class _Strangers:
             logger.info("%d more who did not show the token of the run", unsaid)
 
 
-def _turn_away(wire: Wire, status: HTTPStatus, text: str) -> None:
+def _turn_away(wire: HttpConnection, status: HTTPStatus, text: str) -> None:
     body = text.encode()
     opening = _opening(status, "text/plain; charset=utf-8", len(body), is_last=True)
     wire.send(opening + body, float("inf"), _HEAD_S)

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 import torch
 
 from elastic_train.device import host_memory, page_lock
-from elastic_train.peer_ckpt.layout import Place
+from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.memory_index import ALIGN, HEAD_BYTES, Index, clear_index, read_index, write_index
-from elastic_train.peer_ckpt.pages import HUGE_PAGE, address_of, make_huge_pages, make_pages, map_aligned, prefer_node
+from elastic_train.peer_ckpt.pages import HUGE_PAGE, address_of, make_huge_pages, map_aligned, prefault, prefer_node
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -101,14 +101,14 @@ class SharedMemory:
         If not all of it lies here, it finds none.
         """
         self.forget(self._kept)
-        sections: dict[str, dict[str, tuple[Place, int]]] = {}
+        sections: dict[str, dict[str, tuple[TensorSpec, int]]] = {}
         for section, tensors in snapshot.sections.items():
             sections[section] = {}
             for name, tensor in tensors.items():
                 found = self.locate(tensor)
                 if found is None and tensor.nbytes:
                     return
-                place = Place(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
+                place = TensorSpec(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
                 sections[section][name] = place, found.start if found is not None else 0
         try:
             write_index(self.file, Index(header=snapshot.header, sections=sections))
@@ -163,7 +163,7 @@ class SharedMemory:
             if not make_huge_pages(self._map[self._made : stop]):
                 # Without it a page that is not there any more would end the process when it is touched.
                 os.posix_fallocate(self.file, self._made, stop - self._made)
-            make_pages(self._map[self._made : stop])
+            prefault(self._map[self._made : stop])
             self._made = stop
         self._end += size
         if self._pin:

@@ -75,7 +75,7 @@ class Snapshot:
     def retire(self, section: str) -> None:
         """Give up a section: when this returns, nobody reads its memory, and nobody will.
 
-        Pages that the kernel was given to send (``Wire.send_file``), or a collective library (``Channel.send``), may
+        Pages that the kernel was given to send (``HttpConnection.send_file``), or a collective library (``Channel.send``), may
         still be on their way; the checksum behind them does not fit what is written there from now on.
 
         Raises:

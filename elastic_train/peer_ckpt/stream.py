@@ -17,9 +17,9 @@ import xxhash
 from elastic_train.peer_ckpt.channel import CHECKSUMS, JOINER, Channel, ChannelBroken, Invitation, library_of, pieces
 from elastic_train.peer_ckpt.layout import LayoutError
 from elastic_train.peer_ckpt.manifest import CHECKSUM_BYTES
-from elastic_train.peer_ckpt.pages import make_pages
-from elastic_train.peer_ckpt.parts import Part, views
-from elastic_train.peer_ckpt.request import Answer, Connection
+from elastic_train.peer_ckpt.pages import prefault
+from elastic_train.peer_ckpt.parts import Chunk, views
+from elastic_train.peer_ckpt.request import Connection, HttpResponse
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ _PIECE = 1 << 20
 _INVITATION_BYTES = 4096
 
 
-class Stream:
+class ChunkStream:
     """Used by one thread, which closes it."""
 
     def __init__(self, connection: Connection, deadline: float, name: str) -> None:
@@ -74,7 +74,7 @@ class Stream:
                 answer.end_connection()
                 raise
 
-    def fetch(self, target: str, tensors: Sequence[torch.Tensor], part: Part) -> None:
+    def fetch(self, target: str, tensors: Sequence[torch.Tensor], part: Chunk) -> None:
         """Fetch a part to its place. Once this has ended, however it did, nobody writes there any more.
 
         Args:
@@ -95,7 +95,7 @@ class Stream:
                 self.close()
             self._read(answer, tensors, part)
 
-    def _read(self, answer: Answer, tensors: Sequence[torch.Tensor], part: Part) -> None:
+    def _read(self, answer: HttpResponse, tensors: Sequence[torch.Tensor], part: Chunk) -> None:
         """From the connection, with one checksum behind everything."""
         if answer.length != part.size + CHECKSUM_BYTES:
             raise LayoutError(f"the part has {answer.length} bytes")
@@ -103,14 +103,14 @@ class Stream:
         for view in views(tensors, part):
             for start in range(0, len(view), _PIECE):
                 piece = view[start : start + _PIECE]
-                make_pages(piece)
+                prefault(piece)
                 answer.read_into(piece)
                 digest.update(piece)
                 self.arrived += len(piece)
         if answer.read(CHECKSUM_BYTES) != digest.digest():
             raise _damaged(part)
 
-    def _receive(self, answer: Answer, channel: Channel, tensors: Sequence[torch.Tensor], part: Part) -> None:
+    def _receive(self, answer: HttpResponse, channel: Channel, tensors: Sequence[torch.Tensor], part: Chunk) -> None:
         """From the channel, with a checksum on the connection for each piece, which says that it has left the donor."""
         into = pieces(tensors, part)
         if answer.length != CHECKSUM_BYTES * len(into):
@@ -126,5 +126,5 @@ class Stream:
         channel.receive(into, lambda: checksums.append(answer.read(CHECKSUM_BYTES)), check)
 
 
-def _damaged(part: Part) -> LayoutError:
+def _damaged(part: Chunk) -> LayoutError:
     return LayoutError(f"bytes {part.start} to {part.stop} of {part.section} arrived damaged")

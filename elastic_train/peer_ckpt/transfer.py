@@ -22,12 +22,12 @@ from urllib.parse import urlencode
 
 import torch
 
-from elastic_train.peer_ckpt.layout import Layout, LayoutError, Place
+from elastic_train.peer_ckpt.layout import Layout, LayoutError, TensorSpec
 from elastic_train.peer_ckpt.manifest import read_manifest
-from elastic_train.peer_ckpt.parts import Part
+from elastic_train.peer_ckpt.parts import Chunk
 from elastic_train.peer_ckpt.request import Connection, RequestFailed
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.peer_ckpt.stream import Stream
+from elastic_train.peer_ckpt.stream import ChunkStream
 
 logger = logging.getLogger(__name__)
 
@@ -80,20 +80,20 @@ Replace = Callable[[Collection[Donor]], Sequence[Donor]]
 OnProgress = Callable[[int, int, Mapping[Donor, int]], None]
 """Given the bytes that are in place, those of everything (0: not known yet), and what each donor gave of them."""
 
-Destination = Callable[[Place], torch.Tensor]
+Destination = Callable[[TensorSpec], torch.Tensor]
 """Returns the contiguous host tensor into which that one is received."""
 
 
-class _Work:
+class _Download:
     """Sections that are fetched together, and how far they are. Who uses it holds the transfer's lock."""
 
     def __init__(self, sections: Sequence[str]) -> None:
         self.sections = tuple(sections)
         self.layout: Layout | None = None
         self.tensors: dict[str, dict[str, torch.Tensor]] = {}
-        self.settled: Counter[_Link] = Counter()
+        self.settled: Counter[_DonorSession] = Counter()
         """Bytes whose checksums were right, by who sent them."""
-        self.missing: deque[Part] = deque()
+        self.missing: deque[Chunk] = deque()
         self.in_flight = 0
 
     @property
@@ -118,7 +118,7 @@ class _Work:
         self.settled.clear()
 
 
-class _Link:
+class _DonorSession:
     """One donor, as long as it is of use."""
 
     def __init__(self, donor: Donor) -> None:
@@ -127,15 +127,15 @@ class _Link:
         """Why it is of no use any more."""
         self.newer: int | None = None
         """The outer step that it has instead, if that is the reason."""
-        self.offers: dict[_Work, Layout] = {}
+        self.offers: dict[_Download, Layout] = {}
         """How it says that they are laid out."""
-        self.serves: set[_Work] = set()
+        self.serves: set[_Download] = set()
         """Those of which it may be asked for parts."""
         self.connections: list[Connection] = []
         self.threads: list[threading.Thread] = []
         self.running = 0
         """Threads that may still touch the new tensors."""
-        self.streams: list[Stream] = []
+        self.streams: list[ChunkStream] = []
         self.takes_channels = True
         """Whether there is no reason yet to think that it has none to give."""
 
@@ -179,11 +179,11 @@ class Transfer:
         self._into = into
         self._channel_device = channel_device
         self._deadline = time.monotonic() + timeout_s
-        self._shared = _Work([section for section in sections if section in shared])
-        self._own = _Work([section for section in sections if section not in shared])
-        self._primary: _Link | None = None
-        self._reference: _Link | None = None
-        self._links: dict[Donor, _Link] = {}
+        self._shared = _Download([section for section in sections if section in shared])
+        self._own = _Download([section for section in sections if section not in shared])
+        self._primary: _DonorSession | None = None
+        self._reference: _DonorSession | None = None
+        self._links: dict[Donor, _DonorSession] = {}
         self._changed = threading.Condition()
         self._replaced: set[Donor] = set()
         self._news = False
@@ -220,7 +220,7 @@ class Transfer:
     def _add(self, donors: Iterable[Donor]) -> None:
         for donor in donors:
             if donor not in self._links:
-                link = self._links[donor] = _Link(donor)
+                link = self._links[donor] = _DonorSession(donor)
                 if self._shared.sections:
                     self._ask_for(link, self._shared)
 
@@ -244,7 +244,7 @@ class Transfer:
                 raise Unwanted(text, max(newer))
             raise TransferFailed(text)
 
-    def _take_up(self, link: _Link, work: _Work, layout: Layout) -> None:
+    def _take_up(self, link: _DonorSession, work: _Download, layout: Layout) -> None:
         """Let parts be fetched as a donor describes them, if that is how the others do."""
         if work is self._shared and self._reference is not None:
             reference = self._reference.offers[work]
@@ -277,10 +277,10 @@ class Transfer:
             self._ask_for(link, self._own)
             return
 
-    def _ask_for(self, link: _Link, work: _Work) -> None:
+    def _ask_for(self, link: _DonorSession, work: _Download) -> None:
         self._start(link, "manifest", lambda link, connection: self._describe(link, work, connection))
 
-    def _start(self, link: _Link, name: str, run: Callable[[_Link, Connection], None]) -> None:
+    def _start(self, link: _DonorSession, name: str, run: Callable[[_DonorSession, Connection], None]) -> None:
         """A thread with a connection of its own, both of which end with the link."""
         connection = self._connect(link.donor.address)
 
@@ -313,7 +313,7 @@ class Transfer:
         else:
             link.threads.append(thread)
 
-    def _living(self) -> list[_Link]:
+    def _living(self) -> list[_DonorSession]:
         return [link for link in self._links.values() if link.lost is None]
 
     def _finished(self) -> bool:
@@ -362,7 +362,7 @@ class Transfer:
 
     # What the threads of the donors do.
 
-    def _describe(self, link: _Link, work: _Work, connection: Connection) -> None:
+    def _describe(self, link: _DonorSession, work: _Download, connection: Connection) -> None:
         """Read a manifest."""
         target = self._target("manifest", sections=",".join(work.sections), wait_ms=self._wait_ms)
         with connection.request(target, deadline=self._deadline) as answer:
@@ -378,9 +378,9 @@ class Transfer:
             link.offers[work] = layout
             self._tell()
 
-    def _haul(self, link: _Link, connection: Connection) -> None:
+    def _haul(self, link: _DonorSession, connection: Connection) -> None:
         """Fetch parts, as long as there are any that this donor can give."""
-        stream = Stream(connection, self._deadline, f"replica {link.donor.slot}")
+        stream = ChunkStream(connection, self._deadline, f"replica {link.donor.slot}")
         with self._changed:
             link.streams.append(stream)
         with closing(stream):
@@ -401,7 +401,7 @@ class Transfer:
                             work.missing.appendleft(part)
                         self._tell()
 
-    def _open_channel(self, link: _Link, stream: Stream) -> None:
+    def _open_channel(self, link: _DonorSession, stream: ChunkStream) -> None:
         """If there are to be channels; a donor that has none to give is as good without."""
         if self._channel_device is None or not link.takes_channels:
             return
@@ -410,14 +410,14 @@ class Transfer:
         except RequestFailed as error:
             self._do_without_channels(link, str(error))
 
-    def _do_without_channels(self, link: _Link, reason: str) -> None:
+    def _do_without_channels(self, link: _DonorSession, reason: str) -> None:
         with self._changed:
             is_known = not link.takes_channels or self._is_over(link)
             link.takes_channels = False
         if not is_known:
             logger.info("parts of replica %d come over connections, not channels: %s", link.donor.slot, reason)
 
-    def _take(self, link: _Link) -> tuple[_Work, Part] | None:
+    def _take(self, link: _DonorSession) -> tuple[_Download, Chunk] | None:
         """What this donor is to give next; waits for it. None: nothing any more."""
         with self._changed:
             while not self._is_over(link):
@@ -431,7 +431,7 @@ class Transfer:
                 self._changed.wait()
         return None
 
-    def _lose(self, link: _Link, reason: str) -> None:
+    def _lose(self, link: _DonorSession, reason: str) -> None:
         """Leave a donor out from now on, and cut off what its threads are doing."""
         with self._changed:
             if self._is_over(link):
@@ -442,7 +442,7 @@ class Transfer:
             self._tell()
         logger.info("replica %d is no donor any more: %s", link.donor.slot, reason)
 
-    def _is_over(self, link: _Link) -> bool:
+    def _is_over(self, link: _DonorSession) -> bool:
         return self._over or link.lost is not None
 
     def _tell(self) -> None:

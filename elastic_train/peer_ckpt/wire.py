@@ -33,7 +33,7 @@ class BadHead(ValueError):
 
 
 @dataclass(frozen=True)
-class Head:
+class Headers:
     """What stands before the body of a request or an answer."""
 
     start: str
@@ -44,7 +44,7 @@ class Head:
     """Bytes of the body."""
 
     @classmethod
-    def parse(cls, content: bytes) -> Head:
+    def parse(cls, content: bytes) -> Headers:
         """Args: content: all of it, without the empty line. Raises BadHead."""
         start, *lines = content.decode("iso-8859-1").split("\r\n")
         if len(lines) > FIELD_LIMIT:
@@ -67,7 +67,7 @@ class Head:
         return self.fields.get("connection", "").lower() == "close"
 
 
-class Wire:
+class HttpConnection:
     """A connection, used by one thread and cut off from any."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -114,7 +114,7 @@ class Wire:
             return False
         return True
 
-    def read_head(self, deadline: float, idle_s: float) -> Head:
+    def read_head(self, deadline: float, idle_s: float) -> Headers:
         """The head of the next message.
 
         Args:
@@ -133,7 +133,7 @@ class Wire:
             self._held += self._receive(deadline, idle_s)
         content = bytes(self._held[:end])
         del self._held[: end + len(_END)]
-        return Head.parse(content)
+        return Headers.parse(content)
 
     def read_into(self, target: memoryview, deadline: float, idle_s: float) -> None:
         """Fill ``target``, bytes, straight from the socket; bounds and errors as for ``read_head``."""

@@ -24,13 +24,13 @@ from elastic_train.clock import SystemClock
 from elastic_train.config.faults import FaultSpec
 from elastic_train.events import EventWriter, Record, read_all, read_records
 from elastic_train.futures import result
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.process_log import print_to
+from elastic_train.process_log import redirect_output
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data_process import DataNotReady, prepare_apart
-from elastic_train.replica.ending import Ending
-from elastic_train.replica.isolation import Fence, end_host
+from elastic_train.replica.ending import TrainResult
+from elastic_train.replica.isolation import Fence, kill_host_processes
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
 from elastic_train.replica.procs import Procs
 from elastic_train.replica.rank import (
@@ -47,7 +47,7 @@ from elastic_train.replica.watch.failure import PREEMPTED, ReplicaFailure
 from elastic_train.replica.watch.process_watch import ProcessId, end_all
 from elastic_train.replica.watch.stacks import RankProcess, stacks_tell_of, write_stacks
 from elastic_train.replica.watch.wait_log import WaitLog
-from elastic_train.replica.watch.witness import Witness, one_line
+from elastic_train.replica.watch.witness import FailureDetector, one_line
 
 logger = logging.getLogger(__name__)
 
@@ -86,11 +86,11 @@ class ReplicaActor(Actor):
             isolation_s: how long it may go on without the controller; None: on the controller's own host, where it
                 ends with it.
         """
-        print_to(supervisor_log_path(run_dir, slot))
+        redirect_output(supervisor_log_path(run_dir, slot))
         self._slot = slot
         self._segment = SegmentPaths.of(run_dir, slot, place)
         self._writer = EventWriter(self._segment.events, SystemClock(), replica=slot)
-        self._fence = None if isolation_s is None else Fence(isolation_s, end_host)
+        self._fence = None if isolation_s is None else Fence(isolation_s, kill_host_processes)
         self._answers: Port[int] | None = None
         self._incarnation: Incarnation | None = None
         self._replaced: Incarnation | None = None
@@ -113,7 +113,7 @@ class ReplicaActor(Actor):
         """The newest incarnation that has had processes on this host."""
         self._told_end = -1
         """The newest incarnation of which the registry knows that it has ended."""
-        self._directory: Directory | None = None
+        self._directory: RegistryClient | None = None
         self._reminding: asyncio.Task[None] | None = None
         self._ending = asyncio.Lock()
         self._meshes = 0
@@ -123,7 +123,7 @@ class ReplicaActor(Actor):
         """That it is the present one."""
         self._warned_rank = 0
         """The rank that was told so first."""
-        self._witness: Witness | None = None
+        self._witness: FailureDetector | None = None
         """Of the present incarnation."""
 
     async def __supervise__(self, failure: MeshFailure) -> bool:
@@ -131,7 +131,7 @@ class ReplicaActor(Actor):
         report = str(failure)
         logger.info("supervision: %s", report)
         if self._witness is not None:
-            self._witness.supervised(report)
+            self._witness.on_supervision_report(report)
         return True
 
     @concurrent_endpoint
@@ -177,7 +177,7 @@ class ReplicaActor(Actor):
         await self._end_start()
         if incarnation.registry and incarnation.is_whole and self._directory is None:
             tls = tls_of(incarnation.config.peer_ckpt)
-            self._directory = Directory(incarnation.registry, incarnation.token, tls=tls)
+            self._directory = RegistryClient(incarnation.registry, incarnation.token, tls=tls)
             self._reminding = asyncio.ensure_future(self._remind(self._directory))
         self._adopt_orphans()
         told = replace(incarnation, supervisor_pid=os.getpid(), fired=incarnation.fired | self._fired_here())
@@ -212,7 +212,7 @@ class ReplicaActor(Actor):
             await asyncio.wait({self._starting})
 
     @concurrent_endpoint
-    async def train(self, late: bool) -> Ending | ReplicaFailure:
+    async def train(self, late: bool) -> TrainResult | ReplicaFailure:
         """Train to the end of the run, or until the replica is to leave. Unless it failed, its processes still hold the
         state. A replica that is ``late`` for the cold start takes a peer's state first."""
         heeding = asyncio.ensure_future(self._heed_warnings())
@@ -300,7 +300,7 @@ class ReplicaActor(Actor):
 
     @concurrent_endpoint
     async def reply_at(self, replies: Port[tuple[int, Any]], number: int, method: str, *arguments: Any) -> None:
-        """Send what a method returns or raises to a port, with the number of the request (``Supervisor.ask_often``)."""
+        """Send what a method returns or raises to a port, with the number of the request (``ReplicaActorHandle.ask_often``)."""
         try:
             replies.send((number, await getattr(self, method)(*arguments)))
         except Exception as error:
@@ -428,7 +428,7 @@ class ReplicaActor(Actor):
             incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
         self._incarnation = incarnation
         self._warning = asyncio.Event()
-        self._witness = Witness(incarnation)
+        self._witness = FailureDetector(incarnation)
         # What a run that had this folder before has left, on a host where nobody has removed it.
         self._witness.forget()
         if failure := await self._started(incarnation, self._spawn(incarnation)):
@@ -468,7 +468,7 @@ class ReplicaActor(Actor):
         if not warm:
             await procs.started()
         if self._witness is not None:
-            self._witness.attend(procs.watches)
+            self._witness.watch(procs.watches)
         self._holder = incarnation.number
         first_rank = None if incarnation.is_whole else incarnation.ranks.start
         self._events(incarnation).emit("procs_started", **_named(procs), standby=warm, first_rank=first_rank)
@@ -577,7 +577,7 @@ class ReplicaActor(Actor):
         procs, self._procs, self._trainers = self._procs, None, None
         if self._witness is not None:
             # What it would see now is done here.
-            self._witness.attend(())
+            self._witness.watch(())
         if procs is not None:
             # Should one of them survive, the next attempt is at it again.
             self._orphans += procs.identities
@@ -599,7 +599,7 @@ class ReplicaActor(Actor):
         if await asyncio.to_thread(self._directory.ended, self._slot, number):
             self._told_end = number
 
-    async def _remind(self, directory: Directory) -> None:
+    async def _remind(self, directory: RegistryClient) -> None:
         """Tell a registry that was away, or was started again, of the ends that were seen here."""
         while True:
             await asyncio.sleep(_REMIND_S)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 _LOWEST = 19
 
 
-def behind_others(work: Callable[[], object]) -> None:
+def run_at_low_priority(work: Callable[[], object]) -> None:
     """Do it in a thread of the lowest priority, and wait for it. Raises what it raises.
 
     A thread of its own, since without privileges nobody gets back the priority that it has given up. Where priorities

@@ -13,7 +13,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from elastic_train.replica.rank import Incarnation
-from elastic_train.replica.watch.beacon import Beacon, Phase
+from elastic_train.replica.watch.beacon import Heartbeat, Phase
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ _LOOK = timedelta(seconds=20)
 class DataGate:
     """The gate of one rank. All ranks of the replica pass it equally often."""
 
-    def __init__(self, store: dist.Store, ranks: int, beacon: Beacon) -> None:
+    def __init__(self, store: dist.Store, ranks: int, beacon: Heartbeat) -> None:
         """
         Args:
             store: of this incarnation alone.
@@ -52,7 +52,7 @@ class DataGate:
         with self._beacon.during(Phase.DATA):
             while not self._is_open(number):
                 # The rank that waits for its data has a time limit; this one has none.
-                self._beacon.moved(Phase.DATA)
+                self._beacon.record_progress(Phase.DATA)
 
     def _is_open(self, number: int) -> bool:
         try:
@@ -62,7 +62,7 @@ class DataGate:
         return True
 
 
-def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, beacon: Beacon) -> Iterable[T]:
+def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, beacon: Heartbeat) -> Iterable[T]:
     """Return the batches of a rank, behind a gate if one of its replica's ranks may wait long for its own."""
     ranks, data = incarnation.config.orchestrator.procs_per_replica, incarnation.data
     if ranks == 1 or data is None or data.training.kind not in _REMOTE:

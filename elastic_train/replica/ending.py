@@ -6,7 +6,7 @@ from __future__ import annotations
 from enum import Enum
 
 
-class Ending(Enum):
+class TrainResult(Enum):
     """The answer to a request to train."""
 
     FINISHED = "finished"

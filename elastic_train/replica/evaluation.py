@@ -76,7 +76,7 @@ class Evaluation:
             trainer.journal.validated(sync.outer_step, trainer.step, loss, tokens, time.monotonic() - began)
         if len(sync.participants) > 1 and trainer.step_s:
             missed = round((time.monotonic() - began) / trainer.step_s)
-            trainer.engine.leave_out(trainer.control.word([missed]).heard()[0])
+            trainer.engine.leave_out(trainer.control.broadcast([missed]).wait()[0])
 
     def _obstacle(self) -> str:
         if self._trainer.notice.given:

@@ -73,7 +73,7 @@ class Fence:
                 return
 
 
-def end_host() -> None:
+def kill_host_processes() -> None:
     """Kill everything that the worker of this host has started, and the worker, and this process with it."""
     worker = psutil.Process().parent()
     if worker is not None:

@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from elastic_train.clock import SystemClock
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.engine import Sync
-from elastic_train.diloco.trainee import Source
+from elastic_train.diloco.trainee import StateSource
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
 from elastic_train.replica.watch.wait_log import WaitLog
@@ -22,10 +22,10 @@ _DONORS = 16
 """As many, of one rank, are named by what they gave."""
 
 
-class Journal:
-    """The events of one incarnation's membership (``diloco.trainee.SyncJournal``, and what the trainer adds)."""
+class SyncEvents:
+    """The events of one incarnation's membership (``diloco.trainee.SyncListener``, and what the trainer adds)."""
 
-    def __init__(self, events: EventWriter, control: ControlGroup) -> None:
+    def __init__(self, events: EventWriter, control: ReplicaGroup) -> None:
         self._events = events
         self._control = control
         self._waits = WaitLog(events, SystemClock())
@@ -125,7 +125,7 @@ class Journal:
         outer_step: int,
         duration_s: float,
         rank_hash: int,
-        source: Source = Source.PEERS,
+        source: StateSource = StateSource.PEERS,
     ) -> None:
         """The state is in place. ``donors`` gave this rank so many bytes each. Every rank calls."""
         given = [number for donor in donors.items() for number in donor][: 2 * _DONORS]

@@ -11,12 +11,12 @@ import os
 from elastic_train.replica.rank import Incarnation
 
 
-def expect_store() -> None:
+def use_agent_store() -> None:
     """Let torch.distributed, in this process, look for the store instead of opening one."""
     os.environ["TORCHELASTIC_USE_AGENT_STORE"] = str(True)
 
 
-def tell_of_others(incarnation: Incarnation, rank: int, port: int) -> None:
+def set_torchrun_env(incarnation: Incarnation, rank: int, port: int) -> None:
     """Let torch, in this process, know of the other ranks and of the store, by the variables that torchrun sets.
 
     Args:

@@ -29,7 +29,7 @@ from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library, with_spare
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.replica.rank import Incarnation
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ connection, for up to diloco.connect_timeout_s."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Quorum:
+class ManagerQuorum:
     """What the last quorum decided, as this rank saw it."""
 
     quorum_id: int
@@ -58,7 +58,7 @@ def slot_of(replica_id: str) -> int:
     return int(replica_id.partition(":")[0].removeprefix("replica_"))
 
 
-def ended_among(directory: Directory, replica_ids: Sequence[str]) -> list[str]:
+def ended_among(directory: RegistryClient, replica_ids: Sequence[str]) -> list[str]:
     """Return the ids of those replicas that the registry knows to have ended."""
     vacant = {_name_of(slot) for slot in directory.vacant()}
     return [replica_id for replica_id in replica_ids if replica_id.partition(":")[0] in vacant]
@@ -73,7 +73,7 @@ class _QuorumRecorder:
 
     def __init__(self, client: Any) -> None:
         self._client = client
-        self.quorum: Quorum | None = None
+        self.quorum: ManagerQuorum | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -81,7 +81,7 @@ class _QuorumRecorder:
     def _quorum(self, **request: Any) -> Any:
         answer = self._client._quorum(**request)
         source = answer.recover_src_replica_rank
-        self.quorum = Quorum(
+        self.quorum = ManagerQuorum(
             quorum_id=answer.quorum_id,
             participants=tuple(slot_of(i) for i in answer.replica_ids),
             donor=slot_of(answer.replica_ids[source]) if answer.heal and source is not None else None,
@@ -94,7 +94,7 @@ class ReplicaManager(Manager):
     """torchft's Manager with the points of a sync at which a fault can be injected."""
 
     def __init__(
-        self, *, hook: FaultHook, on_quorum: Callable[[Quorum], None], lighthouse: str, **settings: Any
+        self, *, hook: FaultHook, on_quorum: Callable[[ManagerQuorum], None], lighthouse: str, **settings: Any
     ) -> None:
         self._hook = hook
         self._on_quorum = on_quorum
@@ -104,7 +104,7 @@ class ReplicaManager(Manager):
         self._client: Any = self._recorder
 
     @property
-    def quorum(self) -> Quorum | None:
+    def quorum(self) -> ManagerQuorum | None:
         """The last quorum that this replica was a member of."""
         return self._recorder.quorum
 
@@ -152,7 +152,7 @@ def make_group(
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seat:
+class ManagerAddress:
     """Where a rank sits: its slot, its place in the replica, and the addresses it needs."""
 
     slot: int
@@ -171,7 +171,7 @@ class Seat:
         return f"{_name_of(self.slot)}:{self.run}"
 
     @classmethod
-    def of(cls, incarnation: Incarnation, *, rank: int, ranks: int) -> Seat:
+    def of(cls, incarnation: Incarnation, *, rank: int, ranks: int) -> ManagerAddress:
         return cls(
             slot=incarnation.slot,
             rank=rank,
@@ -183,7 +183,7 @@ class Seat:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Healing:
+class HealingHooks:
     """How stock DiLoCo heals a replica that is behind, inside the quorum."""
 
     transport: CheckpointTransport[Any]
@@ -194,7 +194,9 @@ class Healing:
     """torchft's step counter; 0 makes the replica heal in its first quorum."""
 
 
-def make_manager(seat: Seat, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group) -> Manager:
+def make_manager(
+    seat: ManagerAddress, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
+) -> Manager:
     """This rank's Manager for the elastic engine: it asks for quorums, and heals nobody.
 
     A request stays pending until it is answered, also by a Lighthouse that was started again meanwhile: one that timed
@@ -222,15 +224,15 @@ def make_manager(seat: Seat, *, config: DilocoConfig, min_replicas: int, store: 
 
 
 def make_stock_manager(
-    seat: Seat,
+    seat: ManagerAddress,
     *,
     config: DilocoConfig,
     min_replicas: int,
     store: dist.TCPStore,
     group: Group,
-    healing: Healing,
+    healing: HealingHooks,
     hook: FaultHook,
-    on_quorum: Callable[[Quorum], None],
+    on_quorum: Callable[[ManagerQuorum], None],
 ) -> ReplicaManager:
     """This rank's Manager for stock DiLoCo. From here on the replica heartbeats, and survivors may wait for it."""
     with _listening_at(seat.host):
@@ -252,7 +254,9 @@ def make_stock_manager(
     return manager
 
 
-def _common(seat: Seat, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group) -> dict[str, Any]:
+def _common(
+    seat: ManagerAddress, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
+) -> dict[str, Any]:
     return {
         "pg": group,
         "min_replica_size": min_replicas,
@@ -301,7 +305,7 @@ def _listening_at(host: str) -> Iterator[None]:
         torchft.manager.ManagerServer = made
 
 
-def introduce(seat: Seat, config: DilocoConfig) -> bool:
+def send_heartbeat(seat: ManagerAddress, config: DilocoConfig) -> bool:
     """Let the Lighthouse hear of a replica whose managers are made next; False if it does not answer.
 
     It forms a quorum of whoever has asked and is more than half of those that it has heard of. A heartbeat by hand
@@ -320,7 +324,7 @@ class RegistryHeartbeat:
 
     _PER_TIMEOUT = 5
 
-    def __init__(self, directory: Directory, seat: Seat, incarnation: int, timeout_ms: int) -> None:
+    def __init__(self, directory: RegistryClient, seat: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
         self._beat = partial(directory.heartbeat, seat.slot, incarnation, seat.replica_id)
         self._timeout_ms = timeout_ms
         self._stopped = threading.Event()
@@ -343,13 +347,13 @@ class RegistryHeartbeat:
         self._beat(0)
 
 
-def _introduce(seat: Seat, config: DilocoConfig, store: dist.TCPStore) -> None:
+def _introduce(seat: ManagerAddress, config: DilocoConfig, store: dist.TCPStore) -> None:
     """The same for managers that are there, whose id torchft has drawn. Every rank calls."""
     if seat.rank == 0:
         _heartbeat(seat, config, store.get(REPLICA_ID_KEY).decode())
 
 
-def _heartbeat(seat: Seat, config: DilocoConfig, replica_id: str) -> None:
+def _heartbeat(seat: ManagerAddress, config: DilocoConfig, replica_id: str) -> None:
     bound = timedelta(seconds=config.connect_timeout_s)
     LighthouseClient(seat.lighthouse, connect_timeout=bound).heartbeat(replica_id, bound)
 

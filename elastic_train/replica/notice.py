@@ -10,11 +10,11 @@ import threading
 import time
 
 
-class Leaves(Exception):
+class DrainNow(Exception):
     """The replica leaves in the middle of an interval, as there is no time for the next sync."""
 
 
-class Notice:
+class DrainRequest:
     """What the process of one rank was told."""
 
     def __init__(self) -> None:
@@ -34,11 +34,11 @@ class Notice:
     def given(self) -> bool:
         return self._given.is_set()
 
-    def forbids(self, seconds: float) -> bool:
+    def leaves_no_time_for(self, seconds: float) -> bool:
         """Whether it was given, and there is no time for what takes so many more seconds."""
         return self._given.is_set() and time.monotonic() + seconds >= self._leave_by
 
-    def heed(self, heeded: bool) -> None:
+    def accept_sigterm(self, heeded: bool) -> None:
         """Whether a warning is of use from now on: there is a replica that can leave."""
         if heeded:
             self._heeded.set()
@@ -57,9 +57,9 @@ class Notice:
         return self._warned.is_set()
 
 
-_here = Notice()
+_here = DrainRequest()
 
 
-def here() -> Notice:
+def current_request() -> DrainRequest:
     """That of this process, which has one rank."""
     return _here

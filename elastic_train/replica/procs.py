@@ -14,7 +14,7 @@ from monarch.actor import default_bootstrap_cmd, this_host
 
 from elastic_train.futures import result, within
 from elastic_train.replica.rank_proxy import exit_file
-from elastic_train.replica.trainer_actor import NoticeActor, ProcessActor, WarmingActor
+from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, ProcessActor
 from elastic_train.replica.watch.process_watch import ProcessId, ProcessWatch, end_all, is_alive
 
 _STOP_S = 30.0
@@ -35,7 +35,7 @@ class Procs:
         self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
         self.actor: Any = self.mesh.spawn("process", ProcessActor)
         """Answers for each process, also while its trainer is busy."""
-        self.notices: Any = self.mesh.spawn("notices", NoticeActor)
+        self.notices: Any = self.mesh.spawn("notices", DrainActor)
         """Tells each process to leave, and hears what it is told from outside."""
         self.identities: list[ProcessId] = []
         """By rank; empty until they have started."""
@@ -55,7 +55,7 @@ class Procs:
 
     async def warm(self) -> None:
         """Let all of them import what a trainer needs; meanwhile they answer."""
-        await result(self.mesh.spawn("warmer", WarmingActor).warm.call())
+        await result(self.mesh.spawn("warmer", PreloadActor).warm.call())
 
     async def answer(self, timeout_s: float) -> bool:
         """Whether all of them answer within that time; one that was stopped does not, nor one that has ended."""

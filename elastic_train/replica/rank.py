@@ -7,7 +7,7 @@ from pathlib import Path
 
 from elastic_train.config import RunConfig
 from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.replica.durable.folder import Checkpoint
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +39,7 @@ class Incarnation:
     """Where replicas find each other, ``http://host:port``."""
     token: str = field(default="", repr=False)
     """The run's secret: what a request to the registry or to a peer must show. It belongs in no log and no file."""
-    resume: DurableSnapshot | None = None
+    resume: Checkpoint | None = None
     """What the run starts from, if not from new parameters; a joiner gets its state from a peer all the same."""
     restores: int = 0
     """How often all replicas went back to a durable snapshot in this run."""
@@ -97,7 +97,7 @@ class SegmentPaths:
         return _size(self.events), _size(self.metrics)
 
 
-def beacon_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
+def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
     """The beacon of one rank of one incarnation."""
     return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.beacon"
 

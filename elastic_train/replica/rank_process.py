@@ -33,7 +33,7 @@ def run_here() -> None:
 
     def on_sigterm(number: int, frame: FrameType | None) -> None:
         # Who has lost the controller is told by this signal, too, that it is not wanted any more.
-        if os.getppid() == parent and notice.here().warn():
+        if os.getppid() == parent and notice.current_request().warn():
             return
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTERM)

@@ -25,13 +25,13 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ConfigError
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
-from elastic_train.diloco.outer import advice
+from elastic_train.diloco.outer import outer_lr_hint
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter, LineFile
 from elastic_train.exchange.group import Group
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.accelerator import FREE_WITHIN_S, MemoryNeed, require_accelerator
@@ -40,23 +40,23 @@ from elastic_train.replica.data.run_data import DATA_FILE
 from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.durable.content import OuterContent, parameters, read, whole_state
-from elastic_train.replica.durable.folder import DurableSnapshot, Facts
-from elastic_train.replica.durable.origin import origin_of
-from elastic_train.replica.durable.writer import NotWritten, SnapshotWriter
-from elastic_train.replica.ending import Ending
+from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo
+from elastic_train.replica.durable.origin import training_identity
+from elastic_train.replica.durable.writer import CheckpointWriter, NotWritten
+from elastic_train.replica.ending import TrainResult
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.faults import FaultPlan
-from elastic_train.replica.journal import Journal
+from elastic_train.replica.journal import SyncEvents
 from elastic_train.replica.membership import make_group
-from elastic_train.replica.notice import Leaves, Notice
+from elastic_train.replica.notice import DrainNow, DrainRequest
 from elastic_train.replica.outer.elastic import make_elastic_engine
-from elastic_train.replica.outer.stock import make_stock_engine
+from elastic_train.replica.outer.stock import make_torchft_engine
 from elastic_train.replica.rank import Incarnation, rank_log_path
 from elastic_train.replica.titan.lr import lr_step, set_lr_step
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.titan.warm_up import needs_warm_up, throw_away_step
-from elastic_train.replica.watch.beacon import Beacon, Phase
+from elastic_train.replica.watch.beacon import Heartbeat, Phase
 from elastic_train.replica.weights.loading import load_weights
 from elastic_train.store import open_store
 
@@ -88,9 +88,9 @@ class ElasticTrainer(Trainer):
         *,
         events: EventWriter,
         metrics: LineFile,
-        beacon: Beacon,
+        beacon: Heartbeat,
         faults: FaultPlan,
-        notice: Notice,
+        notice: DrainRequest,
     ) -> None:
         config = incarnation.config
         require_accelerator(config, fixes.DEVICE, os.environ)
@@ -125,9 +125,9 @@ class ElasticTrainer(Trainer):
             fragments=config.diloco.fragments,
             first=incarnation.resume.facts.outer_step if incarnation.resume else 0,
         )
-        self.control = ControlGroup(config.comm.init_timeout_seconds)
+        self.control = ReplicaGroup(config.comm.init_timeout_seconds)
         self.rank = self.control.rank
-        self.journal = Journal(events, self.control)
+        self.journal = SyncEvents(events, self.control)
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
             self.metrics_processor.sink = lambda record: self._logged(record, metrics)
@@ -167,7 +167,7 @@ class ElasticTrainer(Trainer):
             elif config.diloco.backend == "auto":
                 events.emit("note", text=_AUTO_IS_GLOO)
         if (incarnation.slot, incarnation.number) == (0, 0):
-            hint = advice(config.diloco.outer_lr, config.orchestrator.replicas)
+            hint = outer_lr_hint(config.diloco.outer_lr, config.orchestrator.replicas)
             if hint is not None:
                 self.journal.note(hint)
         self._evaluation = Evaluation(self) if config.validation.enable else None
@@ -192,7 +192,7 @@ class ElasticTrainer(Trainer):
             self._make_engine()
             self.restored = None
             self.engine.open_membership()
-        beacon.moved(Phase.IDLE)
+        beacon.record_progress(Phase.IDLE)
 
     @property
     def outer_step(self) -> int:
@@ -208,7 +208,7 @@ class ElasticTrainer(Trainer):
     def engine(self, engine: OuterSync) -> None:
         self._engine = engine
 
-    def run(self, late: bool = False) -> Ending:
+    def run(self, late: bool = False) -> TrainResult:
         """Train from wherever the quorum stands to the last step of the run, or until this replica is to leave.
 
         Args:
@@ -219,7 +219,7 @@ class ElasticTrainer(Trainer):
             SyncFailed: too many syncs failed in a row.
             ReplicaBroken: another rank of this replica is gone.
         """
-        self.beacon.moved(Phase.BUILD)
+        self.beacon.record_progress(Phase.BUILD)
         if self.incarnation.joining:
             if self.control.any(needs_warm_up(self)):
                 self._warm_up()
@@ -228,7 +228,7 @@ class ElasticTrainer(Trainer):
             self._join()
         else:
             self.engine.enter()
-        self.beacon.moved(Phase.BUILD)
+        self.beacon.record_progress(Phase.BUILD)
         with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
             own = behind_gate(self.dataloader, self.incarnation, self._store, self.beacon)
             batches = self.batch_generator(own)
@@ -236,20 +236,20 @@ class ElasticTrainer(Trainer):
             while stays and self.outer_step < self.schedule.outer_steps:
                 try:
                     stays = self._train_interval(batches, profiler)
-                except Leaves:
+                except DrainNow:
                     stays = False
                     # What is left is the state after a commit, which can be written and gone on from.
                     self.engine.rewind()
         if self.outer_step < self.schedule.outer_steps:
             self.engine.leave()
             self.journal.left(self.step, self.outer_step)
-            self.beacon.moved(Phase.IDLE)
-            return Ending.LEFT
+            self.beacon.record_progress(Phase.IDLE)
+            return TrainResult.LEFT
         # Stock DiLoCo throws tokens away when a sync fails.
         exact = self.run_config.diloco.engine == "elastic"
         self.journal.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
-        self.beacon.moved(Phase.IDLE)
-        return Ending.FINISHED
+        self.beacon.record_progress(Phase.IDLE)
+        return TrainResult.FINISHED
 
     def save(self, *, whole: bool, wait: bool) -> None:
         """Write a snapshot that torchtitan's tools read, beside the training; every rank of the replica calls it.
@@ -264,12 +264,12 @@ class ElasticTrainer(Trainer):
         settings = self.run_config.checkpoint
         model_only = not whole
         with self.beacon.during(Phase.SAVE):
-            facts = Facts(
+            facts = CheckpointInfo(
                 step=self.step,
                 outer_step=self.outer_step,
                 state_hash=self.engine.anchor_hash(self._gathered),
                 whole=not model_only,
-                origin=origin_of(self.run_config),
+                origin=training_identity(self.run_config),
             )
             # So that there is one copy on the host at a time.
             self._writer.join()
@@ -321,31 +321,33 @@ class ElasticTrainer(Trainer):
         """Inner steps and the sync after them; whether this replica stays.
 
         Raises:
-            Leaves: it does not, and there is no time for the sync.
+            DrainNow: it does not, and there is no time for the sync.
         """
         began, steps = time.monotonic(), 0
         while not self.engine.due:
             # Said before the step and heard after it, it costs nothing.
-            word = self.control.word([int(self.notice.forbids(self.engine.steps_to_sync * self.step_s))])
+            word = self.control.broadcast(
+                [int(self.notice.leaves_no_time_for(self.engine.steps_to_sync * self.step_s))]
+            )
             self.inner_step(batches)
             steps += 1
             self.step_s = (time.monotonic() - began) / steps
             profiler.step()
-            if word.heard()[0]:
-                raise Leaves
+            if word.wait()[0]:
+                raise DrainNow
         sync = self.engine.sync()
         self.settle(sync)
         # What it carries over is not lost: one more sync takes it in.
-        return sync.carried > 0 or not self.control.word([int(self.notice.given)]).heard()[0]
+        return sync.carried > 0 or not self.control.broadcast([int(self.notice.given)]).wait()[0]
 
-    def leave_if_told(self) -> None:
+    def check_drain(self) -> None:
         """Called while a quorum is waited for; every rank calls.
 
         Raises:
-            Leaves: there is no time to wait for it.
+            DrainNow: there is no time to wait for it.
         """
-        if self.control.word([int(self.notice.forbids(0.0))]).heard()[0]:
-            raise Leaves
+        if self.control.broadcast([int(self.notice.leaves_no_time_for(0.0))]).wait()[0]:
+            raise DrainNow
 
     # -- one inner step ------------------------------------------------------------------------------------------
 
@@ -354,7 +356,7 @@ class ElasticTrainer(Trainer):
         began = time.monotonic()
         self.step = self.engine.next_step
         self._put_lr_at(self.step - 1)
-        self.beacon.moved(Phase.STEP if self._first_step_done else Phase.FIRST_STEP, self.step)
+        self.beacon.record_progress(Phase.STEP if self._first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.passing("step", self.step)
         self.gc_handler.run(self.step)
         seen = self.ntokens_seen
@@ -381,7 +383,7 @@ class ElasticTrainer(Trainer):
         self.engine.step_ended(
             Trained(tokens=tokens, seconds=time.monotonic() - began, loss=loss, grad_norm=self._grad_norm)
         )
-        self.beacon.moved(Phase.STEP)
+        self.beacon.record_progress(Phase.STEP)
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         """torchtitan's, with its loss kept where it is: reading it would wait for an accelerator."""
@@ -420,7 +422,7 @@ class ElasticTrainer(Trainer):
     def at_point(self, point: str) -> None:
         """The outer sync has come to a named point; a fault that waits there acts."""
         if point == "quorum":
-            self.beacon.moved(Phase.QUORUM)
+            self.beacon.record_progress(Phase.QUORUM)
         self.faults.passing(point, self.step)
 
     def progress(self) -> torch.Tensor:
@@ -442,7 +444,7 @@ class ElasticTrainer(Trainer):
                 self.journal.failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
         self.engine.settled()
-        self.beacon.moved(Phase.STEP, self.step)
+        self.beacon.record_progress(Phase.STEP, self.step)
         if sync.committed:
             self._save_if_due(sync)
             if self._evaluation is not None:
@@ -478,16 +480,16 @@ class ElasticTrainer(Trainer):
         if config.diloco.engine == "torchft":
             # Its replicas do not register, so the registry cannot tell that one has returned.
             return make_group(config.diloco, fixes.DEVICE, self.device)
-        directory = Directory(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+        directory = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
         return make_group(config.diloco, fixes.DEVICE, self.device, directory.vacant)
 
-    def _make_writer(self) -> SnapshotWriter:
+    def _make_writer(self) -> CheckpointWriter:
         settings, incarnation = self.run_config.checkpoint, self.incarnation
 
-        def saved(snapshot: DurableSnapshot, duration_s: float) -> None:
+        def saved(snapshot: Checkpoint, duration_s: float) -> None:
             self.journal.saved(snapshot.facts.outer_step, str(snapshot.path), duration_s)
 
-        return SnapshotWriter(
+        return CheckpointWriter(
             incarnation.run_dir / settings.folder,
             slot=incarnation.slot,
             incarnation=incarnation.number,
@@ -500,7 +502,7 @@ class ElasticTrainer(Trainer):
         )
 
     def _make_engine(self) -> None:
-        make = make_elastic_engine if self.run_config.diloco.engine == "elastic" else make_stock_engine
+        make = make_elastic_engine if self.run_config.diloco.engine == "elastic" else make_torchft_engine
         self.engine = make(self, self._group, self._store)
 
     def _poison(self) -> None:

@@ -21,14 +21,14 @@ from elastic_train.clock import SystemClock
 from elastic_train.config.environment import VARIABLES
 from elastic_train.config.faults import FaultSpec
 from elastic_train.events import EventWriter, LineFile
-from elastic_train.process_log import print_to
+from elastic_train.process_log import redirect_output
 from elastic_train.replica import faults, notice
-from elastic_train.replica.background import behind_others
+from elastic_train.replica.background import run_at_low_priority
 from elastic_train.replica.data import monitor
-from elastic_train.replica.ending import Ending
-from elastic_train.replica.rank import Incarnation, SegmentPaths, beacon_path, rank_log_path, stack_answer_path
+from elastic_train.replica.ending import TrainResult
+from elastic_train.replica.rank import Incarnation, SegmentPaths, heartbeat_path, rank_log_path, stack_answer_path
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
-from elastic_train.replica.watch.beacon import Beacon
+from elastic_train.replica.watch.beacon import Heartbeat
 from elastic_train.replica.watch.process_watch import ProcessId
 from elastic_train.replica.watch.rank_monitor import RankMonitor
 from elastic_train.replica.watch.stacks import answer_in
@@ -67,15 +67,15 @@ class TrainerActor(Actor):
             self._build(port)
 
     @endpoint
-    def train(self, late: bool) -> Ending:
+    def train(self, late: bool) -> TrainResult:
         """Train to the end of the run, or until the replica is to leave."""
         with self._reporting():
             assert self._trainer is not None, "build comes first"
-            notice.here().heed(True)
+            notice.current_request().accept_sigterm(True)
             try:
                 return self._trainer.run(late)
             finally:
-                notice.here().heed(False)
+                notice.current_request().accept_sigterm(False)
 
     @endpoint
     def save(self, whole: bool) -> None:
@@ -92,7 +92,7 @@ class TrainerActor(Actor):
 
     def _prepare(self) -> int:
         incarnation, rank = self._incarnation, self._rank
-        print_to(rank_log_path(incarnation.run_dir, incarnation.slot, rank))
+        redirect_output(rank_log_path(incarnation.run_dir, incarnation.slot, rank))
         answer_in(stack_answer_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
         for name in VARIABLES:
             # torchft prefers them to its arguments; the controller has already put them into the config.
@@ -101,10 +101,10 @@ class TrainerActor(Actor):
         os.environ.pop("TORCHFT_USE_BUCKETIZATION", None)
 
         import elastic_train.replica.trainer  # noqa: F401
-        from elastic_train.replica.meeting import expect_store
+        from elastic_train.replica.meeting import use_agent_store
         from elastic_train.store import open_store
 
-        expect_store()
+        use_agent_store()
         if rank != 0:
             return 0
         self._store = open_store(incarnation.host)
@@ -118,7 +118,7 @@ class TrainerActor(Actor):
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
-        beacon = Beacon(beacon_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+        beacon = Heartbeat(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
         plan = faults.FaultPlan(
             (spec for spec in map(FaultSpec.parse, incarnation.config.faults.at) if str(spec) not in incarnation.fired),
             replica=incarnation.slot,
@@ -129,17 +129,17 @@ class TrainerActor(Actor):
         faults.install(plan)
         monitor.install(RankMonitor(beacon, events, SystemClock(), incarnation.skipped))
 
-        from elastic_train.replica.meeting import tell_of_others
+        from elastic_train.replica.meeting import set_torchrun_env
         from elastic_train.replica.trainer import ElasticTrainer
 
-        tell_of_others(incarnation, rank, port)
+        set_torchrun_env(incarnation, rank, port)
         self._trainer = ElasticTrainer(
             incarnation,
             events=events,
             metrics=LineFile(paths.metrics),
             beacon=beacon,
             faults=plan,
-            notice=notice.here(),
+            notice=notice.current_request(),
         )
 
     @contextmanager
@@ -183,7 +183,7 @@ class ProcessActor(Actor):
         return True
 
 
-class NoticeActor(Actor):
+class DrainActor(Actor):
     """Stands between the supervisor and the notice of a process.
 
     Apart from ``ProcessActor``, as Monarch does not mix coroutines with other endpoints.
@@ -192,19 +192,19 @@ class NoticeActor(Actor):
     @concurrent_endpoint
     async def leave(self, within_s: float) -> None:
         """Let the replica leave at its next commit, at the latest in so many seconds; its rank 0 is told."""
-        notice.here().give(within_s)
+        notice.current_request().give(within_s)
 
     @concurrent_endpoint
     async def warned(self) -> None:
         """Returns once this process was told from outside that it is about to be killed."""
-        while not notice.here().warned:
+        while not notice.current_request().warned:
             await asyncio.sleep(_LOOK_S)
 
 
-class WarmingActor(Actor):
+class PreloadActor(Actor):
     """Gets a process ready before there is an incarnation to train for."""
 
     @endpoint
     def warm(self) -> None:
         """Import everything that a trainer needs, without taking processors from those who train."""
-        behind_others(lambda: import_module("elastic_train.replica.trainer"))
+        run_at_low_priority(lambda: import_module("elastic_train.replica.trainer"))

@@ -16,22 +16,22 @@ import simpy
 from elastic_train.config import RunConfig
 from elastic_train.lifecycle import Trigger
 from elastic_train.orchestrator.policy import (
-    AskToRestore,
-    Loss,
     Reallocate,
+    RequestRestore,
     RestartInPlace,
     Retire,
+    RunFailure,
     Stop,
     decide,
-    decide_for_all,
+    decide_restore,
 )
 from elastic_train.planning.plan import plan_of
-from elastic_train.simulation.failures import KINDS, Kind, Strike
+from elastic_train.simulation.failures import KINDS, FailureKind, SimulatedFailure
 from elastic_train.simulation.inputs import Inputs
 from elastic_train.simulation.outcome import Outcome
 from elastic_train.simulation.quorum import is_complete
 from elastic_train.simulation.replica import Replica
-from elastic_train.simulation.roster import Roster
+from elastic_train.simulation.roster import Members
 
 _Steps = Generator[simpy.Event, Any, None]
 """What a process of simpy's waits for, one after the other."""
@@ -70,7 +70,7 @@ class Cluster:
         self,
         config: RunConfig,
         inputs: Inputs,
-        strikes: Iterator[Strike],
+        strikes: Iterator[SimulatedFailure],
         *,
         rhythm: Rhythm,
         seed: int,
@@ -85,7 +85,7 @@ class Cluster:
         self._tokens = plan_of(config).tokens.replica_step
         self._env = simpy.Environment()
         self._replicas = [Replica(slot=slot) for slot in range(config.orchestrator.replicas)]
-        self._roster = Roster(len(self._replicas))
+        self._roster = Members(len(self._replicas))
         self._progress = self._saved = _Progress()
         self._failures = self._retired = 0
         self._end = ""
@@ -129,7 +129,7 @@ class Cluster:
         yield env.timeout(self._inputs.start_s.draw(self._chance))
         self._release(self._replicas)
         env.process(self._suffer())
-        losses: list[Loss] = []
+        losses: list[RunFailure] = []
         while True:
             began = env.now
             training = env.process(self._train())
@@ -139,14 +139,14 @@ class Cluster:
             training.interrupt()
             assert self._plea is not None
             cause, reason = self._plea
-            loss = Loss(
+            loss = RunFailure(
                 cause=cause,
                 reason=reason,
                 outer_step=self._saved.commits or None,
                 without="there is no durable snapshot to go back to",
                 healthy_s=env.now - began,
             )
-            decision = decide_for_all(loss, losses, recovery=recovery, jitter=self._chance.random())
+            decision = decide_restore(loss, losses, recovery=recovery, jitter=self._chance.random())
             if isinstance(decision, Stop):
                 self._stop(decision.reason)
                 return
@@ -307,7 +307,7 @@ class Cluster:
             if replica.lives and (replica.slot in self._roster.members or not strike.on_purpose):
                 self._fail(replica, KINDS[strike.kind])
 
-    def _fail(self, replica: Replica, kind: Kind) -> None:
+    def _fail(self, replica: Replica, kind: FailureKind) -> None:
         env, slot, roster = self._env, replica.slot, self._roster
         unnoticed_s = kind.unnoticed_s(self._config.recovery, self._inputs.detect_s.draw(self._chance))
         step = self._step() if slot in roster.members or slot in roster.joiners else 0
@@ -335,7 +335,7 @@ class Cluster:
         done = int((self._env.now - self._began) / self._step_s)
         return self._progress.step + min(done, self._quota)
 
-    def _return(self, replica: Replica, kind: Kind, step: int, unnoticed_s: float) -> _Steps:
+    def _return(self, replica: Replica, kind: FailureKind, step: int, unnoticed_s: float) -> _Steps:
         """What the slot of a failed replica does, like ReplicaSlot."""
         try:
             yield self._env.timeout(unnoticed_s)
@@ -344,7 +344,7 @@ class Cluster:
         except simpy.Interrupt:
             return
 
-    def _escalate(self, replica: Replica, kind: Kind, step: int) -> _Attempt:
+    def _escalate(self, replica: Replica, kind: FailureKind, step: int) -> _Attempt:
         """Carry out what the policy decides; returns whether the replica has trainers again."""
         env, config, lifecycle = self._env, self._config, replica.lifecycle
         failure = replica.failure(kind, step, env.now)
@@ -360,7 +360,7 @@ class Cluster:
         )
         replica.failures.append(failure)
         match decision:
-            case AskToRestore() | Stop():
+            case RequestRestore() | Stop():
                 self._lose(decision.cause, decision.reason)
                 return False
             case Retire():

@@ -12,10 +12,10 @@ from elastic_train.config import ConfigError, RunConfig
 from elastic_train.simulation import report
 from elastic_train.simulation.assumed import assumed
 from elastic_train.simulation.comparison import Question, compare, sized
-from elastic_train.simulation.failures import Wear
+from elastic_train.simulation.failures import FailureRates
 from elastic_train.simulation.inputs import given
 from elastic_train.simulation.measured import measured
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 
 def simulate(
@@ -42,7 +42,7 @@ def simulate(
     present = config.orchestrator.replicas * config.orchestrator.hosts_per_replica
     sizes = [sized(config, count) for count in hosts or (present,)]
     question = Question(
-        wear=Wear(mtbf_hours=mtbf_hours, host_share=host_share, device_share=device_share),
+        wear=FailureRates(mtbf_hours=mtbf_hours, host_share=host_share, device_share=device_share),
         seconds=None if hours is None else 3600 * hours,
         checkpoint_every_s=checkpoint_every_s,
         jitter=jitter,
@@ -62,7 +62,7 @@ def simulate(
         from elastic_train.simulation.picture import draw
 
         draw(comparisons, out / "simulation.png")
-        write_whole(out / "simulation.json", f"{told}\n".encode())
+        write_atomically(out / "simulation.json", f"{told}\n".encode())
         click.echo(f"written to {out}: simulation.png and simulation.json", err=True)
     return 0
 

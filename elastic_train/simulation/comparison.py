@@ -9,7 +9,7 @@ from statistics import NormalDist
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.simulation.cluster import Cluster, Rhythm
-from elastic_train.simulation.failures import Wear, mean_gap_s, strikes
+from elastic_train.simulation.failures import FailureRates, mean_gap_s, strikes
 from elastic_train.simulation.inputs import Inputs
 from elastic_train.simulation.outcome import Outcome
 from elastic_train.simulation.stop_and_reload import best_interval_s, stop_and_reload
@@ -26,7 +26,7 @@ _PATIENCE = 20
 class Question:
     """What is to be simulated, besides config and inputs."""
 
-    wear: Wear
+    wear: FailureRates
     seconds: float | None
     """How long; None: until `training.steps` are done."""
     checkpoint_every_s: float | None

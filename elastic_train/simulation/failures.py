@@ -13,7 +13,7 @@ from elastic_train.orchestrator.chance import random_faults
 
 
 @dataclass(frozen=True, kw_only=True)
-class Kind:
+class FailureKind:
     """A way to fail, as the policy and the peers see it."""
 
     cause: str
@@ -31,18 +31,20 @@ class Kind:
         return float(getattr(recovery, self.found_after)) if self.found_after else detect_s
 
 
-KINDS: Mapping[str, Kind] = MappingProxyType(
+KINDS: Mapping[str, FailureKind] = MappingProxyType(
     {
-        "kill": Kind(cause="signal", error="SIGKILL"),
-        "exit": Kind(cause="proc_exit", error="exit code 3"),
-        "segfault": Kind(cause="signal", error="SIGSEGV"),
-        "exception": Kind(cause="exception", error="an exception"),
-        "comms": Kind(cause="comm_error", error="a collective failed"),
-        "replica_actor": Kind(cause="signal", error="its ReplicaActor died", keeps_standby=False),
-        "hang": Kind(cause="hang", error="no Python code runs", found_after="silence_timeout_s", beats=True),
-        "stop": Kind(cause="hang", error="no Python code runs", found_after="silence_timeout_s"),
-        "host": Kind(cause="host_lost", error="its host is gone", found_after="host_timeout_s", keeps_standby=False),
-        "device": Kind(cause="device_error", error="its accelerator failed", keeps_standby=False),
+        "kill": FailureKind(cause="signal", error="SIGKILL"),
+        "exit": FailureKind(cause="proc_exit", error="exit code 3"),
+        "segfault": FailureKind(cause="signal", error="SIGSEGV"),
+        "exception": FailureKind(cause="exception", error="an exception"),
+        "comms": FailureKind(cause="comm_error", error="a collective failed"),
+        "replica_actor": FailureKind(cause="signal", error="its ReplicaActor died", keeps_standby=False),
+        "hang": FailureKind(cause="hang", error="no Python code runs", found_after="silence_timeout_s", beats=True),
+        "stop": FailureKind(cause="hang", error="no Python code runs", found_after="silence_timeout_s"),
+        "host": FailureKind(
+            cause="host_lost", error="its host is gone", found_after="host_timeout_s", keeps_standby=False
+        ),
+        "device": FailureKind(cause="device_error", error="its accelerator failed", keeps_standby=False),
     }
 )
 """By the names that `[faults]` has for them; `device` is of the simulation alone."""
@@ -51,7 +53,7 @@ PROCESS, HOST, DEVICE = "kill", "host", "device"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Strike:
+class SimulatedFailure:
     """One failure to come."""
 
     t: float
@@ -63,7 +65,7 @@ class Strike:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Wear:
+class FailureRates:
     """How often hosts fail by themselves."""
 
     mtbf_hours: float
@@ -74,7 +76,7 @@ class Wear:
     """Those of an accelerator; what is left are processes that die."""
 
 
-def strikes(config: RunConfig, wear: Wear, seed: int) -> Iterator[Strike]:
+def strikes(config: RunConfig, wear: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
     """All that strikes this config's replicas, in order and most often without an end. Raises ConfigError."""
     for kind in config.faults.kinds:
         if kind not in KINDS:
@@ -85,7 +87,7 @@ def strikes(config: RunConfig, wear: Wear, seed: int) -> Iterator[Strike]:
     return heapq.merge(*on_purpose, *by_itself, key=lambda strike: strike.t)
 
 
-def mean_gap_s(config: RunConfig, wear: Wear) -> float:
+def mean_gap_s(config: RunConfig, wear: FailureRates) -> float:
     """Seconds from one failure of the whole cluster to the next, on average; infinity if nothing fails."""
     hosts = config.orchestrator.replicas * config.orchestrator.hosts_per_replica
     rate = hosts / (3600 * wear.mtbf_hours) if wear.mtbf_hours > 0 else 0.0
@@ -94,7 +96,7 @@ def mean_gap_s(config: RunConfig, wear: Wear) -> float:
     return 1 / rate if rate > 0 else float("inf")
 
 
-def _worn(config: RunConfig, wear: Wear, seed: int) -> Iterator[Strike]:
+def _worn(config: RunConfig, wear: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
     chance = random.Random(f"{seed} wear")
     replicas = config.orchestrator.replicas
     each_s = 3600 * wear.mtbf_hours / (replicas * config.orchestrator.hosts_per_replica)
@@ -103,12 +105,12 @@ def _worn(config: RunConfig, wear: Wear, seed: int) -> Iterator[Strike]:
     while True:
         t += chance.expovariate(1 / each_s)
         (kind,) = chance.choices((HOST, DEVICE, PROCESS), shares)
-        yield Strike(t=t, replica=chance.randrange(replicas), kind=kind)
+        yield SimulatedFailure(t=t, replica=chance.randrange(replicas), kind=kind)
 
 
-def _injected(config: RunConfig) -> Iterator[Strike]:
+def _injected(config: RunConfig) -> Iterator[SimulatedFailure]:
     settings = config.orchestrator
     t = 0.0
     for after_s, fault in random_faults(config.faults, replicas=settings.replicas, ranks=settings.procs_per_replica):
         t += after_s
-        yield Strike(t=t, replica=fault.replica, kind=fault.kind, on_purpose=True)
+        yield SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, on_purpose=True)

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
-from elastic_train.arguments import Number
+from elastic_train.arguments import FiniteFloat
 from elastic_train.simulation.inputs import MEANING
 
 _FOLDER = click.Path(path_type=Path)
-_POSITIVE = Number(min=0, min_open=True)
+_POSITIVE = FiniteFloat(min=0, min_open=True)
 
 _MOST_HOSTS = 1_000_000
 
@@ -47,7 +47,7 @@ FLAGS: tuple[click.Option, ...] = (
     ),
     click.Option(
         ["--mtbf_hours"],
-        type=Number(min=0),
+        type=FiniteFloat(min=0),
         default=6300.0,
         show_default=True,
         help="Hours from one failure of ONE host to its next, on average; 0: never. What [faults] injects at random "
@@ -55,14 +55,14 @@ FLAGS: tuple[click.Option, ...] = (
     ),
     click.Option(
         ["--host_share"],
-        type=Number(0, 1),
+        type=FiniteFloat(0, 1),
         default=0.2,
         show_default=True,
         help="Part of these failures that takes the whole host.",
     ),
     click.Option(
         ["--device_share"],
-        type=Number(0, 1),
+        type=FiniteFloat(0, 1),
         default=0.6,
         show_default=True,
         help="Part of them that is an accelerator's; the rest are processes that die.",
@@ -76,7 +76,7 @@ FLAGS: tuple[click.Option, ...] = (
     ),
     click.Option(
         ["--jitter"],
-        type=Number(min=0),
+        type=FiniteFloat(min=0),
         default=0.0,
         show_default=True,
         help="By how much a replica's steps differ from each other, as their standard deviation in parts of a step: "
@@ -87,7 +87,9 @@ FLAGS: tuple[click.Option, ...] = (
         type=_POSITIVE,
         help="Training between two checkpoints of a job that needs them. [default: what loses the least]",
     ),
-    click.Option(["--cost_per_hour"], type=Number(min=0), help="Of one accelerator, to tell what wasted time costs."),
+    click.Option(
+        ["--cost_per_hour"], type=FiniteFloat(min=0), help="Of one accelerator, to tell what wasted time costs."
+    ),
     click.Option(["--seed"], type=click.IntRange(min=0), default=0, show_default=True, help="Decides what fails when."),
     *(click.Option([f"--{name}"], metavar="S", help=meaning) for name, meaning in MEANING.items()),
     click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),

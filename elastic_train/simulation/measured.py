@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.events import Record
-from elastic_train.metrics import Recovery, RunFold
+from elastic_train.metrics import Recovery, RunState
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run
 from elastic_train.simulation.duration import Duration
@@ -29,7 +29,7 @@ class _Interval:
 def measured(run_dir: Path) -> dict[str, Duration]:
     """Every input that the run in this folder says something about. Raises EnvironmentProblem."""
     folder = find_run(run_dir)
-    fold, events = RunFold(), list[Record]()
+    fold, events = RunState(), list[Record]()
 
     def take(event: Record) -> None:
         fold.apply(event)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from elastic_train.timeline import BUCKETS
 
 
-class Ledger:
+class TimeAccount:
     """Where the time of many replicas goes: every second of each is in one bucket. Moving all of them costs what moving
     one does.
     """

@@ -14,7 +14,7 @@ from matplotlib.ticker import MaxNLocator
 from elastic_train.observe.report.canvas import TimeUnit, legend, panels, picture
 from elastic_train.observe.report.ink import light
 from elastic_train.simulation.comparison import ELASTIC, LOCKSTEP, RELOAD, Comparison
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -34,7 +34,7 @@ def draw(comparisons: Sequence[Comparison], path: Path) -> None:
             _draw_participants(axes, comparison)
 
     path.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(path, picture(_PANEL_INCHES * (len(comparisons) + 1), paint).png)
+    write_atomically(path, picture(_PANEL_INCHES * (len(comparisons) + 1), paint).png)
 
 
 def _draw_shares(axes: Axes, comparisons: Sequence[Comparison]) -> None:

@@ -8,7 +8,7 @@ import simpy
 
 from elastic_train.lifecycle import ReplicaLifecycle
 from elastic_train.orchestrator.policy import Failure
-from elastic_train.simulation.failures import Kind
+from elastic_train.simulation.failures import FailureKind
 
 
 @dataclass(eq=False, kw_only=True)
@@ -33,7 +33,7 @@ class Replica:
             self.way_back.interrupt()
         self.way_back = None
 
-    def failure(self, kind: Kind, step: int, now: float) -> Failure:
+    def failure(self, kind: FailureKind, step: int, now: float) -> Failure:
         """What the policy is told of its last failure."""
         return Failure(
             slot=self.slot,

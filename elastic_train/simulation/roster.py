@@ -5,16 +5,16 @@ Those that train are counted as one, so what happens to all of them costs no mor
 
 from __future__ import annotations
 
-from elastic_train.simulation.outcome import Ledger
+from elastic_train.simulation.outcome import TimeAccount
 from elastic_train.simulation.quorum import Assembly
 from elastic_train.simulation.replica import Replica
 
 
-class Roster:
+class Members:
     """The replicas of a run at one moment. Times are seconds on the simulation's clock, and never go back."""
 
     def __init__(self, replicas: int) -> None:
-        self.ledger = Ledger(replicas, "down")
+        self.ledger = TimeAccount(replicas, "down")
         self.participants: list[tuple[float, int]] = []
         """From each of these seconds on, so many members."""
         self.members: set[int] = set()

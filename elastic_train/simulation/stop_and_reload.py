@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from elastic_train.config import RunConfig
 from elastic_train.planning.plan import plan_of
-from elastic_train.simulation.failures import KINDS, Strike
+from elastic_train.simulation.failures import KINDS, SimulatedFailure
 from elastic_train.simulation.inputs import Inputs
 from elastic_train.simulation.outcome import Outcome
 
@@ -25,7 +25,7 @@ def best_interval_s(checkpoint_s: float, mean_gap_s: float) -> float:
 def stop_and_reload(
     config: RunConfig,
     inputs: Inputs,
-    strikes: Iterator[Strike],
+    strikes: Iterator[SimulatedFailure],
     *,
     slowest_s: float,
     every_s: float,
@@ -73,7 +73,7 @@ def stop_and_reload(
 
 
 def _stretches(
-    config: RunConfig, inputs: Inputs, strikes: Iterator[Strike], chance: random.Random, most_s: float
+    config: RunConfig, inputs: Inputs, strikes: Iterator[SimulatedFailure], chance: random.Random, most_s: float
 ) -> Iterator[tuple[float, float]]:
     """From when until when the job trains. Each failure ends one; it is empty if the job was not back yet."""
     released = began = min(most_s, inputs.start_s.draw(chance))

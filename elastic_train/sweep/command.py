@@ -15,7 +15,7 @@ from rich.text import Text
 from elastic_train.orchestrator import accelerators
 from elastic_train.sweep import plot, report
 from elastic_train.sweep.capacity import places, runs_that_fit
-from elastic_train.sweep.conduct import Conducted, conduct
+from elastic_train.sweep.conduct import SweepResult, conduct
 from elastic_train.sweep.figures import Trial, read_trial
 from elastic_train.sweep.folder import SweepFolder
 from elastic_train.sweep.grid import Grid
@@ -126,7 +126,7 @@ def _places(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
     return places(configs, found, min(wanted, len(configs)))
 
 
-def _how_to_go_on(missing: Sequence[str], conducted: Conducted, folder: SweepFolder) -> str:
+def _how_to_go_on(missing: Sequence[str], conducted: SweepResult, folder: SweepFolder) -> str:
     why = "interrupted" if conducted.interrupted else "not complete"
     return (
         f"{why}: {len(missing)} points are missing ({', '.join(missing)}); to go on, repeat the command, "

@@ -18,7 +18,7 @@ from elastic_train.sweep.progress import SweepProgress
 
 
 @dataclass(frozen=True, kw_only=True)
-class Conducted:
+class SweepResult:
     """How far a sweep has come."""
 
     runs: Mapping[str, Path]
@@ -31,7 +31,7 @@ def command(config: Path, run_dir: Path) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", "elastic_train", "run", str(config), "--run_dir", str(run_dir))
 
 
-def conduct(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console) -> Conducted:
+def conduct(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console) -> SweepResult:
     """Run all points that have not succeeded yet.
 
     Args:
@@ -44,7 +44,7 @@ def conduct(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]]
         missing = [point for point in grid.points if folder.succeeded(point) is None]
         interrupted = asyncio.run(_run(missing, len(grid.points), folder, places, console)) if missing else False
         runs = {point.name: run for point in grid.points if (run := folder.succeeded(point)) is not None}
-    return Conducted(runs=runs, interrupted=interrupted)
+    return SweepResult(runs=runs, interrupted=interrupted)
 
 
 class _Told:

@@ -21,7 +21,7 @@ LEAST_WINDOW = 0.1
 
 
 @dataclass(frozen=True, kw_only=True)
-class Interval:
+class IntervalFigures:
     """What came into the global model by one outer step."""
 
     tokens: int
@@ -36,7 +36,7 @@ class Interval:
 class Trial:
     """One run, over all its replicas."""
 
-    intervals: tuple[Interval, ...]
+    intervals: tuple[IntervalFigures, ...]
     validation_loss: float | None
     """The last one of the global model on held-out data, if the run evaluated."""
     bytes: int
@@ -76,7 +76,7 @@ class Trial:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Figures:
+class TrialFigures:
     """What is compared of a run."""
 
     loss: float
@@ -121,7 +121,7 @@ def trial_of(history: RunHistory) -> Trial | None:
     )
 
 
-def figures_of(trials: Sequence[Trial]) -> list[Figures]:
+def figures_of(trials: Sequence[Trial]) -> list[TrialFigures]:
     """The figures of runs that are to be compared.
 
     The training loss of all is averaged over the same part of their tokens, no less than the longest interval of any.
@@ -133,14 +133,16 @@ def figures_of(trials: Sequence[Trial]) -> list[Figures]:
     return [_figures(trial, window, evaluated) for trial in trials]
 
 
-def mean(runs: Sequence[Figures]) -> Figures:
+def mean(runs: Sequence[TrialFigures]) -> TrialFigures:
     """The means of runs of the same setting."""
-    return Figures(**{name: statistics.fmean(getattr(run, name) for run in runs) for name in Figures.__annotations__})
+    return TrialFigures(
+        **{name: statistics.fmean(getattr(run, name) for run in runs) for name in TrialFigures.__annotations__}
+    )
 
 
-def _figures(trial: Trial, window: float, evaluated: bool) -> Figures:
+def _figures(trial: Trial, window: float, evaluated: bool) -> TrialFigures:
     trained = trial.training_loss(1 - window, 1.0)
-    return Figures(
+    return TrialFigures(
         loss=trial.validation_loss if evaluated and trial.validation_loss is not None else trained,
         gain=trial.training_loss((1 - window) / 2, 0.5) - trained,
         tokens=trial.tokens,
@@ -153,12 +155,12 @@ def _figures(trial: Trial, window: float, evaluated: bool) -> Figures:
     )
 
 
-def _intervals(history: RunHistory, began: float) -> Iterator[Interval]:
+def _intervals(history: RunHistory, began: float) -> Iterator[IntervalFigures]:
     total, before = 0, 0
     for commit in history.commits:
         total += commit.tokens
         loss = _logged_loss(history, before, commit.inner_step) if commit.loss is None else commit.loss
-        yield Interval(tokens=total, loss=loss, seconds=commit.t - began)
+        yield IntervalFigures(tokens=total, loss=loss, seconds=commit.t - began)
         before = commit.inner_step
 
 

@@ -19,7 +19,7 @@ from filelock import FileLock, Timeout
 from elastic_train.config import EnvironmentProblem, to_toml
 from elastic_train.events import read_all
 from elastic_train.sweep.grid import Grid, Point
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 
 class SweepFolder:
@@ -94,7 +94,7 @@ class SweepFolder:
             "digest": grid.digest,
             "points": {point.name: dict(point.values) for point in grid.points},
         }
-        write_whole(self._described, f"{json.dumps(described, indent=2)}\n".encode())
+        write_atomically(self._described, f"{json.dumps(described, indent=2)}\n".encode())
 
 
 def _has_succeeded(run_dir: Path) -> bool:

@@ -39,7 +39,7 @@ class Launch:
         return lines[-1] if lines else ""
 
 
-class Audience(Protocol):
+class Listener(Protocol):
     """Who is told how it goes."""
 
     def began(self, launch: Launch) -> None: ...
@@ -57,7 +57,7 @@ class Audience(Protocol):
 class Launcher:
     """Who runs them. One that has been interrupted, or has met a command that could not begin, starts no more."""
 
-    def __init__(self, places: Sequence[Mapping[str, str]], audience: Audience) -> None:
+    def __init__(self, places: Sequence[Mapping[str, str]], audience: Listener) -> None:
         """
         Args:
             places: one for each command that runs at the same time, with the variables that it gets there besides those

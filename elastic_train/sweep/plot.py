@@ -13,9 +13,9 @@ from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
 from elastic_train.observe.report.canvas import legend, panels, picture
 from elastic_train.observe.report.ink import light
-from elastic_train.sweep.figures import Figures, Trial
+from elastic_train.sweep.figures import Trial, TrialFigures
 from elastic_train.sweep.recommendation import Recommendation, Setting
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -29,7 +29,7 @@ _COLOURS = "viridis"
 _LIGHTEST = 0.88
 """The end of the colours is too light to see on white."""
 
-_COSTS: Mapping[str, Callable[[Figures], float]] = {
+_COSTS: Mapping[str, Callable[[TrialFigures], float]] = {
     "bytes sent for a token": lambda run: run.bytes_per_token,
     "time in sync and wait, %": lambda run: 100 * run.waiting,
     "time in training steps (efficiency), %": lambda run: 100 * run.efficiency,
@@ -74,7 +74,7 @@ def draw(
         ring = Line2D([], [], marker="o", ms=9, mfc="none", mec=light("failure"), mew=1.4, lw=0, label="recommended")
         legend(costs[0], [ring, Line2D([], [], lw=0, label=f"loss at the end: {loss}")])
 
-    write_whole(path, picture(_HEIGHT, paint).png)
+    write_atomically(path, picture(_HEIGHT, paint).png)
 
 
 def _draw_curves(axes: Axes, trials: Mapping[str, Sequence[Trial]], colours: Mapping[str, _Colour]) -> None:
@@ -90,7 +90,7 @@ def _draw_curves(axes: Axes, trials: Mapping[str, Sequence[Trial]], colours: Map
         legend(axes, [Line2D([], [], color=colour, lw=2, label=name) for name, colour in colours.items()])
 
 
-def _draw_setting(axes: Axes, setting: Setting, cost: Callable[[Figures], float], colour: _Colour) -> None:
+def _draw_setting(axes: Axes, setting: Setting, cost: Callable[[TrialFigures], float], colour: _Colour) -> None:
     """The mean of a setting's runs, and the runs themselves small beside it."""
     if len(setting.runs) > 1:
         axes.plot([cost(run) for run in setting.runs], [run.loss for run in setting.runs], "o", color=colour, ms=3)

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe.run_log import RunLog
 
 _LOOKS_EVERY_S = 1.0
@@ -22,7 +22,7 @@ class _Followed:
 
     def __init__(self, run_dir: Path, task: TaskID) -> None:
         self.task = task
-        self.fold = RunFold()
+        self.fold = RunState()
         self.log = RunLog(run_dir, on_event=self.fold.apply, on_metrics=self.fold.apply_metrics)
 
 

@@ -16,7 +16,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from elastic_train.sweep.figures import Figures, mean
+from elastic_train.sweep.figures import TrialFigures, mean
 
 _AS_FEW_BYTES = 1.1
 """Headers, retries and returning replicas make so much of a difference between runs that send the same."""
@@ -29,10 +29,10 @@ class Setting:
 
     name: str
     values: Mapping[str, str]
-    runs: tuple[Figures, ...]
+    runs: tuple[TrialFigures, ...]
 
     @property
-    def mean(self) -> Figures:
+    def mean(self) -> TrialFigures:
         return mean(self.runs)
 
 
@@ -73,7 +73,7 @@ def least_time(settings: Sequence[Setting]) -> float:
     return min(setting.mean.seconds for setting in settings)
 
 
-def loss_after(figures: Figures, time_s: float) -> float:
+def loss_after(figures: TrialFigures, time_s: float) -> float:
     """The loss that a run had so many seconds after its start, taken back from its end.
 
     An estimate: the loss falls by about as much with each doubling of the tokens.
@@ -83,7 +83,7 @@ def loss_after(figures: Figures, time_s: float) -> float:
     return figures.loss + max(0.0, figures.gain) * math.log2(figures.seconds / time_s)
 
 
-def scatter(settings: Sequence[Setting], time_s: float) -> float | None:
+def seed_std(settings: Sequence[Setting], time_s: float) -> float | None:
     """The standard deviation of the loss between runs that differ in their seed alone; None if there are none."""
     squares, free = 0.0, 0
     for setting in settings:
@@ -114,7 +114,7 @@ def _how_sure(chosen: Setting, known: Sequence[Setting], losses: Mapping[str, fl
     others = [setting for setting in known if setting is not chosen]
     if not others:
         return "There is nothing to compare it with: no other setting has a loss."
-    deviation = scatter(known, time_s)
+    deviation = seed_std(known, time_s)
     if deviation is None:
         return "Each setting ran once, so how much of the differences is chance is not known: sweep debug.seed as well."
     alike = [

@@ -9,8 +9,8 @@ from typing import Any
 
 from torchft.coordination import LighthouseServer
 
-from elastic_train.orchestrator.held_port import HeldPort
-from elastic_train.process_log import print_to
+from elastic_train.orchestrator.held_port import ReservedPort
+from elastic_train.process_log import redirect_output
 from scripts.sync_world.spec import HOST
 
 _JOIN_TIMEOUT_MS = 60_000
@@ -26,7 +26,7 @@ class Lighthouse:
         self._context = context
         self._log = log
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
-        self._held = HeldPort(HOST, 0)
+        self._held = ReservedPort(HOST, 0)
         self._port = self._held.number
         self._start()
 
@@ -64,7 +64,7 @@ class Lighthouse:
 
 
 def _serve(port: int, log: Path, heartbeat_timeout_ms: int) -> None:
-    print_to(log)
+    redirect_output(log)
     server = LighthouseServer(
         bind=f"{HOST}:{port}",
         min_replicas=1,

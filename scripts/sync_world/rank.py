@@ -15,25 +15,25 @@ import torch.distributed as dist
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
 
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import ForeignReplica, Sync, SyncKind, Trained
+from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind, Trained
 from elastic_train.diloco.flat import flatten
 from elastic_train.diloco.fragments import split
 from elastic_train.diloco.peers import Transfers
-from elastic_train.diloco.presence import Identity
-from elastic_train.diloco.quorum import QuorumSeat
+from elastic_train.diloco.presence import EngineSettings
+from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.rendezvous import await_members
 from elastic_train.events import LineFile
 from elastic_train.exchange.group import Group
-from elastic_train.peer_ckpt.directory import Directory
-from elastic_train.process_log import print_to
+from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.process_log import redirect_output
 from elastic_train.replica.membership import ended_among
 from scripts import nccl_like
 from scripts.sync_world.board import Board, Stage
 from scripts.sync_world.model import build
 from scripts.sync_world.spec import HOST, Place, WorldSpec
-from scripts.sync_world.trainee import Diary, WorldJournal, WorldTrainee
+from scripts.sync_world.trainee import ReplicaLog, WorldHooks, WorldListener
 
 DONE, FAILED, REFUSED = 0, 1, 3
 
@@ -56,14 +56,14 @@ def state_of(folder: Path, slot: int, rank: int) -> Path:
 
 def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
     """Live one life. Never returns: the process ends with DONE, FAILED or REFUSED."""
-    print_to(folder / f"replica_{place.slot}.{place.rank}.log")
+    redirect_output(folder / f"replica_{place.slot}.{place.rank}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
-    diary = Diary(LineFile(events_of(folder, place.slot)), place)
+    diary = ReplicaLog(LineFile(events_of(folder, place.slot)), place)
     try:
         WorldRank(spec, place, board, diary).live(folder)
         code = DONE
-    except ForeignReplica as error:
+    except IncompatibleReplica as error:
         diary.tell_for_rank("refused", error=str(error))
         code = REFUSED
     except Exception as error:
@@ -77,7 +77,7 @@ def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
 class WorldRank:
     """A rank and its engine."""
 
-    def __init__(self, spec: WorldSpec, place: Place, board: Board, diary: Diary) -> None:
+    def __init__(self, spec: WorldSpec, place: Place, board: Board, diary: ReplicaLog) -> None:
         self._spec = spec
         self._place = place
         self._board = board
@@ -90,21 +90,21 @@ class WorldRank:
             world_size=spec.ranks,
             timeout=timedelta(seconds=_LOCAL_TIMEOUT_S),
         )
-        control = ControlGroup(_LOCAL_TIMEOUT_S)
+        control = ReplicaGroup(_LOCAL_TIMEOUT_S)
         model = build(spec.width, spec.ranks)
         self._group = Group(
             connect_s=spec.diloco.timeout_s,
             timeout_s=spec.diloco.timeout_s,
             library=nccl_like.library if spec.nccl_like else None,
-            ended=Directory(place.registry, place.token).vacant,
+            ended=RegistryClient(place.registry, place.token).vacant,
         )
-        self._trainee = trainee = WorldTrainee(spec, place, model, control, board, diary)
+        self._trainee = trainee = WorldHooks(spec, place, model, control, board, diary)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         trainee.faults.abort_groups = self._group.abort
         trainee.faults.poison = trainee.poison
         trainee.faults.flip_bit = lambda: trainee.flip_bit_of(self._fragments[0])
         self._engine = ElasticEngine(
-            Identity(
+            EngineSettings(
                 slot=place.slot,
                 incarnation=place.incarnation,
                 host=HOST,
@@ -122,7 +122,7 @@ class WorldRank:
             group=self._group,
             make_seat=lambda: make_seat(spec, place, self._store, self._group),
             trainee=trainee,
-            journal=WorldJournal(diary, trainee),
+            journal=WorldListener(diary, trainee),
         )
 
     def live(self, folder: Path) -> None:
@@ -206,7 +206,7 @@ class WorldRank:
         np.savez(path, **arrays)  # type: ignore[arg-type]
 
 
-def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumSeat:
+def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumRequest:
     """A Manager that never heals anybody; from here on the replica heartbeats."""
     connect = timedelta(seconds=spec.diloco.connect_timeout_s)
     manager = Manager(
@@ -233,5 +233,5 @@ def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group)
         # Before the release, so that nobody's first quorum forms without this replica.
         client = LighthouseClient(place.lighthouse, connect_timeout=connect)
         client.heartbeat(store.get(REPLICA_ID_KEY).decode(), connect)
-    ended = partial(ended_among, Directory(place.registry, place.token))
-    return QuorumSeat(manager, partial(await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s))
+    ended = partial(ended_among, RegistryClient(place.registry, place.token))
+    return QuorumRequest(manager, partial(await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s))

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from elastic_train.config import FaultSpec
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.publication import INNER
-from elastic_train.diloco.trainee import Source
+from elastic_train.diloco.trainee import StateSource
 from elastic_train.events import LineFile
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -25,7 +25,7 @@ from scripts.sync_world.spec import Place, WorldSpec
 _FLIPPED_BIT = 1 << 20
 
 
-class Diary:
+class ReplicaLog:
     """The events of one replica, in a file that all its incarnations write to; rank 0 speaks."""
 
     def __init__(self, file: LineFile, place: Place) -> None:
@@ -58,11 +58,11 @@ class LaggingPlan(FaultPlan):
             super()._act(spec)
 
 
-class WorldTrainee:
+class WorldHooks:
     """Moves the parameters by numbers that depend on slot, incarnation and step alone."""
 
     def __init__(
-        self, spec: WorldSpec, place: Place, model: Model, control: ControlGroup, board: Board, diary: Diary
+        self, spec: WorldSpec, place: Place, model: Model, control: ReplicaGroup, board: Board, diary: ReplicaLog
     ) -> None:
         self._spec = spec
         self._place = place
@@ -147,10 +147,10 @@ class WorldTrainee:
         self.positions.follow(snapshot.header["extra"]["positions"])
 
 
-class WorldJournal:
-    """``SyncJournal`` of a world."""
+class WorldListener:
+    """``SyncListener`` of a world."""
 
-    def __init__(self, diary: Diary, trainee: WorldTrainee) -> None:
+    def __init__(self, diary: ReplicaLog, trainee: WorldHooks) -> None:
         self._diary = diary
         self._trainee = trainee
 
@@ -184,7 +184,7 @@ class WorldJournal:
         outer_step: int,
         duration_s: float,
         rank_hash: int,
-        source: Source = Source.PEERS,
+        source: StateSource = StateSource.PEERS,
     ) -> None:
         self._diary.tell(
             "heal_finished",

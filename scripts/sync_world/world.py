@@ -15,7 +15,7 @@ import numpy as np
 
 from elastic_train.events import Record, read_all
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from scripts.sync_world.board import Board, Stage
 from scripts.sync_world.lighthouse import Lighthouse
 from scripts.sync_world.model import Arrays
@@ -100,7 +100,7 @@ class World:
         """To its end, or the bound. Nothing is left running."""
         spec = self._spec
         self._registry = RegistryServer(HOST, 0, self._token)
-        self._directory = Directory(self._registry.url, self._token)
+        self._directory = RegistryClient(self._registry.url, self._token)
         self._lighthouse = Lighthouse(self._context, self._folder / "lighthouse.log", spec.heartbeat_timeout_ms)
         began = time.monotonic()
         unfinished = ""

@@ -91,22 +91,22 @@ from pathlib import Path
 from elastic_train.replica.titan import fixes
 import torch
 import torch.distributed as dist
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.replica.durable import writer as writing
-from elastic_train.replica.durable.folder import Facts
+from elastic_train.replica.durable.folder import CheckpointInfo
 
 rank, folder = int(sys.argv[1]), Path(sys.argv[2])
 dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)
 told = []
 writer = writing.SnapshotWriter(
-    folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), control=ControlGroup(60.0),
+    folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), control=ReplicaGroup(60.0),
     on_saved=lambda snapshot, duration_s: told.append(snapshot.path.name), on_failed=told.append,
 )
 
 def denied(*args, **kwargs):
     raise OSError("denied")
 
-facts = Facts(step=1, outer_step=1, state_hash="", whole=True, origin={})
+facts = CheckpointInfo(step=1, outer_step=1, state_hash="", whole=True, origin={})
 writes = [(writing, "clear_stagings", 0), (writing.dcp.FileSystemWriter, "write_data", 1), (writing, "finish", 0)]
 for place, name, failing in writes:
     sound = getattr(place, name)

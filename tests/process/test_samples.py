@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from scripts.launched_run import ROOT, LaunchedRun
 from tests.process.conftest import Launch
 
@@ -42,7 +42,7 @@ def test_every_sample_counts_once_whoever_is_killed(launch: Launch) -> None:
     assert figures["outer_step"] == 30
     assert figures["samples"] > 150
     # Progress in tokens counts the same, also those of a replica that died in its commit.
-    assert RunFold.of(run.events()).tokens_in_model == SEQ_LEN * figures["samples"]
+    assert RunState.of(run.events()).tokens_in_model == SEQ_LEN * figures["samples"]
     # What died with the replicas was read again.
     assert figures["drawn_again"] > 0
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from elastic_train.events import Record, read_all
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe.invariants import violations
 from tests.process.conftest import Launch
 
@@ -40,7 +40,7 @@ def test_it_is_resumed_with_its_own_config(launch: Launch, stored_run: Path) -> 
     assert all(found == [] for found in violations(events).values())
 
     # 63,488 tokens were trained before, by two replicas; now one trains 128 in each step.
-    fold = RunFold.of(events)
+    fold = RunState.of(events)
     assert fold.tokens_in_model == fold.tokens_planned == 63_488 + 128 * SYNC_EVERY
 
     for then, now in [

@@ -31,7 +31,7 @@ from elastic_train.config.environment import VARIABLES
 from elastic_train.config.keys import keys, sections
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.app import make_app
-from elastic_train.orchestrator.end import RunEnd
+from elastic_train.orchestrator.end import RunResult
 from elastic_train.vocabulary import CAUSES, EVENTS
 
 Surface = dict[str, dict[str, Any]]
@@ -71,10 +71,10 @@ def read(stored_run: Path) -> Surface:
         "to implement": dict(to_implement()),
         "commands": dict(commands()),
         "exit codes": {
-            "succeeded": RunEnd(status="succeeded").exit_code,
-            "failed": RunEnd(status="failed").exit_code,
-            "wrong config": RunEnd(status="failed", cause="config_error").exit_code,
-            "interrupted": RunEnd(status="interrupted").exit_code,
+            "succeeded": RunResult(status="succeeded").exit_code,
+            "failed": RunResult(status="failed").exit_code,
+            "wrong config": RunResult(status="failed", cause="config_error").exit_code,
+            "interrupted": RunResult(status="interrupted").exit_code,
         },
         "keys": {name: [key.default, *re.findall(r'"([^"]+)"', key.wanted)] for name, key in keys().items()},
         "environment": dict(VARIABLES),

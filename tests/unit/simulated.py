@@ -13,7 +13,7 @@ from elastic_train.config import (
 )
 from elastic_train.simulation.cluster import Cluster, Rhythm
 from elastic_train.simulation.duration import Duration
-from elastic_train.simulation.failures import Strike
+from elastic_train.simulation.failures import SimulatedFailure
 from elastic_train.simulation.inputs import MEANING, Inputs
 from elastic_train.simulation.outcome import Outcome
 
@@ -51,7 +51,7 @@ def inputs(**seconds: float) -> Inputs:
 
 
 def simulated(
-    strikes: Iterable[Strike] = (),
+    strikes: Iterable[SimulatedFailure] = (),
     *,
     of: RunConfig | None = None,
     rhythm: Rhythm = DILOCO,

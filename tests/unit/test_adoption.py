@@ -8,17 +8,17 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.adoption import Adoption
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.adoption import Healer
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind, Trained
 from elastic_train.diloco.flat import flatten
 from elastic_train.diloco.flight import Contribution
 from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.ledger import Ledger
-from elastic_train.diloco.peers import Offer
-from elastic_train.diloco.publication import INNER, OUTER, Publication
+from elastic_train.diloco.ledger import CommittedState
+from elastic_train.diloco.peers import DonorOffer
+from elastic_train.diloco.publication import INNER, OUTER, SnapshotPublisher
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.trainee import Source
+from elastic_train.diloco.trainee import StateSource
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, TransferFailed, Unwanted
 from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.layout import Layout
@@ -43,7 +43,7 @@ class Journal:
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []
-        self.sources: list[Source] = []
+        self.sources: list[StateSource] = []
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self.told.append(("heal_started", *donors, outer_step))
@@ -58,7 +58,7 @@ class Journal:
         outer_step: int,
         duration_s: float,
         rank_hash: int,
-        source: Source = Source.PEERS,
+        source: StateSource = StateSource.PEERS,
     ) -> None:
         assert list(donors) == [primary]
         self.sources.append(source)
@@ -110,7 +110,7 @@ class Market:
     """The peers of a rank: states to be had, or not, in the order in which they are preferred."""
 
     def __init__(self) -> None:
-        self.offers: dict[Offer, Snapshot | Exception] = {}
+        self.offers: dict[DonorOffer, Snapshot | Exception] = {}
         self.fetched: list[int] = []
         self.took: list[int] = []
         self.primary: Member | None = None
@@ -121,7 +121,7 @@ class Market:
 
     def offer(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
-    ) -> Offer | None:
+    ) -> DonorOffer | None:
         self.looks.append((at_least, list(among) if among is not None else None))
         fit = [
             offer
@@ -132,7 +132,7 @@ class Market:
 
     def fetch(
         self,
-        offer: Offer,
+        offer: DonorOffer,
         sections: Sequence[str],
         shared: Sequence[str],
         *,
@@ -157,7 +157,7 @@ class Market:
         donor = Donor(slot=slot, incarnation=incarnation, address="")
         return Fetched(snapshot=snapshot, primary=donor, donors={donor: size}, refetched=0)
 
-    def confirms(self, offer: Offer) -> Member | None:
+    def confirms(self, offer: DonorOffer) -> Member | None:
         asked = (member for member in offer.donors if self.now.get(member) == (offer.outer_step, offer.state_hash))
         return next(asked, None)
 
@@ -173,7 +173,7 @@ class Replica:
 
     def __init__(
         self,
-        control: ControlGroup | None = None,
+        control: ReplicaGroup | None = None,
         *,
         first: float = 0.0,
         timeout_s: float = TIMEOUT_S,
@@ -190,14 +190,14 @@ class Replica:
             allocate=memory and memory.allocate,
             blank=remains is not None,
         )
-        self.ledger = Ledger(self.fragments, self.control)
+        self.ledger = CommittedState(self.fragments, self.control)
         self.interval = Interval(SCHEDULE)
         self.rank, self.journal, self.market = Rank(first), Journal(), Market()
         trainee: Any = self.rank
-        self.publication = Publication(trainee, self.fragments, trainee, memory=memory)
+        self.publication = SnapshotPublisher(trainee, self.fragments, trainee, memory=memory)
         peers: Any = self.market
         journal: Any = self.journal
-        self.adoption = Adoption(
+        self.adoption = Healer(
             control=self.control,
             peers=peers,
             ledger=self.ledger,
@@ -220,10 +220,10 @@ class Replica:
         self.publication.settle()
         return self.rank.shown[-1]
 
-    def is_offered(self, snapshot: Snapshot | Exception, source: Offer) -> None:
+    def is_offered(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
         self.market.offers[source] = snapshot
 
-    def catch_up(self, source: Offer, voted: tuple[int, int, Contribution] | None = None) -> Sync | None:
+    def catch_up(self, source: DonorOffer, voted: tuple[int, int, Contribution] | None = None) -> Sync | None:
         return self.adoption.catch_up(source, voted)
 
     def everything(self) -> tuple[Any, ...]:
@@ -240,7 +240,7 @@ class Replica:
         )
 
 
-def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tuple[Offer, Snapshot]:
+def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tuple[DonorOffer, Snapshot]:
     """A peer of one rank and what it shows; each fragment has an outer step behind it."""
     replica = Replica(first=first)
     for index, fragment in enumerate(replica.fragments):
@@ -250,7 +250,7 @@ def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tup
         state_hash = combine([replica.ledger.rank_hash_with(index, part)])
         at = outer_step - len(SIZES) + 1 + index
         replica.ledger.commit(at, index, part=part, state_hash=state_hash, members=[(slot, 0)])
-    state = Offer(outer_step=outer_step, state_hash=replica.ledger.state_hash, donors=((slot, 0),))
+    state = DonorOffer(outer_step=outer_step, state_hash=replica.ledger.state_hash, donors=((slot, 0),))
     return state, replica.shows(outer_step)
 
 
@@ -415,7 +415,7 @@ def test_a_state_that_is_not_the_one_named_on_one_rank_is_refused_on_all(way: st
     controls = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     state_hash = combine([part.header["rank_hash"] for part in parts])
-    source = Offer(outer_step=LAST - 2, state_hash=state_hash, donors=((DONOR, 0),))
+    source = DonorOffer(outer_step=LAST - 2, state_hash=state_hash, donors=((DONOR, 0),))
 
     def refuses(mine: int) -> bool:
         replica = Replica(controls[mine], timeout_s=0.0)
@@ -434,7 +434,7 @@ def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
     controls = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
-    source = Offer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0),))
+    source = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0),))
 
     def takes(mine: int) -> bool:
         replica = Replica(controls[mine])
@@ -451,7 +451,7 @@ def test_parts_of_two_states_are_no_state() -> None:
     controls = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
-    source = Offer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0),))
+    source = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0),))
 
     def swapped(mine: int) -> Sync | None:
         replica = Replica(controls[mine])
@@ -584,7 +584,7 @@ def test_moments_come_from_one_replica_for_all_ranks(same: bool) -> None:
     controls = together(2)
     parts = [donor_at(LAST - 2, first=first)[1] for first in (100.0, 200.0)]
     hashes = [part.header["rank_hash"] for part in parts]
-    source = Offer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0), (4, 0)))
+    source = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0), (4, 0)))
 
     def takes(mine: int) -> bool:
         replica = Replica(controls[mine], timeout_s=0.0)
@@ -601,7 +601,9 @@ def test_who_has_only_moved_on_is_asked_again_at_once() -> None:
     newer, snapshot = donor_at(LAST - 2)
     replica.is_offered(Unwanted("it has gone on", LAST - 2), older)
 
-    def offers(at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()) -> Offer | None:
+    def offers(
+        at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
+    ) -> DonorOffer | None:
         assert not avoid
         return older if not replica.market.fetched else newer
 
@@ -623,7 +625,7 @@ class Left:
         self.donors = [donor_at(LAST - 2, first=100.0 * (rank + 1)) for rank in range(ranks)]
         self.parts = [self._moved(rank, snapshot) for rank, (_, snapshot) in enumerate(self.donors)]
         hashes = [part.header["rank_hash"] for part in self.parts]
-        self.offer = Offer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0), (4, 0)))
+        self.offer = DonorOffer(outer_step=LAST - 2, state_hash=combine(hashes), donors=((DONOR, 0), (4, 0)))
 
     def _moved(self, rank: int, snapshot: Snapshot) -> Snapshot:
         memory = self.memories[rank]
@@ -660,7 +662,7 @@ def left() -> Iterator[Left]:
     made.close()
 
 
-def heals(left: Left, rank: int, control: ControlGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
+def heals(left: Left, rank: int, control: ReplicaGroup, now: Mapping[Member, tuple[int, int]]) -> Replica:
     """One rank of the next incarnation, after it has healed."""
     replica = Replica(control, remains=SharedMemory(left.path(rank)).remains)
     # Over the network comes a state with other moments.
@@ -690,7 +692,7 @@ def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: Left) -> None
         assert torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1)))
         whole = left.parts[rank].header["whole_hash"]
         assert replica.journal.told[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
-        assert replica.journal.sources == [Source.MEMORY]
+        assert replica.journal.sources == [StateSource.MEMORY]
 
 
 def flip(tensor: torch.Tensor) -> None:
@@ -718,19 +720,19 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str
         case "index":
             os.pwrite(left.files[1], b"x", 30)
 
-    def act(rank: int) -> tuple[bool, list[int], list[Source]]:
+    def act(rank: int) -> tuple[bool, list[int], list[StateSource]]:
         replica = heals(left, rank, controls[rank], now)
         moved = torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1) + 1))
         return moved, replica.market.fetched, replica.journal.sources
 
-    assert each(2, act) == [(True, [DONOR], [Source.PEERS])] * 2
+    assert each(2, act) == [(True, [DONOR], [StateSource.PEERS])] * 2
 
 
 def test_memory_is_looked_at_once(left: Left) -> None:
     left.keep(0)
     replica = Replica(remains=SharedMemory(left.path(0)).remains)
     offer, snapshot = donor_at(LAST - 2, first=100.0)
-    replica.is_offered(TransferFailed("gone"), Offer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
+    replica.is_offered(TransferFailed("gone"), DonorOffer(outer_step=LAST - 1, state_hash=1, donors=((3, 0),)))
     replica.is_offered(snapshot, offer)
     # In the second look it would fit.
     replica.market.now[DONOR, 0] = (LAST - 2, offer.state_hash)
@@ -738,7 +740,7 @@ def test_memory_is_looked_at_once(left: Left) -> None:
     assert replica.adoption.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
     assert replica.market.fetched == [3, DONOR]
-    assert replica.journal.sources == [Source.PEERS]
+    assert replica.journal.sources == [StateSource.PEERS]
 
 
 def test_a_state_is_received_where_it_stays() -> None:
@@ -766,5 +768,5 @@ def test_incarnations_hand_a_state_on_in_the_same_pages(left: Left) -> None:
         sources += replica.journal.sources
         blocks.add(os.fstat(left.files[0]).st_blocks)
 
-    assert sources == [Source.PEERS, *[Source.MEMORY] * 3]
+    assert sources == [StateSource.PEERS, *[StateSource.MEMORY] * 3]
     assert len(blocks) == 1

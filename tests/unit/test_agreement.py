@@ -9,13 +9,13 @@ from typing import Any, Literal
 
 import pytest
 
-from elastic_train.diloco.agreement import Agreement, Landed, Landing
-from elastic_train.diloco.ballot import Choice, Vote
+from elastic_train.diloco.agreement import CommitOutcome, CommitProtocol, CommitResult
+from elastic_train.diloco.ballot import Vote, VoteChoice
 from elastic_train.diloco.control import ReplicaBroken
-from elastic_train.diloco.doubt import Answer, Docket, Word
-from elastic_train.diloco.flight import Flown
-from elastic_train.diloco.metadata import Standing, judge
-from elastic_train.diloco.quorum import Formed
+from elastic_train.diloco.doubt import AttemptLog, AttemptReply, AttemptState
+from elastic_train.diloco.flight import AttemptResult
+from elastic_train.diloco.metadata import MemberStatus, classify
+from elastic_train.diloco.quorum import Quorum
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.peer_ckpt.shards import combine
 from tests.rows import NEWEST, ROW
@@ -56,11 +56,11 @@ class Control:
     def gather(self, row: Sequence[int]) -> list[list[int]]:
         return self._meeting.gather(self.rank, row)
 
-    def word(self, row: Sequence[int]) -> Any:
+    def broadcast(self, row: Sequence[int]) -> Any:
         rows = self.gather(row)
 
         class Heard:
-            def heard(self) -> list[int]:
+            def wait(self) -> list[int]:
                 return rows[0]
 
         return Heard()
@@ -118,8 +118,8 @@ class World:
         self.rows = [
             replace(ROW, slot=slot, incarnation=10 + slot, **(rows or {}).get(slot, {})) for slot in range(replicas)
         ]
-        self.standings = judge(self.rows)
-        self.dockets = [Docket() for _ in range(replicas)]
+        self.standings = classify(self.rows)
+        self.dockets = [AttemptLog() for _ in range(replicas)]
         self.points: dict[Place, list[str]] = {place: [] for place in self.places}
         self.questions: list[tuple[int, int]] = []
         self.alive = 0
@@ -134,7 +134,7 @@ class World:
     def places(self) -> list[Place]:
         return list(itertools.product(range(self.replicas), range(self.ranks)))
 
-    def land(self) -> dict[Place, Landed]:
+    def run(self) -> dict[Place, CommitResult]:
         """Let all land at the same time. Raises what the first of them raises."""
         controls = [Meeting(self.ranks) for _ in range(self.replicas)]
         with ThreadPoolExecutor(len(self.places)) as pool:
@@ -144,25 +144,25 @@ class World:
             }
         return {place: landed.result() for place, landed in landing.items()}
 
-    def of_replicas(self) -> list[Landed]:
+    def of_replicas(self) -> list[CommitResult]:
         """Let all land; the end of each replica's attempt, which is the same on all its ranks but for the time."""
-        ends = {place: replace(landed, doubt_s=0.0) for place, landed in self.land().items()}
+        ends = {place: replace(landed, doubt_s=0.0) for place, landed in self.run().items()}
         assert all(ends[slot, rank] == ends[slot, 0] for slot, rank in self.places)
         return [ends[slot, 0] for slot in range(self.replicas)]
 
-    def said(self) -> list[Answer]:
+    def said(self) -> list[AttemptReply]:
         """What the docket of each replica says of the attempt."""
         return [docket.answer(ATTEMPT, ()) for docket in self.dockets]
 
     def candidate(self, slot: int) -> int:
         return combine([self.parts.get((slot, rank), rank) for rank in range(self.ranks)])
 
-    def flown(self, slot: int, rank: int) -> Flown:
+    def flown(self, slot: int, rank: int) -> AttemptResult:
         fault = self.faults.get((slot, rank))
         if fault == "ignorant":
-            return Flown()
-        return Flown(
-            formed=Formed(
+            return AttemptResult()
+        return AttemptResult(
+            formed=Quorum(
                 key=KEY + (fault == "elsewhere"),
                 number=1,
                 replica_ids=tuple(f"replica_{i}:x" for i in range(self.replicas)),
@@ -173,8 +173,8 @@ class World:
             complete=fault != "incomplete",
         )
 
-    def _land(self, slot: int, rank: int, control: Control) -> Landed:
-        agreement = Agreement(
+    def _land(self, slot: int, rank: int, control: Control) -> CommitResult:
+        agreement = CommitProtocol(
             slot=slot,
             control=control,  # type: ignore[arg-type]
             wire=self.wires[slot, rank],  # type: ignore[arg-type]
@@ -185,14 +185,14 @@ class World:
             doubt_bound_s=self.doubt_bound_s,
             combine=combine,
         )
-        return agreement.land(self.flown(slot, rank), self.parts.get((slot, rank), rank))
+        return agreement.run(self.flown(slot, rank), self.parts.get((slot, rank), rank))
 
     def _is_alive(self) -> None:
         self.alive += 1
 
     # What the agreement asks of ``Peers``.
 
-    def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> Answer | None:
+    def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         self.questions.append((slot, incarnation))
         return None if slot in self.silent else self.dockets[slot].answer(attempt, dead)
 
@@ -201,11 +201,15 @@ class World:
         return slot in self.dead
 
 
-NOVOTE, ABORTED, UNKNOWN = Answer(word=Word.NOVOTE), Answer(word=Word.ABORTED), Answer(word=Word.UNKNOWN)
+NOVOTE, ABORTED, UNKNOWN = (
+    AttemptReply(word=AttemptState.NOVOTE),
+    AttemptReply(word=AttemptState.ABORTED),
+    AttemptReply(word=AttemptState.UNKNOWN),
+)
 
 
-def committed(candidate: int) -> Answer:
-    return Answer(word=Word.COMMITTED, candidate=candidate)
+def committed(candidate: int) -> AttemptReply:
+    return AttemptReply(word=AttemptState.COMMITTED, candidate=candidate)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -215,7 +219,7 @@ def test_all_hold_the_same_and_commit(ranks: int) -> None:
 
     ends = world.of_replicas()
 
-    assert ends == [Landed(landing=Landing.COMMITTED, candidate=candidate, voted=True, unbroken=True)] * 2
+    assert ends == [CommitResult(landing=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=True)] * 2
     assert world.said() == [committed(candidate)] * 2
     assert set(map(tuple, world.points.values())) == {("vote", "commit")}
     assert world.questions == []
@@ -229,9 +233,9 @@ def test_a_replica_with_a_rank_that_lacks_data_lets_nobody_commit(fault: Fault, 
 
     sound, lacking = world.of_replicas()
 
-    assert (lacking.landing, lacking.voted, lacking.unbroken) == (Landing.ABORTED, False, False)
+    assert (lacking.landing, lacking.voted, lacking.unbroken) == (CommitOutcome.ABORTED, False, False)
     assert lacking.why == "another rank of this replica lacks data"
-    assert (sound.landing, sound.voted, sound.doubt) == (Landing.ABORTED, True, None)
+    assert (sound.landing, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
     assert sound.why == "a replica voted no"
     # With another name for the attempt, or none, nobody will ever ask for it under this one.
     unnamed = rank == 0 and fault in ("ignorant", "elsewhere")
@@ -242,7 +246,7 @@ def test_a_replica_with_a_rank_that_lacks_data_lets_nobody_commit(fault: Fault, 
 def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name() -> None:
     world = World(faults={(1, 0): "elsewhere"})
 
-    world.land()
+    world.run()
 
     assert world.dockets[1].answer("ac.7", ()) == NOVOTE
 
@@ -252,17 +256,17 @@ def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name(
 )
 def test_who_is_not_in_the_average_abstains_and_keeps_nobody_from_it(row: dict[str, Any]) -> None:
     world = World(replicas=3, rows={2: row})
-    assert world.standings[:2] == [Standing.OK] * 2
+    assert world.standings[:2] == [MemberStatus.OK] * 2
 
     *ends, left_out = world.of_replicas()
 
-    assert [end.landing for end in ends] == [Landing.COMMITTED] * 2
-    assert (left_out.landing, left_out.voted, left_out.unbroken) == (Landing.LEFT_OUT, False, True)
+    assert [end.landing for end in ends] == [CommitOutcome.COMMITTED] * 2
+    assert (left_out.landing, left_out.voted, left_out.unbroken) == (CommitOutcome.LEFT_OUT, False, True)
     # Who abstains has no say in whether the others committed.
     assert world.said() == [committed(world.candidate(0))] * 2 + [UNKNOWN]
     assert world.points[2, 0] == ["vote"]
-    assert [world.wires[2, rank].vote for rank in range(2)] == [Vote(choice=Choice.ABSTAIN)] * 2
-    assert world.wires[0, 1].vote == Vote(choice=Choice.YES, candidate=world.candidate(0))
+    assert [world.wires[2, rank].vote for rank in range(2)] == [Vote(choice=VoteChoice.ABSTAIN)] * 2
+    assert world.wires[0, 1].vote == Vote(choice=VoteChoice.YES, candidate=world.candidate(0))
 
 
 def test_who_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
@@ -271,9 +275,9 @@ def test_who_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
     *ends, lacking = world.of_replicas()
 
     # The others heard the vote of rank 0.
-    assert world.wires[2, 0].vote == Vote(choice=Choice.NO)
-    assert [end.landing for end in ends] == [Landing.COMMITTED] * 2
-    assert (lacking.landing, lacking.voted) == (Landing.ABORTED, False)
+    assert world.wires[2, 0].vote == Vote(choice=VoteChoice.NO)
+    assert [end.landing for end in ends] == [CommitOutcome.COMMITTED] * 2
+    assert (lacking.landing, lacking.voted) == (CommitOutcome.ABORTED, False)
     assert world.said()[2] == UNKNOWN
 
 
@@ -283,7 +287,7 @@ def test_other_candidates_are_committed_by_nobody(replicas: int, other: int, min
 
     ends = world.of_replicas()
 
-    assert {end.landing for end in ends} == {Landing.MISMATCH}
+    assert {end.landing for end in ends} == {CommitOutcome.MISMATCH}
     assert [slot for slot, end in enumerate(ends) if end.in_minority] == minority
     assert {end.why for end in ends} == {"replicas computed different candidates from the same data"}
     assert not any(end.unbroken or end.voted for end in ends)
@@ -295,7 +299,7 @@ def test_a_mismatch_that_one_rank_saw_is_known_to_the_other() -> None:
 
     ends = world.of_replicas()
 
-    assert {(end.landing, end.doubt) for end in ends} == {(Landing.MISMATCH, None)}
+    assert {(end.landing, end.doubt) for end in ends} == {(CommitOutcome.MISMATCH, None)}
     assert [end.in_minority for end in ends] == [False, False, True]
 
 
@@ -305,9 +309,9 @@ def test_one_rank_that_sees_the_vote_pass_speaks_for_its_replica(rank: int) -> N
 
     sound, torn = world.of_replicas()
 
-    assert (sound.landing, sound.unbroken) == (Landing.COMMITTED, True)
+    assert (sound.landing, sound.unbroken) == (CommitOutcome.COMMITTED, True)
     # Its group must be set up anew all the same.
-    assert (torn.landing, torn.unbroken, torn.doubt) == (Landing.COMMITTED, False, None)
+    assert (torn.landing, torn.unbroken, torn.doubt) == (CommitOutcome.COMMITTED, False, None)
     assert world.said() == [committed(world.candidate(0))] * 2
     assert world.points[1, rank] == ["vote", "commit"]
     assert [place for place, wire in world.wires.items() if wire.aborted] == [(1, rank)]
@@ -318,7 +322,7 @@ def test_a_refusal_that_one_rank_saw_is_no_doubt() -> None:
 
     sound, _ = world.of_replicas()
 
-    assert (sound.landing, sound.doubt) == (Landing.ABORTED, None)
+    assert (sound.landing, sound.doubt) == (CommitOutcome.ABORTED, None)
     assert world.questions == []
     assert world.said() == [ABORTED, NOVOTE]
 
@@ -329,9 +333,9 @@ def test_who_saw_nothing_learns_that_a_peer_committed() -> None:
 
     sound, doubted = world.of_replicas()
 
-    assert (sound.landing, sound.doubt) == (Landing.COMMITTED, None)
-    assert doubted == Landed(
-        landing=Landing.COMMITTED,
+    assert (sound.landing, sound.doubt) == (CommitOutcome.COMMITTED, None)
+    assert doubted == CommitResult(
+        landing=CommitOutcome.COMMITTED,
         candidate=candidate,
         voted=True,
         why="the vote broke off, and no replica had seen it pass",
@@ -347,8 +351,8 @@ def test_who_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
 
     lacking, doubted = world.of_replicas()
 
-    assert lacking.landing is Landing.ABORTED
-    assert (doubted.landing, doubted.doubt, doubted.voted) == (Landing.ABORTED, "abort", True)
+    assert lacking.landing is CommitOutcome.ABORTED
+    assert (doubted.landing, doubted.doubt, doubted.voted) == (CommitOutcome.ABORTED, "abort", True)
     assert world.said() == [NOVOTE, ABORTED]
     assert world.points[1, 0] == ["vote"]
 
@@ -358,7 +362,7 @@ def test_if_nobody_saw_it_pass_nobody_commits() -> None:
 
     ends = world.of_replicas()
 
-    assert {(end.landing, end.doubt) for end in ends} == {(Landing.ABORTED, "abort")}
+    assert {(end.landing, end.doubt) for end in ends} == {(CommitOutcome.ABORTED, "abort")}
     assert world.said() == [ABORTED] * 3
 
 
@@ -382,9 +386,9 @@ def test_a_doubt_that_nobody_ends_breaks_the_replica() -> None:
     )
 
     with pytest.raises(ReplicaBroken, match="whether outer step 7 was committed could not be settled"):
-        world.land()
+        world.run()
 
-    assert world.said() == [Answer(word=Word.DOUBT)] * 2
+    assert world.said() == [AttemptReply(word=AttemptState.DOUBT)] * 2
     assert not any("commit" in passed for passed in world.points.values())
 
 
@@ -395,7 +399,7 @@ def test_who_abstained_is_not_asked() -> None:
     *ends, left_out = world.of_replicas()
 
     assert {end.doubt for end in ends} == {"abort"}
-    assert left_out.landing is Landing.LEFT_OUT
+    assert left_out.landing is CommitOutcome.LEFT_OUT
     assert {slot for slot, _ in world.questions} == {0, 1}
 
 
@@ -404,7 +408,7 @@ def test_a_doubt_is_no_standstill_to_whoever_watches() -> None:
     world = World(faults={(1, 0): "deaf", (1, 1): "deaf"})
     answer, asked = world.ask, threading.Event()
 
-    def answers_late(slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> Answer | None:
+    def answers_late(slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         if not asked.is_set():
             asked.set()
             return None
@@ -412,7 +416,7 @@ def test_a_doubt_is_no_standstill_to_whoever_watches() -> None:
 
     world.ask = answers_late  # type: ignore[method-assign]
 
-    assert world.of_replicas()[1].landing is Landing.COMMITTED
+    assert world.of_replicas()[1].landing is CommitOutcome.COMMITTED
     assert world.alive >= 2
 
 
@@ -430,8 +434,10 @@ def test_whatever_befalls_the_ranks_no_two_replicas_end_apart(first: Fault | Non
 
         lacking = "incomplete" in faults.values()
         seen = list(faults.values()).count("deaf") < 4
-        expected = Landing.COMMITTED if seen and not lacking else Landing.ABORTED
+        expected = CommitOutcome.COMMITTED if seen and not lacking else CommitOutcome.ABORTED
         assert [end.landing for end in ends] == [expected] * 2, faults
         assert {answer.word for answer in world.said()} <= (
-            {Word.COMMITTED} if expected is Landing.COMMITTED else {Word.ABORTED, Word.NOVOTE}
+            {AttemptState.COMMITTED}
+            if expected is CommitOutcome.COMMITTED
+            else {AttemptState.ABORTED, AttemptState.NOVOTE}
         ), faults

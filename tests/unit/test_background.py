@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from elastic_train.replica.background import behind_others
+from elastic_train.replica.background import run_at_low_priority
 
 
 def priority() -> int:
@@ -15,11 +15,11 @@ def priority() -> int:
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no priority of its own")
 def test_only_its_own_thread_steps_back() -> None:
     before, found = priority(), []
-    behind_others(lambda: found.append(priority()))
+    run_at_low_priority(lambda: found.append(priority()))
     assert found == [19]
     assert priority() == before
 
 
 def test_what_it_raises_is_raised() -> None:
     with pytest.raises(ZeroDivisionError):
-        behind_others(lambda: 1 / 0)
+        run_at_low_priority(lambda: 1 / 0)

@@ -2,25 +2,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.ballot import WIDTH, Choice, Result, Vote, count, minority
-from elastic_train.diloco.metadata import Standing
+from elastic_train.diloco.ballot import VOTE_WIDTH, Vote, VoteChoice, VoteResult, count_votes, minority
+from elastic_train.diloco.metadata import MemberStatus
 
-OK = Standing.OK
-NO = Vote(choice=Choice.NO)
-ABSTAIN = Vote(choice=Choice.ABSTAIN)
+OK = MemberStatus.OK
+NO = Vote(choice=VoteChoice.NO)
+ABSTAIN = Vote(choice=VoteChoice.ABSTAIN)
 
-VOTES = st.builds(Vote, choice=st.sampled_from(Choice), candidate=st.integers(0, 2))
+VOTES = st.builds(Vote, choice=st.sampled_from(VoteChoice), candidate=st.integers(0, 2))
 
 
 def yes(candidate: int = -7) -> Vote:
-    return Vote(choice=Choice.YES, candidate=candidate)
+    return Vote(choice=VoteChoice.YES, candidate=candidate)
 
 
-@given(st.builds(Vote, choice=st.sampled_from(Choice), candidate=st.integers(-(2**63), 2**63 - 1)))
+@given(st.builds(Vote, choice=st.sampled_from(VoteChoice), candidate=st.integers(-(2**63), 2**63 - 1)))
 def test_a_vote_survives_its_journey(vote: Vote) -> None:
     ints = vote.to_ints()
 
-    assert len(ints) == WIDTH
+    assert len(ints) == VOTE_WIDTH
     assert all(type(value) is int for value in ints)
     assert Vote.from_ints(ints) == vote
 
@@ -32,39 +32,39 @@ def test_what_is_no_vote(values: list[int], message: str) -> None:
 
 
 def test_a_vote_passes_if_all_that_count_say_yes_to_one_candidate() -> None:
-    assert count([yes(), yes()], [OK, OK]) is Result.PASSED
-    assert count([yes()], [OK]) is Result.PASSED
+    assert count_votes([yes(), yes()], [OK, OK]) is VoteResult.PASSED
+    assert count_votes([yes()], [OK]) is VoteResult.PASSED
 
 
 @pytest.mark.parametrize("other", [NO, ABSTAIN])
 def test_one_that_counts_and_does_not_say_yes_refuses(other: Vote) -> None:
-    assert count([yes(1), yes(2), other], [OK, OK, OK]) is Result.REFUSED
+    assert count_votes([yes(1), yes(2), other], [OK, OK, OK]) is VoteResult.REFUSED
 
 
 def test_other_candidates_are_a_mismatch() -> None:
-    assert count([yes(1), yes(1), yes(2)], [OK, OK, OK]) is Result.MISMATCH
+    assert count_votes([yes(1), yes(1), yes(2)], [OK, OK, OK]) is VoteResult.MISMATCH
 
 
-@pytest.mark.parametrize("standing", [standing for standing in Standing if standing is not OK])
+@pytest.mark.parametrize("standing", [standing for standing in MemberStatus if standing is not OK])
 @pytest.mark.parametrize("vote", [NO, ABSTAIN, yes(9)])
-def test_the_vote_of_who_is_not_ok_does_not_count(vote: Vote, standing: Standing) -> None:
-    assert count([vote, yes(), yes()], [standing, OK, OK]) is Result.PASSED
+def test_the_vote_of_who_is_not_ok_does_not_count(vote: Vote, standing: MemberStatus) -> None:
+    assert count_votes([vote, yes(), yes()], [standing, OK, OK]) is VoteResult.PASSED
 
 
 def test_a_vote_in_which_nobody_counts_is_refused() -> None:
-    assert count([yes(), yes()], [Standing.NON_FINITE, Standing.BEHIND]) is Result.REFUSED
-    assert count([], []) is Result.REFUSED
+    assert count_votes([yes(), yes()], [MemberStatus.NON_FINITE, MemberStatus.BEHIND]) is VoteResult.REFUSED
+    assert count_votes([], []) is VoteResult.REFUSED
 
 
-@given(st.lists(st.tuples(VOTES, st.sampled_from(Standing)), max_size=6), st.randoms())
-def test_everybody_counts_alike_in_whatever_order(votes: list[tuple[Vote, Standing]], rng) -> None:
+@given(st.lists(st.tuples(VOTES, st.sampled_from(MemberStatus)), max_size=6), st.randoms())
+def test_everybody_counts_alike_in_whatever_order(votes: list[tuple[Vote, MemberStatus]], rng) -> None:
     shuffled = list(votes)
     rng.shuffle(shuffled)
 
-    assert count(*_columns(votes)) is count(*_columns(shuffled))
+    assert count_votes(*_columns(votes)) is count_votes(*_columns(shuffled))
 
 
-def _columns(votes: list[tuple[Vote, Standing]]) -> tuple[list[Vote], list[Standing]]:
+def _columns(votes: list[tuple[Vote, MemberStatus]]) -> tuple[list[Vote], list[MemberStatus]]:
     return [vote for vote, _ in votes], [standing for _, standing in votes]
 
 
@@ -91,7 +91,7 @@ def test_who_stays_has_one_candidate_and_is_no_smaller_group(votes: list[Vote]) 
 
     restart = minority(votes, slots)
 
-    voted = {slot: vote.candidate for slot, vote in zip(slots, votes, strict=True) if vote.choice is Choice.YES}
+    voted = {slot: vote.candidate for slot, vote in zip(slots, votes, strict=True) if vote.choice is VoteChoice.YES}
     stay = {slot: candidate for slot, candidate in voted.items() if slot not in restart}
     assert restart <= voted.keys()
     assert len(set(stay.values())) == min(len(voted), 1)

@@ -4,15 +4,15 @@ from typing import Any
 
 import pytest
 
-from elastic_train.orchestrator.barrier import ColdStart
+from elastic_train.orchestrator.barrier import StartBarrier
 
 LONG_S = 3600.0
 
-Scenario = Callable[[ColdStart], Coroutine[Any, Any, None]]
+Scenario = Callable[[StartBarrier], Coroutine[Any, Any, None]]
 
 
 def play(slots: int, scenario: Scenario) -> None:
-    asyncio.run(scenario(ColdStart(slots)))
+    asyncio.run(scenario(StartBarrier(slots)))
 
 
 async def settle() -> None:
@@ -22,7 +22,7 @@ async def settle() -> None:
 
 
 def test_all_are_released_together_once_the_last_is_ready() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         release = asyncio.ensure_future(start.release_when_ready(LONG_S, least=1))
         arrivals = [asyncio.ensure_future(start.arrive(slot)) for slot in (2, 0)]
         await settle()
@@ -39,7 +39,7 @@ def test_all_are_released_together_once_the_last_is_ready() -> None:
 
 
 def test_when_the_time_is_up_those_that_are_ready_go() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         arrivals = [asyncio.ensure_future(start.arrive(slot)) for slot in (0, 2)]
 
         assert await start.release_when_ready(0.01, least=2) == {0, 2}
@@ -51,7 +51,7 @@ def test_when_the_time_is_up_those_that_are_ready_go() -> None:
 
 
 def test_too_few_are_not_released() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         arrival = asyncio.ensure_future(start.arrive(0))
 
         with pytest.raises(TimeoutError):
@@ -65,7 +65,7 @@ def test_too_few_are_not_released() -> None:
 
 
 def test_the_time_begins_anew_while_others_are_held_up() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         start.hold_up(1)
         start.hold_up(2)
         arrival = asyncio.ensure_future(start.arrive(0))
@@ -84,7 +84,7 @@ def test_the_time_begins_anew_while_others_are_held_up() -> None:
 
 
 def test_one_that_was_held_up_has_the_whole_time_from_then_on_but_once() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         now = [0.0]
         asyncio.get_running_loop().time = lambda: now[0]  # type: ignore[method-assign]
         arrival = asyncio.ensure_future(start.arrive(0))
@@ -104,7 +104,7 @@ def test_one_that_was_held_up_has_the_whole_time_from_then_on_but_once() -> None
 
 
 def test_with_hosts_the_time_is_up_once() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         start.hold_up(1)
         start.let_start(1)
         with pytest.raises(TimeoutError):
@@ -114,7 +114,7 @@ def test_with_hosts_the_time_is_up_once() -> None:
 
 
 def test_nobody_waits_for_one_that_was_given_up() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         release = asyncio.ensure_future(start.release_when_ready(LONG_S, least=1))
         arrival = asyncio.ensure_future(start.arrive(0))
         await settle()
@@ -131,7 +131,7 @@ def test_nobody_waits_for_one_that_was_given_up() -> None:
 
 
 def test_without_anybody_there_is_no_release() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         start.give_up(0)
 
         with pytest.raises(TimeoutError):
@@ -141,7 +141,7 @@ def test_without_anybody_there_is_no_release() -> None:
 
 
 def test_who_comes_after_the_release_does_not_wait_and_was_not_released() -> None:
-    async def scenario(start: ColdStart) -> None:
+    async def scenario(start: StartBarrier) -> None:
         arrival = asyncio.ensure_future(start.arrive(0))
         await start.release_when_ready(0.01, least=1)
 

@@ -11,7 +11,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.schema import OrchestratorConfig, SchedulerConfig
 from elastic_train.orchestrator.scheduler import attempts, batch, worker_mesh
-from elastic_train.orchestrator.scheduler.avoidance import Avoidance
+from elastic_train.orchestrator.scheduler.avoidance import FailedHosts
 from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
@@ -357,7 +357,7 @@ def test_a_host_is_lost_with_its_connection(answer: Answer, said: str) -> None:
 
 
 def test_a_failure_counts_for_a_while() -> None:
-    avoidance = Avoidance(cool_down_s=10)
+    avoidance = FailedHosts(cool_down_s=10)
     avoidance.failed(["b", "a"], now=0)
     avoidance.failed(["c"], now=5)
     names: Callable[[float], tuple[str, ...]] = avoidance.names

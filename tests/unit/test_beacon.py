@@ -7,11 +7,19 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import DilocoConfig, RecoveryConfig, RunConfig
-from elastic_train.replica.watch.beacon import _SAMPLE_BYTES, Beacon, BeaconReader, Budgets, Phase, Sample, hang
+from elastic_train.replica.watch.beacon import (
+    _SAMPLE_BYTES,
+    BeaconReader,
+    Heartbeat,
+    HeartbeatSample,
+    Phase,
+    PhaseTimeouts,
+    hang_reason,
+)
 from tests.programs import running
 from tests.waiting import wait_until
 
-BUDGETS = Budgets(
+BUDGETS = PhaseTimeouts(
     build_s=600.0,
     first_step_s=700.0,
     step_s=90.0,
@@ -27,9 +35,9 @@ NOW = 10_000.0
 # The rank is in a step; then it does what its second argument says, while its main thread gets nowhere.
 PROGRAM = """
 import ctypes, pathlib, sys
-from elastic_train.replica.watch.beacon import Beacon, Phase
-beacon = Beacon(pathlib.Path(sys.argv[1]))
-beacon.moved(Phase[sys.argv[2]], 7)
+from elastic_train.replica.watch.beacon import Heartbeat, Phase
+beacon = Heartbeat(pathlib.Path(sys.argv[1]))
+beacon.record_progress(Phase[sys.argv[2]], 7)
 print("ready", flush=True)
 exec(sys.argv[3])
 """
@@ -63,18 +71,18 @@ WAITS = "sys.stdin.read()"
 def test_how_long_a_living_rank_may_stand_still(
     phase: Phase, stuck_s: float, silent_s: float, words: str | None
 ) -> None:
-    sample = Sample(phase=phase, step=7, progress_at=NOW - stuck_s, alive_at=NOW - silent_s)
+    sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - stuck_s, alive_at=NOW - silent_s)
 
-    assert hang(sample, NOW, BUDGETS) == words
+    assert hang_reason(sample, NOW, BUDGETS) == words
 
 
 @pytest.mark.parametrize("phase", Phase)
 def test_silence_is_a_hang_in_every_phase_and_a_start_gets_more_of_it(phase: Phase) -> None:
     silent_s = 60.5 if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.DATA) else 15.5
-    sample = Sample(phase=phase, step=7, progress_at=NOW - silent_s, alive_at=NOW - silent_s)
+    sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - silent_s, alive_at=NOW - silent_s)
 
-    assert hang(replace(sample, alive_at=sample.alive_at + 1), NOW, BUDGETS) is None
-    assert hang(sample, NOW, BUDGETS) == (
+    assert hang_reason(replace(sample, alive_at=sample.alive_at + 1), NOW, BUDGETS) is None
+    assert hang_reason(sample, NOW, BUDGETS) == (
         f"ran no Python code for {silent_s} s in phase {phase.name.lower()} at step 7 "
         "(stopped, or something holds the GIL)"
     )
@@ -95,7 +103,7 @@ def test_a_config_gives_each_phase_its_budget() -> None:
         silence_timeout_s=16.0,
     )
 
-    budgets = Budgets.of(RunConfig(recovery=recovery))
+    budgets = PhaseTimeouts.of(RunConfig(recovery=recovery))
 
     assert {phase: budgets.of_phase(phase) for phase in Phase} == {
         Phase.BUILD: 601.0,
@@ -114,10 +122,10 @@ def test_a_config_gives_each_phase_its_budget() -> None:
 def test_a_wait_that_cannot_be_looked_into_may_take_as_long_as_all_that_is_done_in_it() -> None:
     stock = RunConfig(diloco=DilocoConfig(engine="torchft"))
 
-    assert Budgets.of(stock).of_phase(Phase.QUORUM) == 3600.0 + 300.0 + 90.0
+    assert PhaseTimeouts.of(stock).of_phase(Phase.QUORUM) == 3600.0 + 300.0 + 90.0
 
 
-def read(path: Path) -> Sample:
+def read(path: Path) -> HeartbeatSample:
     sample = BeaconReader(path).read()
     assert sample is not None
     return sample
@@ -131,11 +139,11 @@ def path(tmp_path: Path) -> Path:
 def test_a_reader_sees_where_the_rank_is(path: Path) -> None:
     assert BeaconReader(path).read() is None
     before = time.monotonic()
-    beacon = Beacon(path)
+    beacon = Heartbeat(path)
     try:
         seen = [read(path)]
         for phase, step in ((Phase.IDLE, None), (Phase.STEP, 3), (Phase.QUORUM, None), (Phase.STEP, 0)):
-            beacon.moved(phase, step)
+            beacon.record_progress(phase, step)
             seen.append(read(path))
     finally:
         beacon.close()
@@ -153,9 +161,9 @@ def test_a_reader_sees_where_the_rank_is(path: Path) -> None:
 
 
 def test_a_phase_inside_another_ends_where_it_began(path: Path) -> None:
-    beacon = Beacon(path)
+    beacon = Heartbeat(path)
     try:
-        beacon.moved(Phase.STEP, 5)
+        beacon.record_progress(Phase.STEP, 5)
         before = read(path)
         with contextlib.suppress(KeyError), beacon.during(Phase.SYNC):
             inside = read(path)
@@ -180,8 +188,8 @@ def test_a_rank_that_waits_is_alive_but_does_not_move(path: Path) -> None:
         assert (later.phase, later.step, later.progress_at) == (Phase.STEP, 7, first.progress_at)
 
 
-def becomes_silent(path: Path, budgets: Budgets) -> str:
-    return wait_until(lambda: hang(read(path), time.monotonic(), budgets) or "")
+def becomes_silent(path: Path, budgets: PhaseTimeouts) -> str:
+    return wait_until(lambda: hang_reason(read(path), time.monotonic(), budgets) or "")
 
 
 @pytest.mark.parametrize("phase", ["STEP", "QUORUM", "IDLE"])
@@ -211,7 +219,7 @@ def test_a_stopped_rank_becomes_silent_and_comes_back(path: Path) -> None:
 
 def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
     """A sample of zeros, or of an old time in a new phase, would get a healthy rank killed."""
-    busy = "while True: beacon.moved(Phase.STEP); beacon.moved(Phase.QUORUM)"
+    busy = "while True: beacon.record_progress(Phase.STEP); beacon.record_progress(Phase.QUORUM)"
     with running(PROGRAM, path, "STEP", busy) as rank:
         assert rank.stdout is not None
         assert rank.stdout.readline() == "ready\n"
@@ -228,7 +236,7 @@ def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
 
 
 def test_a_file_that_is_not_whole_yet_is_no_beacon(path: Path) -> None:
-    Beacon(path).close()
+    Heartbeat(path).close()
     whole = path.read_bytes()[:_SAMPLE_BYTES]
 
     for size in range(len(whole)):
@@ -247,7 +255,7 @@ def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: 
 
 
 def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> None:
-    beacon = Beacon(path)
+    beacon = Heartbeat(path)
     try:
         beacon.reading("a.jsonl, record 17")
         whole = path.read_bytes()

@@ -11,7 +11,7 @@ from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig
 from elastic_train.config.flavors import SHAPES
 from elastic_train.config.titan_schema import ModelConfig
 from elastic_train.replica.weights.beginning import find_beginning
-from elastic_train.replica.weights.hf_folder import Unfit, check_folder
+from elastic_train.replica.weights.hf_folder import IncompatibleWeights, check_folder
 from elastic_train.replica.weights.llama import config_of, tensors_of
 
 TINY = SHAPES["tiny"]
@@ -107,21 +107,25 @@ def test_positions_as_newer_files_tell_them_are_the_same(folder: Path) -> None:
 
 
 def test_another_model_is_refused(folder: Path) -> None:
-    with pytest.raises(Unfit, match=r"is of another model than 8B: head_dim is 16 and not 128, and \d more"):
+    with pytest.raises(
+        IncompatibleWeights, match=r"is of another model than 8B: head_dim is 16 and not 128, and \d more"
+    ):
         check_folder(folder, "8B")
     write_config(folder, model_type="mistral")
-    with pytest.raises(Unfit, match=r"another model than tiny: model_type is 'mistral' and not 'llama'$"):
+    with pytest.raises(IncompatibleWeights, match=r"another model than tiny: model_type is 'mistral' and not 'llama'$"):
         check_folder(folder, "tiny")
 
 
 def test_another_model_shows_without_a_config_too(folder: Path) -> None:
     (folder / "config.json").unlink()
-    with pytest.raises(Unfit, match=r"lacks weights of the model debugmodel: model\.layers\.2\.input_layernorm"):
+    with pytest.raises(
+        IncompatibleWeights, match=r"lacks weights of the model debugmodel: model\.layers\.2\.input_layernorm"
+    ):
         check_folder(folder, "debugmodel")
     write_weights(folder / "model-1.safetensors", {"model.embed_tokens.weight": (4096, 64)})
     (folder / "model.safetensors.index.json").unlink()
     write_weights(folder / "model-2.safetensors", dict(list(tensors_of(TINY).items())[1:]))
-    with pytest.raises(Unfit, match=r"embed_tokens\.weight is \(4096, 64\) and not \(2048, 64\)$"):
+    with pytest.raises(IncompatibleWeights, match=r"embed_tokens\.weight is \(4096, 64\) and not \(2048, 64\)$"):
         check_folder(folder, "tiny")
 
 
@@ -129,10 +133,10 @@ def test_a_download_that_is_not_whole_is_refused(folder: Path) -> None:
     file = folder / "model-2.safetensors"
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
-    with pytest.raises(Unfit, match=r"model-2\.safetensors is damaged, or was not downloaded whole"):
+    with pytest.raises(IncompatibleWeights, match=r"model-2\.safetensors is damaged, or was not downloaded whole"):
         check_folder(folder, "tiny")
     file.unlink()
-    with pytest.raises(Unfit, match=r"lacks files that its index names: model-2\.safetensors"):
+    with pytest.raises(IncompatibleWeights, match=r"lacks files that its index names: model-2\.safetensors"):
         check_folder(folder, "tiny")
 
 
@@ -140,7 +144,7 @@ def test_quantized_weights_are_refused(folder: Path) -> None:
     (folder / "model-2.safetensors").unlink()
     (folder / "model.safetensors.index.json").unlink()
     write_weights(folder / "model-1.safetensors", tensors_of(TINY), "I16")
-    with pytest.raises(Unfit, match="is quantized"):
+    with pytest.raises(IncompatibleWeights, match="is quantized"):
         check_folder(folder, "tiny")
 
 
@@ -160,5 +164,5 @@ def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.T
 )
 def test_json_of_another_kind_is_refused(folder: Path, name: str, text: str) -> None:
     (folder / name).write_text(text)
-    with pytest.raises(Unfit, match=f"{name} is not what"):
+    with pytest.raises(IncompatibleWeights, match=f"{name} is not what"):
         check_folder(folder, "tiny")

@@ -10,7 +10,7 @@ from torch import nn
 from elastic_train.diloco.buckets import CandidateWriter, run_stages
 from elastic_train.diloco.flat import FlatFragment
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.hashing import BLOCK_BYTES, device_blocks, host_blocks
 
@@ -30,7 +30,7 @@ def nothing(bucket, start):
 
 @pytest.fixture
 def wire():
-    return Wire(Group(connect_s=1, timeout_s=1))
+    return PeerGroup(Group(connect_s=1, timeout_s=1))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import torch.distributed as dist
 
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.diloco.control import ReplicaBroken
-from elastic_train.diloco.engine import Diverged, ForeignReplica, NonFinite, NoPeerState, SyncFailed
+from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, SyncFailed
 from elastic_train.peer_ckpt.directory import RegistryUnreachable
 from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.data.sources import DataError
@@ -28,7 +28,7 @@ CONNECTION_CLOSED = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer 
         (ReplicaBroken("rank 3 did not answer"), "comm_error"),
         (RegistryUnreachable("replica 1 could not be registered"), "comm_error"),
         (Diverged("this replica's state is diverged"), "diverged"),
-        (ForeignReplica("replica 1 has another config; socket closed"), "diverged"),
+        (IncompatibleReplica("replica 1 has another config; socket closed"), "diverged"),
         (NonFinite("no replica's parameters are finite at step 7"), "non_finite"),
         (dist.DistBackendError("watchdog"), "comm_error"),
         (dist.DistNetworkError("no route"), "comm_error"),

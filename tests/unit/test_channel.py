@@ -24,12 +24,12 @@ from elastic_train.peer_ckpt.channel import (
 )
 from elastic_train.peer_ckpt.client import Donor, Fetched, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.hashing import hash_tensors
-from elastic_train.peer_ckpt.parts import Part
+from elastic_train.peer_ckpt.parts import Chunk
 from elastic_train.peer_ckpt.request import Connection, RequestFailed
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.peer_ckpt.stream import Stream
-from scripts.meddler import Act, Meddler
+from elastic_train.peer_ckpt.stream import ChunkStream
+from scripts.meddler import FaultProxy, NetworkFault
 from tests.programs import running
 from tests.waiting import wait_until
 
@@ -117,10 +117,10 @@ def test_pieces_arrive_in_their_order_and_are_told_of_in_it(sizes: list[int]) ->
 
 def test_a_part_is_cut_where_its_tensors_and_pieces_end() -> None:
     tensors = [torch.zeros(3, dtype=torch.uint8), torch.empty(0), torch.zeros(PIECE_BYTES + 5, dtype=torch.uint8)]
-    sizes = [len(piece) for piece in pieces(tensors, Part(section="a", start=1, stop=PIECE_BYTES + 8))]
+    sizes = [len(piece) for piece in pieces(tensors, Chunk(section="a", start=1, stop=PIECE_BYTES + 8))]
     assert sizes == [2, PIECE_BYTES, 5]
     with pytest.raises(ValueError, match="ends at byte"):
-        pieces(tensors, Part(section="a", start=1, stop=PIECE_BYTES + 9))
+        pieces(tensors, Chunk(section="a", start=1, stop=PIECE_BYTES + 9))
 
 
 def test_nobody_is_waited_for_without_end() -> None:
@@ -203,10 +203,10 @@ def test_a_receiver_that_goes_in_the_middle_leaves_a_sender_that_gives_up() -> N
     given = torch.ones(16 * PIECE_BYTES, dtype=torch.uint8)
     taken = torch.zeros(4 * PIECE_BYTES, dtype=torch.uint8)
     with connected(channels, BRIEF_S) as (donor, joiner), ThreadPoolExecutor(1) as pool:
-        part = Part(section="a", start=0, stop=given.nbytes)
+        part = Chunk(section="a", start=0, stop=given.nbytes)
         sending = pool.submit(donor.send, pieces([given], part), nothing)
         # Four pieces and no more: the rest finds no place.
-        joiner.receive(pieces([taken], Part(section="a", start=0, stop=taken.nbytes)), nothing, lambda piece: None)
+        joiner.receive(pieces([taken], Chunk(section="a", start=0, stop=taken.nbytes)), nothing, lambda piece: None)
         joiner.close()
         with pytest.raises(ChannelBroken, match="the channel broke"):
             sending.result(TIMEOUT_S)
@@ -287,7 +287,7 @@ class World:
         self.servers: dict[int, PeerServer] = {}
         self.snapshots: dict[int, Snapshot] = {}
         self.channels: dict[int, Channels] = {}
-        self.meddlers: list[Meddler] = []
+        self.meddlers: list[FaultProxy] = []
 
     def replica(self, slot: int, channels: Channels | None = None, *, has_channels: bool = True) -> Donor:
         self.channels[slot] = channels or Channels(HOST, CPU)
@@ -303,14 +303,14 @@ class World:
         server.publish(self.snapshots[slot])
         return Donor(slot=slot, incarnation=0, address=server.address)
 
-    def meddled(self, donor: Donor, act: Act, after: int) -> tuple[Donor, Meddler]:
+    def meddled(self, donor: Donor, act: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
         """The same donor behind a network that is bad for what is said on connections."""
-        meddler = Meddler([donor.address], act, after)
+        meddler = FaultProxy([donor.address], act, after)
         self.meddlers.append(meddler)
         return Donor(slot=donor.slot, incarnation=0, address=meddler.address), meddler
 
     def close(self) -> None:
-        ends: list[Meddler | PeerServer] = [*self.meddlers, *self.servers.values()]
+        ends: list[FaultProxy | PeerServer] = [*self.meddlers, *self.servers.values()]
         for end in ends:
             end.close()
         wait_until(lambda: not any(channels.count for channels in self.channels.values()))
@@ -352,7 +352,7 @@ def test_a_state_comes_over_channels_alone(world: World, streams: int) -> None:
 
 
 def test_two_donors_share_the_work(world: World) -> None:
-    first, hold = world.meddled(world.replica(0), Act.STALL, 4000)
+    first, hold = world.meddled(world.replica(0), NetworkFault.STALL, 4000)
     second = world.replica(1)
 
     def progress(received: int, total: int, by_donor: Any) -> None:
@@ -382,7 +382,7 @@ def test_a_donor_that_is_killed_in_the_middle_is_replaced(world: World) -> None:
     with running(DONOR_PROGRAM) as process:
         assert process.stdout is not None
         donor = Donor(slot=0, incarnation=0, address=process.stdout.readline().strip())
-        bad, meddler = world.meddled(donor, Act.STALL, 4000)
+        bad, meddler = world.meddled(donor, NetworkFault.STALL, 4000)
 
         def progress(received: int, total: int, by_donor: Any) -> None:
             if meddler.acted.is_set() and process.poll() is None:
@@ -403,14 +403,14 @@ def test_a_donor_that_is_killed_in_the_middle_is_replaced(world: World) -> None:
 
 
 @pytest.mark.parametrize("after", [0, 300, 1000, 4000])
-@pytest.mark.parametrize("act", [Act.CUT, Act.STALL])
-def test_a_donor_that_says_no_more_is_replaced(world: World, act: Act, after: int) -> None:
+@pytest.mark.parametrize("act", [NetworkFault.CUT, NetworkFault.STALL])
+def test_a_donor_that_says_no_more_is_replaced(world: World, act: NetworkFault, after: int) -> None:
     bad, _ = world.meddled(world.replica(0), act, after)
     assert is_whole(fetch([bad], replace=lambda lost: [world.replica(1)], idle_s=BRIEF_S))
 
 
 def test_memory_that_is_written_anew_is_fetched_elsewhere(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), Act.STALL, 4000)
+    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, 4000)
 
     def progress(received: int, total: int, by_donor: Any) -> None:
         if meddler.acted.is_set() and not world.snapshots[0].is_retired("inner"):
@@ -429,7 +429,7 @@ def test_retiring_waits_for_no_joiner_and_nothing_after_it_counts(world: World) 
     server = PeerServer(HOST, TOKEN, lambda attempt, dead: {}, channels=Channels(HOST, CPU))
     snapshot = Snapshot({"outer_step": STEP}, {"outer": tensors})
     server.publish(snapshot)
-    part = Part(section="outer", start=0, stop=tensors["big"].nbytes)
+    part = Chunk(section="outer", start=0, stop=tensors["big"].nbytes)
     taken = [torch.empty_like(tensors["big"])]
     donor = Donor(slot=0, incarnation=0, address=server.address)
     begun, retired = threading.Event(), threading.Event()
@@ -456,16 +456,16 @@ def test_retiring_waits_for_no_joiner_and_nothing_after_it_counts(world: World) 
             fetching.result(TIMEOUT_S)
 
 
-def target(part: Part) -> str:
+def target(part: Chunk) -> str:
     return f"/part?outer_step={STEP}&section={part.section}&start={part.start}&stop={part.stop}"
 
 
 @contextmanager
-def streaming(donor: Donor, bound_s: float = BOUND_S) -> Iterator[Stream]:
+def streaming(donor: Donor, bound_s: float = BOUND_S) -> Iterator[ChunkStream]:
     """A stream with a channel."""
     with (
         Connection(donor.address, TOKEN) as connection,
-        closing(Stream(connection, float("inf"), f"replica {donor.slot}")) as stream,
+        closing(ChunkStream(connection, float("inf"), f"replica {donor.slot}")) as stream,
     ):
         stream.open_channel("/channel", CPU, bound_s)
         yield stream
@@ -480,12 +480,12 @@ def test_a_part_that_is_refused_is_not_waited_for_and_the_next_comes(world: Worl
         world.snapshots[0].retire("inner")
         with pytest.raises(RequestFailed, match="410 being written anew: inner"):
             stream.fetch(
-                target(Part(section="inner", start=0, stop=100)),
+                target(Chunk(section="inner", start=0, stop=100)),
                 blank(inner(0)),
-                Part(section="inner", start=0, stop=100),
+                Chunk(section="inner", start=0, stop=100),
             )
         taken = blank(outer())
-        part = Part(section="outer", start=0, stop=sum(tensor.nbytes for tensor in taken))
+        part = Chunk(section="outer", start=0, stop=sum(tensor.nbytes for tensor in taken))
         stream.fetch(target(part), taken, part)
         assert stream.by_channel == part.size
     assert all(map(torch.equal, taken, outer().values()))
@@ -499,7 +499,7 @@ def test_a_donor_whose_end_was_idle_for_long_sends_over_the_connection(
     with streaming(world.replica(3)) as stream:
         wait_until(lambda: world.channels[3].count == 0)
         taken = blank(inner(3))
-        part = Part(section="inner", start=0, stop=sum(tensor.nbytes for tensor in taken))
+        part = Chunk(section="inner", start=0, stop=sum(tensor.nbytes for tensor in taken))
         for _ in range(2):
             stream.fetch(target(part), taken, part)
         assert (stream.arrived, stream.by_channel) == (2 * part.size, 0)
@@ -563,7 +563,7 @@ def test_a_request_for_a_channel_that_means_nothing_is_refused(world: World) -> 
 
 
 def test_a_server_that_closes_ends_its_channels(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), Act.STALL, 4000)
+    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, 4000)
 
     def progress(received: int, total: int, by_donor: Any) -> None:
         if meddler.acted.is_set():
@@ -581,7 +581,7 @@ def test_transfers_leave_no_thread_and_no_socket(world: World) -> None:
     before = settled()
     for _ in range(3):
         assert is_whole(fetch(donors))
-    bad, _ = world.meddled(donors[0], Act.CUT, 4000)
+    bad, _ = world.meddled(donors[0], NetworkFault.CUT, 4000)
     assert is_whole(fetch([bad, donors[1]], idle_s=BRIEF_S))
     world.meddlers.pop().close()
     wait_until(lambda: open_things() <= before)

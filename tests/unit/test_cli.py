@@ -9,7 +9,7 @@ import pytest
 from elastic_train.cli import main, training
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.keys import keys, sections
-from elastic_train.orchestrator.end import RunEnd
+from elastic_train.orchestrator.end import RunResult
 
 HEAVY = ("torch", "torchft", "torchtitan", "monarch", "datasets", "tokenizers", "numpy", "rich")
 
@@ -62,7 +62,7 @@ def stand_in(monkeypatch, name: str, **functions: object) -> None:
 class Runs(list):
     """What `run` was called with: config, notes, run_dir, name, resume."""
 
-    end = RunEnd(status="succeeded")
+    end = RunResult(status="succeeded")
 
     def run(self, config, notes, *, name, run_dir, resume, view):
         self.append((config, notes, run_dir, name, resume))
@@ -190,10 +190,10 @@ def test_notes_reach_the_run(call, config, runs, monkeypatch):
 @pytest.mark.parametrize(
     ("end", "code", "last_line"),
     [
-        (RunEnd(status="succeeded"), 0, ""),
-        (RunEnd(status="interrupted"), 130, ""),
-        (RunEnd(status="failed", cause="signal", reason="killed"), 1, "elastic-train: signal: killed\n"),
-        (RunEnd(status="failed", cause="config_error", reason="no"), 2, "elastic-train: config_error: no\n"),
+        (RunResult(status="succeeded"), 0, ""),
+        (RunResult(status="interrupted"), 130, ""),
+        (RunResult(status="failed", cause="signal", reason="killed"), 1, "elastic-train: signal: killed\n"),
+        (RunResult(status="failed", cause="config_error", reason="no"), 2, "elastic-train: config_error: no\n"),
     ],
 )
 def test_the_exit_code_is_the_runs(call, config, runs, end, code, last_line):
@@ -206,7 +206,7 @@ def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch
     def run(*_, view, **__):
         view.fold.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "some/run"})
         view.fold.apply({"t": 1.0, "event": "checkpoint_saved", "outer_step": 1, "path": "p"})
-        return RunEnd(status=status)
+        return RunResult(status=status)
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
     line = "to go on: elastic-train run some/run/config.toml --resume some/run\n"
@@ -216,7 +216,7 @@ def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch
 def test_a_run_has_succeeded_even_if_there_is_no_room_for_a_second_format(call, config, monkeypatch, tmp_path):
     def run(*_, view, **__):
         view.fold.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(tmp_path)})
-        return RunEnd(status="succeeded")
+        return RunResult(status="succeeded")
 
     def export(*_, **__):
         raise EnvironmentProblem("no space left")

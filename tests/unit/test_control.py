@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.orchestrator.control import ControlServer, ask
+from elastic_train.orchestrator.control import ControlServer, send_request
 from elastic_train.orchestrator.runfolder import RunFolder
 
 
@@ -63,8 +63,8 @@ def send(path: Path, data: bytes) -> Any:
 
 
 def test_a_question_is_answered(controller: Controller, tmp_path: Path) -> None:
-    assert ask(tmp_path, {"inject": "kill"}) == {"ok": True, "text": "kill it is"}
-    assert ask(tmp_path, {"inject": "hang"}) == {"ok": True, "text": "hang it is"}
+    assert send_request(tmp_path, {"inject": "kill"}) == {"ok": True, "text": "kill it is"}
+    assert send_request(tmp_path, {"inject": "hang"}) == {"ok": True, "text": "hang it is"}
     assert controller.requests == [{"inject": "kill"}, {"inject": "hang"}]
 
 
@@ -84,14 +84,14 @@ def test_garbage_is_answered_too(controller: Controller, tmp_path: Path, data: b
 
     assert reply["ok"] is False
     assert reply["text"].startswith("the request cannot be understood")
-    assert ask(tmp_path, {"inject": "kill"})["ok"]
+    assert send_request(tmp_path, {"inject": "kill"})["ok"]
 
 
 def test_an_error_in_the_answer_reaches_who_asked(controller: Controller, tmp_path: Path) -> None:
-    reply = ask(tmp_path, {"inject": "bad"})
+    reply = send_request(tmp_path, {"inject": "bad"})
 
     assert (reply["ok"], "the slot is on fire" in reply["text"]) == (False, True)
-    assert ask(tmp_path, {"inject": "kill"})["ok"]
+    assert send_request(tmp_path, {"inject": "kill"})["ok"]
 
 
 def test_only_the_owner_reaches_the_socket(controller: Controller) -> None:
@@ -116,7 +116,7 @@ def test_a_run_folder_may_have_a_longer_path_than_a_socket(controller: Controlle
     run_dir.mkdir()
     RunFolder(run_dir).announce_controller(controller.server.socket)
 
-    assert ask(run_dir, {"inject": "kill"})["ok"]
+    assert send_request(run_dir, {"inject": "kill"})["ok"]
 
 
 def dead_pid() -> int:
@@ -143,4 +143,4 @@ def test_no_living_run(tmp_path: Path, left_behind: str | None) -> None:
         (tmp_path / "controller.json").write_text(text)
 
     with pytest.raises(EnvironmentProblem, match=f"no living run in {tmp_path}"):
-        ask(tmp_path, {"inject": "kill"})
+        send_request(tmp_path, {"inject": "kill"})

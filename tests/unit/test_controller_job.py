@@ -10,12 +10,12 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.config.cluster_schema import SlurmConfig
 from elastic_train.config.schema import SchedulerConfig
-from elastic_train.orchestrator.controller_job import Life, TimeLimit, next_life, queue_again
+from elastic_train.orchestrator.controller_job import JobRun, TimeLimit, next_job_run, queue_again
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
-from elastic_train.replica.durable.folder import Facts, finish
+from elastic_train.replica.durable.folder import CheckpointInfo, finish
 
-FACTS = Facts(step=20, outer_step=1, state_hash="a", whole=True, origin={})
+FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", whole=True, origin={})
 
 
 def lived(folder: Path) -> Path:
@@ -24,7 +24,7 @@ def lived(folder: Path) -> Path:
     return folder
 
 
-def saved(run_dir: Path, facts: Facts = FACTS) -> None:
+def saved(run_dir: Path, facts: CheckpointInfo = FACTS) -> None:
     staging = run_dir / "checkpoint" / "staging"
     staging.mkdir(parents=True)
     finish(staging, facts, keep=0)
@@ -34,16 +34,16 @@ def test_each_life_has_a_folder_and_goes_on_from_the_newest_snapshot(tmp_path: P
     first, given = tmp_path / "run", tmp_path / "given"
     # Made when it was submitted.
     (first / "logs").mkdir(parents=True)
-    assert next_life(first, given, "checkpoint") == Life(run_dir=first, resume=given)
+    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=first, resume=given)
     (first / "events.jsonl").touch()
-    assert next_life(first, given, "checkpoint") == Life(run_dir=tmp_path / "run-2", resume=given)
-    assert next_life(first, None, "checkpoint") == Life(run_dir=tmp_path / "run-2", resume=None)
+    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=given)
+    assert next_job_run(first, None, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=None)
     saved(first)
-    assert next_life(first, given, "checkpoint") == Life(run_dir=tmp_path / "run-2", resume=first)
+    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=first)
     # One that ended before its first snapshot, and one that left nothing but parameters.
     lived(tmp_path / "run-2")
     saved(lived(tmp_path / "run-3"), replace(FACTS, whole=False))
-    assert next_life(first, given, "checkpoint") == Life(run_dir=tmp_path / "run-4", resume=first)
+    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-4", resume=first)
 
 
 @pytest.fixture
@@ -87,13 +87,13 @@ def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) ->
     queued: list[str] = []
     monkeypatch.setattr(slurm_commands, "requeue", queued.append)
     once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
-    life = Life(run_dir=lived(tmp_path / "run"), resume=None)
+    life = JobRun(run_dir=lived(tmp_path / "run"), resume=None)
     assert "there is no snapshot" in queue_again(RunConfig(), life)
     saved(life.run_dir)
     assert "controller_requeue = false" in queue_again(once, life)
     assert queued == []
     assert "is queued again" in queue_again(RunConfig(), life)
-    assert "is queued again" in queue_again(RunConfig(), Life(run_dir=tmp_path / "run-2", resume=life.run_dir))
+    assert "is queued again" in queue_again(RunConfig(), JobRun(run_dir=tmp_path / "run-2", resume=life.run_dir))
     assert queued == ["5", "5"]
 
     def refuse(job: str) -> None:

@@ -19,7 +19,7 @@ from elastic_train.events import LineFile
 from elastic_train.observe.dashboard import audience
 from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app
-from elastic_train.observe.dashboard.board import COMMIT_COLUMNS, Board
+from elastic_train.observe.dashboard.board import COMMIT_COLUMNS, PageState
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.status import as_dict, read_fold
 from elastic_train.timeline import BUCKETS
@@ -115,7 +115,7 @@ def test_who_was_told_the_news_knows_what_a_new_one_is_told(run_dir: Path) -> No
     run_dir.mkdir()
     records = [("events.jsonl", each) for each in walkthrough.events()]
     records += [("metrics.jsonl", each) for each in walkthrough.metrics_records()]
-    board = Board(run_dir, ManualClock(START))
+    board = PageState(run_dir, ManualClock(START))
     known: dict[str, Any] = {"happenings": [], "lanes": {}}
     for name, record in sorted(records, key=lambda each: each[1]["t"]):
         lines = LineFile(run_dir / name)
@@ -314,7 +314,7 @@ def test_prometheus_gets_the_same_figures(run_dir: Path) -> None:
 def test_what_began_with_the_last_event_shows(run_dir: Path) -> None:
     """All replicas may wait for long, and no event comes meanwhile."""
     walkthrough.write(run_dir, upto=12.95)
-    board = Board(run_dir, ManualClock(START + 100.0))
+    board = PageState(run_dir, ManualClock(START + 100.0))
     board.read()
     board.news()
     waits = walkthrough.event(13.1, "wait_started", 1, 0, rank=0, what="the data hub")
@@ -346,7 +346,7 @@ def test_a_folder_that_cannot_be_read_for_a_moment_is_read_on(
     run_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(audience, "_LOOK_S", 0)
-    board = Board(walkthrough.write(run_dir), ManualClock(START))
+    board = PageState(walkthrough.write(run_dir), ManualClock(START))
 
     async def looking() -> None:
         read_again = asyncio.Event()
@@ -358,7 +358,7 @@ def test_a_folder_that_cannot_be_read_for_a_moment_is_read_on(
             read_again.set()
 
         monkeypatch.setattr(board, "read", read)
-        task = asyncio.ensure_future(audience.Audience(board).keep_informed())
+        task = asyncio.ensure_future(audience.Subscribers(board).keep_informed())
         await asyncio.wait_for(read_again.wait(), 60)
         task.cancel()
 

@@ -13,7 +13,7 @@ from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sources import Source
 from elastic_train.replica.data_gate import DataGate, behind_gate
 from elastic_train.replica.rank import Incarnation
-from elastic_train.replica.watch.beacon import Beacon, BeaconReader, Phase
+from elastic_train.replica.watch.beacon import BeaconReader, Heartbeat, Phase
 from elastic_train.store import open_store
 from tests.waiting import wait_until
 
@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Path) -> None:
     store = open_store("127.0.0.1")
     client = dist.TCPStore("127.0.0.1", store.port, is_master=False, timeout=timedelta(seconds=60))
-    beacons = [Beacon(tmp_path / str(rank)) for rank in range(2)]
+    beacons = [Heartbeat(tmp_path / str(rank)) for rank in range(2)]
     hub = Event()
 
     def slow():
@@ -34,7 +34,7 @@ def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Pa
         return sample and sample.phase
 
     for beacon in beacons:
-        beacon.moved(Phase.STEP)
+        beacon.record_progress(Phase.STEP)
     keys = store.num_keys()
     with ThreadPoolExecutor(2) as ranks:
         quick = DataGate(store, 2, beacons[0]).batches([0, 1])
@@ -66,6 +66,6 @@ def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str
         fired=frozenset(),
     )
     own = [1, 2]
-    beacon = Beacon(tmp_path / "beacon")
+    beacon = Heartbeat(tmp_path / "beacon")
     assert (behind_gate(own, incarnation, dist.HashStore(), beacon) is not own) is gated
     beacon.close()

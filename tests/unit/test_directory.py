@@ -4,9 +4,9 @@ from typing import Any
 import pytest
 
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.donor_list import DonorList, ListedDonor
-from elastic_train.peer_ckpt.request import RequestFailed, ask
+from elastic_train.peer_ckpt.request import RequestFailed, request_json
 
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
@@ -22,11 +22,11 @@ def server() -> Iterator[RegistryServer]:
 
 
 @pytest.fixture
-def directory(server: RegistryServer) -> Directory:
-    return Directory(server.url, TOKEN)
+def directory(server: RegistryServer) -> RegistryClient:
+    return RegistryClient(server.url, TOKEN)
 
 
-def hold(directory: Directory, slot: int, outer_step: int, incarnation: int = 0) -> None:
+def hold(directory: RegistryClient, slot: int, outer_step: int, incarnation: int = 0) -> None:
     directory.held(slot, incarnation, outer_step=outer_step, state_hash=HASH, host="a")
 
 
@@ -41,7 +41,7 @@ def successor_of(server: RegistryServer) -> RegistryServer:
     return RegistryServer("127.0.0.1", int(server.url.rpartition(":")[2]), TOKEN)
 
 
-def test_a_joiner_learns_who_has_the_newest_state(directory: Directory) -> None:
+def test_a_joiner_learns_who_has_the_newest_state(directory: RegistryClient) -> None:
     for slot in (0, 1):
         directory.register(slot, 2, RANKS[: slot + 1])
         hold(directory, slot, slot + 4, incarnation=2)
@@ -51,7 +51,7 @@ def test_a_joiner_learns_who_has_the_newest_state(directory: Directory) -> None:
     assert directory.donors(3, 0, "b", at_least=6, count=2) == DonorList()
 
 
-def test_a_joiner_says_whom_it_can_use(directory: Directory) -> None:
+def test_a_joiner_says_whom_it_can_use(directory: RegistryClient) -> None:
     for slot in range(4):
         directory.register(slot, 0, RANKS)
         hold(directory, slot, 4)
@@ -63,7 +63,7 @@ def test_a_joiner_says_whom_it_can_use(directory: Directory) -> None:
     assert replaced.outer_step == 4
 
 
-def test_joiners_are_sent_to_different_donors_until_they_are_done(directory: Directory) -> None:
+def test_joiners_are_sent_to_different_donors_until_they_are_done(directory: RegistryClient) -> None:
     for slot in (0, 1):
         directory.register(slot, 0, RANKS)
         hold(directory, slot, 4)
@@ -73,7 +73,7 @@ def test_joiners_are_sent_to_different_donors_until_they_are_done(directory: Dir
     assert slots(directory.donors(4, 0, "a", at_least=0, count=1)) == [1]
 
 
-def test_the_dead_neither_give_nor_take(directory: Directory) -> None:
+def test_the_dead_neither_give_nor_take(directory: RegistryClient) -> None:
     directory.register(0, 0, RANKS)
     hold(directory, 0, 4)
     directory.ended(0, 0)
@@ -82,7 +82,7 @@ def test_the_dead_neither_give_nor_take(directory: Directory) -> None:
     assert directory.donors(0, 0, "a", at_least=0, count=1) is None
 
 
-def test_nobody_waits_for_a_registry_that_is_away(server: RegistryServer, directory: Directory) -> None:
+def test_nobody_waits_for_a_registry_that_is_away(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 0, RANKS)
     server.close()
     hold(directory, 0, 4)
@@ -91,21 +91,23 @@ def test_nobody_waits_for_a_registry_that_is_away(server: RegistryServer, direct
     assert not directory.retired(2)
 
 
-def test_everybody_learns_of_the_retired_in_one_order(server: RegistryServer, directory: Directory) -> None:
-    other = Directory(server.url, TOKEN)
+def test_everybody_learns_of_the_retired_in_one_order(server: RegistryServer, directory: RegistryClient) -> None:
+    other = RegistryClient(server.url, TOKEN)
     for teller, slot in ((directory, 3), (other, 1), (directory, 3)):
         assert teller.retired(slot)
     assert directory.roll().retired == other.roll().retired == (3, 1)
 
 
-def test_a_registry_that_starts_anew_learns_again_what_is_held(server: RegistryServer, directory: Directory) -> None:
+def test_a_registry_that_starts_anew_learns_again_what_is_held(
+    server: RegistryServer, directory: RegistryClient
+) -> None:
     directory.register(0, 1, RANKS)
     hold(directory, 0, 4, incarnation=1)
     directory.retired(3)
     directory.retired(2)
     with_nothing = successor_of(server)
     try:
-        fresh = Directory(with_nothing.url, TOKEN)
+        fresh = RegistryClient(with_nothing.url, TOKEN)
         assert fresh.donors(1, 0, "a", at_least=0, count=1) == DonorList()
         hold(directory, 0, 5, incarnation=1)
         found = fresh.donors(1, 0, "a", at_least=0, count=1)
@@ -116,12 +118,12 @@ def test_a_registry_that_starts_anew_learns_again_what_is_held(server: RegistryS
         with_nothing.close()
 
 
-def test_the_order_of_the_retired_outlives_the_registry(server: RegistryServer, directory: Directory) -> None:
+def test_the_order_of_the_retired_outlives_the_registry(server: RegistryServer, directory: RegistryClient) -> None:
     directory.retired(3)
     with_nothing = successor_of(server)
     try:
         assert directory.retired(1)
-        assert Directory(with_nothing.url, TOKEN).roll().retired == (3, 1)
+        assert RegistryClient(with_nothing.url, TOKEN).roll().retired == (3, 1)
     finally:
         with_nothing.close()
 
@@ -155,14 +157,14 @@ GOOD_STATE = {"slot": 0, "incarnation": 0, "outer_step": 1, "state_hash": 1, "ho
 )
 def test_what_makes_no_sense_is_refused(server: RegistryServer, target: str, body: Any) -> None:
     with pytest.raises(RequestFailed, match="400"):
-        ask(server.url, target, TOKEN, timeout_s=TIMEOUT_S, body=body)
+        request_json(server.url, target, TOKEN, timeout_s=TIMEOUT_S, body=body)
 
 
 @pytest.mark.parametrize("target", ["/held", "/donors", "/taken", "/retired"])
 def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, target: str) -> None:
     with pytest.raises(RequestFailed, match="401"):
-        ask(server.url, target, "another", timeout_s=TIMEOUT_S, body={**GOOD_WISH, **GOOD_STATE})
-    assert Directory(server.url, TOKEN).roll().retired == ()
+        request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body={**GOOD_WISH, **GOOD_STATE})
+    assert RegistryClient(server.url, TOKEN).roll().retired == ()
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig, load_config
 from elastic_train.doctor import examination, probe
 from elastic_train.doctor.cluster import ask_hosts
-from elastic_train.doctor.examination import Check, Checked, checks_of, examine, without_config
+from elastic_train.doctor.examination import Check, Checked, checks_of, run_checks, without_config
 from elastic_train.doctor.finding import Level, error, ok, warning
 from elastic_train.doctor.probe import Probe, ProbeFailed, look
 from elastic_train.doctor.program import NoAnswer, ask
@@ -87,7 +87,7 @@ def test_a_check_that_fails_is_an_error_line_of_that_check():
         yield ok("so far")
         raise OSError("gone")
 
-    found = examine(
+    found = run_checks(
         [
             Check(name="a", examine=fails),
             Check(name="b", examine=begins_and_fails),
@@ -110,7 +110,7 @@ def test_a_check_that_hangs_is_an_error_line_of_that_check():
         return []
 
     try:
-        found = examine([Check(name="a", examine=hangs), Check(name="b", examine=lambda: [ok("fine")])], bound_s=1.0)
+        found = run_checks([Check(name="a", examine=hangs), Check(name="b", examine=lambda: [ok("fine")])], bound_s=1.0)
     finally:
         let_go.set()
     assert [(each.check, each.finding.level) for each in found] == [("a", Level.ERROR), ("b", Level.OK)]
@@ -125,7 +125,7 @@ def test_libraries_that_end_their_process_are_told_once(monkeypatch, tmp_path):
         raise ProbeFailed("a process that imports the libraries ended with signal 11: it said nothing")
 
     monkeypatch.setattr(examination, "look", fails)
-    found = examine(checks_of(None))
+    found = run_checks(checks_of(None))
     told = [each for each in found if "signal 11" in each.finding.text]
     assert [each.check for each in told] == ["libraries"]
     assert len(asked) == 1

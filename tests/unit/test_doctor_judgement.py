@@ -12,8 +12,8 @@ from packaging.requirements import Requirement
 from elastic_train.config import RunConfig, load_config
 from elastic_train.doctor import capacity, cluster, files, hardware, libraries, machine, network
 from elastic_train.doctor.capacity import HostMemory
-from elastic_train.doctor.cluster import Answer
-from elastic_train.doctor.files import Folder
+from elastic_train.doctor.cluster import SchedulerReply
+from elastic_train.doctor.files import FolderFacts
 from elastic_train.doctor.finding import Finding, Level
 from elastic_train.doctor.hardware import RdmaPort
 from elastic_train.doctor.machine import UNLIMITED, Limits
@@ -285,10 +285,10 @@ class TestCluster:
 
     def test_hosts_are_judged_by_what_they_said(self) -> None:
         answers = [
-            Answer(host="a", version="1"),
-            Answer(host="b", version="2"),
-            Answer(host="c", failure="no answer within 10 s"),
-            Answer(host="d", version="1", skew_s=-7.25),
+            SchedulerReply(host="a", version="1"),
+            SchedulerReply(host="b", version="2"),
+            SchedulerReply(host="c", failure="no answer within 10 s"),
+            SchedulerReply(host="d", version="1", skew_s=-7.25),
         ]
         found = list(cluster.judge_hosts(answers, needs="1"))
         assert levels(found) == [Level.ERROR, Level.ERROR, Level.WARNING, Level.OK]
@@ -299,9 +299,9 @@ class TestCluster:
 
 
 class TestFiles:
-    def folder(self, **facts: Any) -> Folder:
+    def folder(self, **facts: Any) -> FolderFacts:
         usual = {"is_writable": True, "free_bytes": 10**15, "filesystem": "lustre"}
-        return Folder(wanted=Path("/x/outputs"), there=Path("/x"), **{**usual, **facts})
+        return FolderFacts(wanted=Path("/x/outputs"), there=Path("/x"), **{**usual, **facts})
 
     def test_a_folder_on_a_shared_file_system_is_ok(self, make) -> None:
         assert levels(files.judge_folder(self.folder(), large(make))) == [Level.OK]

@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.clock import ManualClock
-from elastic_train.lighthouse.donors import LEASE_S, HeldState, Holder, Leases, Wish, choose
+from elastic_train.lighthouse.donors import LEASE_S, DonorRequest, HeldState, Holder, Leases, choose
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry
 from elastic_train.peer_ckpt.roll import Member, PeerEntry
 
 HOSTS = st.sampled_from(["a", "b"])
 STATES = st.builds(HeldState, outer_step=st.integers(0, 3), state_hash=st.integers(-1, 1))
 WISHES = st.builds(
-    Wish,
+    DonorRequest,
     slot=st.integers(0, 5),
     incarnation=st.just(0),
     host=HOSTS,
@@ -34,8 +34,8 @@ def state(outer_step: int, state_hash: int = 7) -> HeldState:
     return HeldState(outer_step=outer_step, state_hash=state_hash)
 
 
-def wish(slot: int = 9, *, host: str = "z", at_least: int = 0, count: int = 8, incarnation: int = 0) -> Wish:
-    return Wish(slot=slot, incarnation=incarnation, host=host, at_least=at_least, count=count)
+def wish(slot: int = 9, *, host: str = "z", at_least: int = 0, count: int = 8, incarnation: int = 0) -> DonorRequest:
+    return DonorRequest(slot=slot, incarnation=incarnation, host=host, at_least=at_least, count=count)
 
 
 HOLDERS = st.lists(
@@ -51,7 +51,7 @@ HOLDERS = st.lists(
 )
 
 
-def chosen(made: Wish, *holders: Holder) -> list[int]:
+def chosen(made: DonorRequest, *holders: Holder) -> list[int]:
     choice = choose(made, holders)
     return [] if choice is None else [donor.slot for donor in choice.donors]
 
@@ -95,7 +95,9 @@ def test_no_more_are_named_than_can_be_used() -> None:
 
 
 @given(WISHES, HOLDERS, st.randoms(use_true_random=False))
-def test_a_choice_is_as_wished_and_no_matter_of_order(made: Wish, holders: list[Holder], random: Random) -> None:
+def test_a_choice_is_as_wished_and_no_matter_of_order(
+    made: DonorRequest, holders: list[Holder], random: Random
+) -> None:
     choice = choose(made, holders)
     random.shuffle(holders)
     assert choose(made, holders) == choice
@@ -159,7 +161,7 @@ def registry_of(slots: int, clock: ManualClock | None = None) -> Registry:
     return registry
 
 
-def members(registry: Registry, made: Wish) -> list[Member]:
+def members(registry: Registry, made: DonorRequest) -> list[Member]:
     return [(donor.slot, donor.incarnation) for donor in registry.donors(made).donors]
 
 

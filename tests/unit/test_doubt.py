@@ -11,37 +11,37 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.clock import ManualClock
-from elastic_train.diloco.doubt import Answer, Ask, Docket, IllegalWord, Outcome, Word, settle
+from elastic_train.diloco.doubt import Ask, AttemptLog, AttemptReply, AttemptState, IllegalWord, Resolution, resolve
 
 ATTEMPT = "17.3"
 HASH = -(2**63)
 OTHER_HASH = 2**63 - 1
 A, B, C = 0, 1, 2
 
-DOUBT = Answer(word=Word.DOUBT)
-ABORTED = Answer(word=Word.ABORTED)
-NOVOTE = Answer(word=Word.NOVOTE)
-OPEN = Answer(word=Word.OPEN)
-UNKNOWN = Answer(word=Word.UNKNOWN)
-COMMITTED = Answer(word=Word.COMMITTED, candidate=HASH)
+DOUBT = AttemptReply(word=AttemptState.DOUBT)
+ABORTED = AttemptReply(word=AttemptState.ABORTED)
+NOVOTE = AttemptReply(word=AttemptState.NOVOTE)
+OPEN = AttemptReply(word=AttemptState.OPEN)
+UNKNOWN = AttemptReply(word=AttemptState.UNKNOWN)
+COMMITTED = AttemptReply(word=AttemptState.COMMITTED, candidate=HASH)
 
 
-def voted_yes() -> Docket:
-    docket = Docket()
+def voted_yes() -> AttemptLog:
+    docket = AttemptLog()
     docket.open(ATTEMPT)
     return docket
 
 
 def settled(
-    docket: Docket,
+    docket: AttemptLog,
     peers: Collection[int],
     ask: Ask,
     is_dead: Callable[[int], bool] = lambda slot: False,
     bound_s: float = 1.0,
-) -> Outcome:
+) -> Resolution:
     """settle() with time that only its waits move."""
     clock = ManualClock()
-    return settle(
+    return resolve(
         ATTEMPT,
         HASH,
         peers,
@@ -57,11 +57,11 @@ def settled(
 class Script:
     """Peers that say what they are told to, the last of it for ever; and who was asked, with which dead."""
 
-    def __init__(self, **answers: list[Answer | None]) -> None:
+    def __init__(self, **answers: list[AttemptReply | None]) -> None:
         self._answers = {int(slot.removeprefix("r")): says for slot, says in answers.items()}
         self.asked: list[tuple[int, frozenset[int]]] = []
 
-    def __call__(self, slot: int, attempt: str, dead: frozenset[int]) -> Answer | None:
+    def __call__(self, slot: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         assert attempt == ATTEMPT
         self.asked.append((slot, dead))
         says = self._answers[slot]
@@ -78,9 +78,9 @@ def test_a_doubt_is_void_once_a_death_is_known() -> None:
     docket_a.committed(ATTEMPT, HASH)
     docket_b.doubt(ATTEMPT)
     dead: set[int] = set()
-    asked: list[tuple[int, frozenset[int], Word | None]] = []
+    asked: list[tuple[int, frozenset[int], AttemptState | None]] = []
 
-    def ask(slot: int, attempt: str, known_dead: frozenset[int]) -> Answer | None:
+    def ask(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
         answer = docket_b.answer(attempt, known_dead) if slot == B else None
         asked.append((slot, known_dead, answer.word if answer else None))
         if slot == B and not dead:
@@ -88,11 +88,11 @@ def test_a_doubt_is_void_once_a_death_is_known() -> None:
             dead.add(A)
         return answer
 
-    assert settled(docket_c, {A, B}, ask, dead.__contains__) is Outcome.COMMIT
+    assert settled(docket_c, {A, B}, ask, dead.__contains__) is Resolution.COMMIT
     assert asked == [
         (A, frozenset(), None),
-        (B, frozenset(), Word.DOUBT),
-        (B, frozenset({A}), Word.COMMITTED),
+        (B, frozenset(), AttemptState.DOUBT),
+        (B, frozenset({A}), AttemptState.COMMITTED),
     ]
     assert docket_c.answer(ATTEMPT, ()) == COMMITTED
 
@@ -102,13 +102,13 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
     docket_a, docket_b, docket_c = voted_yes(), voted_yes(), voted_yes()
     docket_a.committed(ATTEMPT, HASH)
     dead: set[int] = set()
-    of_c: list[Outcome] = []
+    of_c: list[Resolution] = []
 
-    def c_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> Answer | None:
+    def c_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
         assert slot == B
         return docket_b.answer(attempt, known_dead)
 
-    def b_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> Answer | None:
+    def b_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
         if slot == C:
             return docket_c.answer(attempt, known_dead)
         answer = docket_a.answer(attempt, known_dead)
@@ -116,8 +116,8 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
         of_c.append(settled(docket_c, {A, B}, c_asks, dead.__contains__))
         return answer
 
-    assert settled(docket_b, {A, C}, b_asks, dead.__contains__) is Outcome.ABORT
-    assert of_c == [Outcome.ABORT]
+    assert settled(docket_b, {A, C}, b_asks, dead.__contains__) is Resolution.ABORT
+    assert of_c == [Resolution.ABORT]
 
 
 # ---- what each answer is worth ----
@@ -126,16 +126,16 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
 def test_a_peer_that_committed_my_candidate_commits_me() -> None:
     docket = voted_yes()
 
-    assert settled(docket, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Outcome.COMMIT
+    assert settled(docket, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Resolution.COMMIT
     assert docket.answer(ATTEMPT, ()) == COMMITTED
 
 
 @pytest.mark.parametrize("first", [DOUBT, ABORTED])
-def test_all_in_doubt_or_aborted_abort(first: Answer) -> None:
+def test_all_in_doubt_or_aborted_abort(first: AttemptReply) -> None:
     docket = voted_yes()
     script = Script(r1=[first], r2=[None, OPEN, DOUBT])
 
-    assert settled(docket, {1, 2}, script) is Outcome.ABORT
+    assert settled(docket, {1, 2}, script) is Resolution.ABORT
     assert docket.answer(ATTEMPT, ()) == ABORTED
     assert [slot for slot, _ in script.asked] == [1, 2, 2, 2], "an answer that still counts is not asked for again"
 
@@ -144,7 +144,7 @@ def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
     docket = voted_yes()
     script = Script(r1=[NOVOTE], r2=[None])
 
-    assert settled(docket, {1, 2}, script) is Outcome.ABORT
+    assert settled(docket, {1, 2}, script) is Resolution.ABORT
     assert script.asked == [(1, frozenset())]
     assert docket.answer(ATTEMPT, ()) == ABORTED
 
@@ -152,22 +152,22 @@ def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
 def test_nobody_left_aborts() -> None:
     script = Script()
 
-    assert settled(voted_yes(), {1, 2}, script, lambda slot: True) is Outcome.ABORT
+    assert settled(voted_yes(), {1, 2}, script, lambda slot: True) is Resolution.ABORT
     assert script.asked == []
 
 
-@pytest.mark.parametrize("says", [None, OPEN, UNKNOWN, Answer(word=Word.COMMITTED, candidate=OTHER_HASH)])
-def test_what_settles_nothing_lasts_to_the_bound(says: Answer | None) -> None:
+@pytest.mark.parametrize("says", [None, OPEN, UNKNOWN, AttemptReply(word=AttemptState.COMMITTED, candidate=OTHER_HASH)])
+def test_what_settles_nothing_lasts_to_the_bound(says: AttemptReply | None) -> None:
     docket = voted_yes()
     script = Script(r1=[DOUBT], r2=[says])
 
-    assert settled(docket, {1, 2}, script, bound_s=1.0) is Outcome.UNSETTLED
+    assert settled(docket, {1, 2}, script, bound_s=1.0) is Resolution.UNSETTLED
     assert len(script.asked) > 10
     assert docket.answer(ATTEMPT, ()) == DOUBT
 
 
 def test_a_peer_is_asked_at_least_once_however_short_the_bound() -> None:
-    assert settled(voted_yes(), {1}, Script(r1=[COMMITTED]), bound_s=0.0) is Outcome.COMMIT
+    assert settled(voted_yes(), {1}, Script(r1=[COMMITTED]), bound_s=0.0) is Resolution.COMMIT
 
 
 def test_each_newly_known_death_asks_everybody_again() -> None:
@@ -180,7 +180,7 @@ def test_each_newly_known_death_asks_everybody_again() -> None:
             dead.add(3)
         return slot in dead | {2}
 
-    assert settled(voted_yes(), {1, 2, 3, 4}, script, is_dead) is Outcome.ABORT
+    assert settled(voted_yes(), {1, 2, 3, 4}, script, is_dead) is Resolution.ABORT
     assert [dead for slot, dead in script.asked if slot == 1] == [
         frozenset(),
         frozenset({2}),
@@ -193,8 +193,8 @@ def test_a_renounced_member_is_not_believed_while_it_still_answers() -> None:
     docket = voted_yes()
     docket.answer(ATTEMPT, {1})
 
-    assert settled(docket, {1}, Script(r1=[COMMITTED])) is Outcome.UNSETTLED
-    assert settled(docket, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Outcome.ABORT
+    assert settled(docket, {1}, Script(r1=[COMMITTED])) is Resolution.UNSETTLED
+    assert settled(docket, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Resolution.ABORT
 
 
 def test_a_doubt_about_what_is_settled_is_an_error() -> None:
@@ -209,7 +209,7 @@ def test_a_doubt_about_what_is_settled_is_an_error() -> None:
 
 
 def test_a_docket_answers_what_was_said_last() -> None:
-    docket = Docket()
+    docket = AttemptLog()
     assert docket.answer("1", ()) == UNKNOWN
     docket.open("1")
     assert docket.answer("1", ()) == OPEN
@@ -222,7 +222,7 @@ def test_a_docket_answers_what_was_said_last() -> None:
 @pytest.mark.parametrize("last", ["novote", "aborted", "committed"])
 @pytest.mark.parametrize("then", ["novote", "doubt", "aborted", "committed", "other"])
 def test_a_final_word_stands(last: str, then: str) -> None:
-    says: dict[str, Callable[[Docket], None]] = {
+    says: dict[str, Callable[[AttemptLog], None]] = {
         "novote": lambda docket: docket.novote(ATTEMPT),
         "doubt": lambda docket: docket.doubt(ATTEMPT),
         "aborted": lambda docket: docket.aborted(ATTEMPT),
@@ -250,7 +250,7 @@ def test_who_voted_yes_cannot_take_it_back() -> None:
 
 
 def test_a_promise_binds_for_its_attempt_and_its_members() -> None:
-    docket = Docket()
+    docket = AttemptLog()
     for attempt in ("1", "2"):
         docket.open(attempt)
         docket.doubt(attempt)
@@ -264,7 +264,7 @@ def test_a_promise_binds_for_its_attempt_and_its_members() -> None:
 
 
 def test_a_docket_forgets_the_oldest_attempts() -> None:
-    docket = Docket(keep=2)
+    docket = AttemptLog(keep=2)
     for attempt in ("1", "2", "3"):
         docket.open(attempt)
 
@@ -272,7 +272,7 @@ def test_a_docket_forgets_the_oldest_attempts() -> None:
     with pytest.raises(IllegalWord, match="attempt 1 was never opened, or is forgotten"):
         docket.aborted("1")
     with pytest.raises(ValueError, match="at least one attempt, not 0"):
-        Docket(keep=0)
+        AttemptLog(keep=0)
 
 
 def test_an_attempt_is_opened_once() -> None:
@@ -283,11 +283,11 @@ def test_an_attempt_is_opened_once() -> None:
         docket.open(ATTEMPT)
 
 
-@given(st.sampled_from(Word), st.integers(-(2**63), 2**63 - 1))
-def test_an_answer_survives_its_journey(word: Word, candidate: int) -> None:
-    answer = Answer(word=word, candidate=candidate)
+@given(st.sampled_from(AttemptState), st.integers(-(2**63), 2**63 - 1))
+def test_an_answer_survives_its_journey(word: AttemptState, candidate: int) -> None:
+    answer = AttemptReply(word=word, candidate=candidate)
 
-    assert Answer.from_mapping(answer.as_mapping()) == answer
+    assert AttemptReply.from_mapping(answer.as_mapping()) == answer
 
 
 @pytest.mark.parametrize(
@@ -304,7 +304,7 @@ def test_an_answer_survives_its_journey(word: Word, candidate: int) -> None:
 )
 def test_what_is_no_answer_is_refused(values: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"no answer|is not a valid Word"):
-        Answer.from_mapping(values)
+        AttemptReply.from_mapping(values)
 
 
 # ---- a network of members that die, and messages that get lost ----
@@ -343,13 +343,13 @@ class Member:
     """A member's docket, and the thread that runs its part. Only who holds the baton runs."""
 
     slot: int
-    docket: Docket
+    docket: AttemptLog
     baton: threading.Lock = field(default_factory=threading.Lock)
     thread: threading.Thread | None = None
     clock: ManualClock = field(default_factory=ManualClock)
     alive: bool = True
     yes: bool = False
-    outcome: Outcome | None = None
+    outcome: Resolution | None = None
     by_doubt: bool = False
 
 
@@ -361,7 +361,7 @@ class Network:
         seed: int,
         weather: Weather,
         *,
-        make_docket: type[Docket] = Docket,
+        make_docket: type[AttemptLog] = AttemptLog,
         tell_dead: bool = True,
         cache: bool = False,
     ) -> None:
@@ -419,7 +419,7 @@ class Network:
         try:
             if member.alive:
                 member.outcome = self._attempt(member)
-                if member.outcome is Outcome.UNSETTLED:
+                if member.outcome is Resolution.UNSETTLED:
                     member.alive = False  # It restarts.
         except Killed:
             pass
@@ -427,26 +427,26 @@ class Network:
             member.thread = None
             self._hand_on()
 
-    def _attempt(self, member: Member) -> Outcome:
+    def _attempt(self, member: Member) -> Resolution:
         member.docket.open(ATTEMPT)
         self._pause(member)
         if member is self._refuser:
             member.docket.novote(ATTEMPT)
-            return Outcome.ABORT
+            return Resolution.ABORT
         member.yes = True
         self._pause(member)
         while not all(other.yes for other in self.members) and self._happens(0.9):
             self._pause(member, 1.0)
         if all(other.yes for other in self.members) and self._happens(self._weather.passes):
             member.docket.committed(ATTEMPT, HASH)
-            return Outcome.COMMIT
+            return Resolution.COMMIT
         if self._refuser is not None and self._happens(0.3):
             member.docket.aborted(ATTEMPT)
-            return Outcome.ABORT
+            return Resolution.ABORT
         member.by_doubt = True
-        heard: dict[int, Answer] = {}
+        heard: dict[int, AttemptReply] = {}
 
-        def ask(slot: int, attempt: str, dead: frozenset[int]) -> Answer | None:
+        def ask(slot: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
             if self._cache and slot in heard:
                 return heard[slot]
             self._pause(member)
@@ -460,7 +460,7 @@ class Network:
                 self._pause(member, 1.0)
             if self._happens(self._weather.loss):
                 return None
-            if answer.word is Word.DOUBT:
+            if answer.word is AttemptState.DOUBT:
                 heard[slot] = answer
             return answer
 
@@ -472,7 +472,7 @@ class Network:
             member.clock.advance(seconds)
             self._pause(member)
 
-        return settle(
+        return resolve(
             ATTEMPT,
             HASH,
             [other.slot for other in self.members if other is not member],
@@ -503,26 +503,26 @@ def weather_of(seed: int) -> Weather:
 def ends_apart(network: Network) -> bool:
     """Whether, once it has run, one survivor committed and another aborted."""
     network.run()
-    return {Outcome.COMMIT, Outcome.ABORT} <= {member.outcome for member in network.survivors}
+    return {Resolution.COMMIT, Resolution.ABORT} <= {member.outcome for member in network.survivors}
 
 
 def test_survivors_never_end_apart() -> None:
-    ends: Counter[tuple[Outcome | None, bool]] = Counter()
+    ends: Counter[tuple[Resolution | None, bool]] = Counter()
     for seed in SEEDS:
         network = Network(seed, weather_of(seed))
 
         assert not ends_apart(network), f"seed {seed}"
-        if any(member.outcome is Outcome.COMMIT for member in network.members):
+        if any(member.outcome is Resolution.COMMIT for member in network.members):
             assert all(member.yes for member in network.members), f"seed {seed}"
         for member in network.survivors:
             word = member.docket.answer(ATTEMPT, ()).word
-            assert (word is Word.COMMITTED) == (member.outcome is Outcome.COMMIT), f"seed {seed}"
+            assert (word is AttemptState.COMMITTED) == (member.outcome is Resolution.COMMIT), f"seed {seed}"
         ends.update((member.outcome, member.by_doubt) for member in network.survivors)
 
     # All of it happened often: the runs are not all calm, and not all hopeless.
-    assert ends[Outcome.COMMIT, True] > 300
-    assert ends[Outcome.ABORT, True] > 300
-    assert ends[Outcome.COMMIT, False] > 300
+    assert ends[Resolution.COMMIT, True] > 300
+    assert ends[Resolution.ABORT, True] > 300
+    assert ends[Resolution.COMMIT, False] > 300
 
 
 def test_a_network_that_works_settles_every_doubt() -> None:
@@ -530,10 +530,10 @@ def test_a_network_that_works_settles_every_doubt() -> None:
         network = Network(seed, Weather(deaths=2, death=0.05, novote=0.05, bound_s=60.0))
 
         assert not ends_apart(network), f"seed {seed}"
-        assert Outcome.UNSETTLED not in {member.outcome for member in network.members}, f"seed {seed}"
+        assert Resolution.UNSETTLED not in {member.outcome for member in network.members}, f"seed {seed}"
 
 
-class Credulous(Docket):
+class Credulous(AttemptLog):
     """Gives its promises and does not keep them."""
 
     def accept(self, attempt: str, member: int, candidate: int) -> bool:

@@ -9,12 +9,12 @@ from typing import Any, cast
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog, read_all
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.metrics import RunFold
-from elastic_train.orchestrator.barrier import ColdStart
+from elastic_train.metrics import RunState
+from elastic_train.orchestrator.barrier import StartBarrier
 from elastic_train.orchestrator.drain import Drain
-from elastic_train.orchestrator.generation import Generation
+from elastic_train.orchestrator.generation import RunAttempt
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.durable.folder import DurableSnapshot, Facts
+from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo
 from tests.contexts import context_in
 
 CONFIG = RunConfig()
@@ -54,13 +54,13 @@ class Scene:
     def __init__(
         self, folder: Path, *outer_steps: int, config: RunConfig = CONFIG, began_at: int | None = None
     ) -> None:
-        facts = Facts(step=0, outer_step=began_at or 0, state_hash="", whole=True, origin={})
-        snapshot = None if began_at is None else DurableSnapshot(path=folder, facts=facts)
+        facts = CheckpointInfo(step=0, outer_step=began_at or 0, state_hash="", whole=True, origin={})
+        snapshot = None if began_at is None else Checkpoint(path=folder, facts=facts)
         self.events = folder / "events.jsonl"
         self.run = context_in(
-            folder, config=config, generation=Generation(barrier=ColdStart(len(outer_steps)), snapshot=snapshot)
+            folder, config=config, generation=RunAttempt(barrier=StartBarrier(len(outer_steps)), snapshot=snapshot)
         )
-        self.fold = RunFold()
+        self.fold = RunState()
         self.run.log.subscribe(self.fold.apply)
         self.replicas = [Replica(slot, self.run.log, outer_step) for slot, outer_step in enumerate(outer_steps)]
 

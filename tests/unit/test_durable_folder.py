@@ -8,8 +8,8 @@ import pytest
 
 from elastic_train.replica.durable.folder import (
     MANIFEST,
-    Damaged,
-    Facts,
+    CheckpointInfo,
+    CorruptCheckpoint,
     check,
     clear_stagings,
     finish,
@@ -18,8 +18,10 @@ from elastic_train.replica.durable.folder import (
 )
 
 
-def facts(step: int, *, whole: bool = True) -> Facts:
-    return Facts(step=step, outer_step=step // 10, state_hash="00ff", whole=whole, origin={"model.flavor": "tiny"})
+def facts(step: int, *, whole: bool = True) -> CheckpointInfo:
+    return CheckpointInfo(
+        step=step, outer_step=step // 10, state_hash="00ff", whole=whole, origin={"model.flavor": "tiny"}
+    )
 
 
 def write(folder: Path, step: int, *, slot: int = 0, text: str = "tensors", keep: int = 0, whole: bool = True) -> Path:
@@ -109,7 +111,7 @@ def test_what_is_damaged_is_passed_over_and_its_file_named(damage: str, name: st
     newest = write(tmp_path, 40)
     DAMAGES[damage](newest / name)
 
-    with pytest.raises(Damaged, match=name.replace(".", r"\.")):
+    with pytest.raises(CorruptCheckpoint, match=name.replace(".", r"\.")):
         check(newest)
     found, passed = newest_sound(tmp_path)
     assert found is not None
@@ -122,7 +124,7 @@ def test_a_manifest_that_is_none_is_damage(text: str, tmp_path: Path) -> None:
     path = write(tmp_path, 40)
     (path / MANIFEST).write_text(text)
 
-    with pytest.raises(Damaged, match=MANIFEST):
+    with pytest.raises(CorruptCheckpoint, match=MANIFEST):
         check(path)
 
 
@@ -132,7 +134,7 @@ def test_another_number_in_the_facts_is_seen(tmp_path: Path) -> None:
     content["facts"]["outer_step"] = 3
     (path / MANIFEST).write_text(json.dumps(content))
 
-    with pytest.raises(Damaged, match=MANIFEST):
+    with pytest.raises(CorruptCheckpoint, match=MANIFEST):
         check(path)
 
 

@@ -19,13 +19,13 @@ from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.replica import trainer as training
 from elastic_train.replica.data.position import PositionTable, ShardPosition
 from elastic_train.replica.durable import writer as writing
 from elastic_train.replica.durable.content import parameters, read, whole_state
-from elastic_train.replica.durable.folder import DurableSnapshot, Facts, newest_sound, staging_folder
-from elastic_train.replica.durable.writer import NotWritten, SnapshotWriter
+from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo, newest_sound, staging_folder
+from elastic_train.replica.durable.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.titan.lr import lr_step
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.groups import group_of_one
@@ -89,8 +89,8 @@ class Replica(SimpleNamespace):
         self.dataloader.committed = PositionTable.start(SHARDS).replace({1: ShardPosition(1, 2, 3, self.step, 4, 5, 6)})
 
     @property
-    def facts(self) -> Facts:
-        return Facts(step=self.step, outer_step=self.step, state_hash="00ff", whole=True, origin={})
+    def facts(self) -> CheckpointInfo:
+        return CheckpointInfo(step=self.step, outer_step=self.step, state_hash="00ff", whole=True, origin={})
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -121,20 +121,20 @@ class Told:
     """A writer and what it told."""
 
     def __init__(self, folder: Path, keep: int = 0) -> None:
-        self.saved: list[DurableSnapshot] = []
+        self.saved: list[Checkpoint] = []
         self.failed: list[str] = []
-        self.writer = SnapshotWriter(
+        self.writer = CheckpointWriter(
             folder,
             slot=1,
             incarnation=2,
             keep=keep,
             device=torch.device("cpu"),
-            control=ControlGroup(END_S),
+            control=ReplicaGroup(END_S),
             on_saved=lambda snapshot, duration_s: self.saved.append(snapshot),
             on_failed=self.failed.append,
         )
 
-    def write(self, replica: Any) -> DurableSnapshot:
+    def write(self, replica: Any) -> Checkpoint:
         self.writer.start(whole_state(replica), replica.facts)
         self.writer.wait()
         return self.saved[-1]
@@ -297,7 +297,7 @@ class Saving(SimpleNamespace):
             run_config=RunConfig(),
             beacon=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
             engine=SimpleNamespace(anchor_hash=lambda gather: "00ff"),
-            control=ControlGroup(END_S),
+            control=ReplicaGroup(END_S),
             journal=SimpleNamespace(note=self.notes.append),
             _gathered=None,
             _copied=lambda model_as: ElasticTrainer._copied(self, model_as),  # type: ignore[arg-type]

@@ -22,10 +22,10 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import NonFinite, Sync, SyncFailed, SyncKind, Trained
 from elastic_train.diloco.flat import flatten
-from elastic_train.diloco.peers import Offer, Peers, Transfers
-from elastic_train.diloco.presence import Identity
+from elastic_train.diloco.peers import DonorOffer, Peers, Transfers
+from elastic_train.diloco.presence import EngineSettings
 from elastic_train.diloco.publication import INNER
-from elastic_train.diloco.quorum import Formed, QuorumSeat
+from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry import RegistryServer
@@ -53,7 +53,7 @@ class Lighthouse:
         self._changed = threading.Condition()
         self._expected: frozenset[int] = frozenset()
         self._asked: set[int] = set()
-        self._formed: dict[int, Formed] = {}
+        self._formed: dict[int, Quorum] = {}
         self._numbers = itertools.count(1)
 
     def expect(self, *slots: int) -> None:
@@ -70,7 +70,7 @@ class Lighthouse:
         with self._changed:
             return self._changed.wait_for(lambda: slot in self._formed, timeout_s)
 
-    def take(self, slot: int) -> Formed:
+    def take(self, slot: int) -> Quorum:
         with self._changed:
             return self._formed.pop(slot)
 
@@ -79,12 +79,12 @@ class Lighthouse:
             number, slots = next(self._numbers), sorted(self._expected)
             names = tuple(f"replica_{slot}:x" for slot in slots)
             for rank, slot in enumerate(slots):
-                self._formed[slot] = Formed(key=1000 + number, number=number, replica_ids=names, rank=rank)
+                self._formed[slot] = Quorum(key=1000 + number, number=number, replica_ids=names, rank=rank)
             self._asked -= self._expected
             self._changed.notify_all()
 
 
-class Seat(QuorumSeat):
+class Seat(QuorumRequest):
     """A seat at that Lighthouse. Every quorum has a group of its own."""
 
     def __init__(self, slot: int, lighthouse: Lighthouse, group: Group) -> None:
@@ -104,7 +104,7 @@ class Seat(QuorumSeat):
     def wait(self, timeout_s: float) -> bool:
         return not self._asking or self._lighthouse.answered(self._slot, timeout_s)
 
-    def take(self) -> Formed:
+    def take(self) -> Quorum:
         self._asking = False
         formed = self._lighthouse.take(self._slot)
         place = f"{HOST}:{self._lighthouse.store.port}/{formed.key}"
@@ -150,7 +150,7 @@ class Replica:
         trainee: Any = self
         journal: Any = self.journal
         self.engine = ElasticEngine(
-            Identity(
+            EngineSettings(
                 slot=slot,
                 incarnation=0,
                 host=HOST,
@@ -628,7 +628,7 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
             run.lighthouse.expect(0, 1)
             look, published = behind.engine._adoption.look, threading.Event()
 
-            def look_late(*arguments: Any) -> Offer | None:
+            def look_late(*arguments: Any) -> DonorOffer | None:
                 assert published.wait(TIMEOUT_S)
                 return look(*arguments)
 

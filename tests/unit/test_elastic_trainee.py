@@ -10,8 +10,8 @@ import pytest
 
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.data.position import PositionTable, ShardPosition
-from elastic_train.replica.notice import Leaves, Notice
-from elastic_train.replica.outer.elastic import ElasticTrainee
+from elastic_train.replica.notice import DrainNow, DrainRequest
+from elastic_train.replica.outer.elastic import ElasticAdapter
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.replica.watch.beacon import Phase
 from tests.controls import Alone
@@ -50,16 +50,16 @@ def test_the_sync_gets_somewhere(has_state: bool, phase: Phase) -> None:
     trainer = Trainer()
     trainer.has_state = has_state
 
-    ElasticTrainee(trainer).alive()  # type: ignore[arg-type]
+    ElasticAdapter(trainer).alive()  # type: ignore[arg-type]
 
     assert trainer.phases == [phase]
 
 
 def test_a_wait_for_a_quorum_goes_on_in_its_own_phase_until_the_replica_is_to_leave() -> None:
-    notice = Notice()
+    notice = DrainRequest()
     trainer = Trainer(notice=notice, control=Alone())
-    trainer.leave_if_told = partial(ElasticTrainer.leave_if_told, trainer)  # type: ignore[arg-type]
-    trainee = ElasticTrainee(trainer)  # type: ignore[arg-type]
+    trainer.check_drain = partial(ElasticTrainer.check_drain, trainer)  # type: ignore[arg-type]
+    trainee = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
     trainee.waiting()
     assert trainer.phases == [Phase.QUORUM]
@@ -67,13 +67,13 @@ def test_a_wait_for_a_quorum_goes_on_in_its_own_phase_until_the_replica_is_to_le
     notice.give(3600.0)
     trainee.waiting()
     notice.give(0.0)
-    with pytest.raises(Leaves):
+    with pytest.raises(DrainNow):
         trainee.waiting()
 
 
 def test_another_thread_says_nothing_about_the_main_one() -> None:
     trainer = Trainer()
-    trainee = ElasticTrainee(trainer)  # type: ignore[arg-type]
+    trainee = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
     thread = threading.Thread(target=trainee.alive)
     thread.start()
@@ -112,7 +112,7 @@ def test_who_catches_up_goes_on_counting_what_the_peers_have_not(included: Shard
     peers = START.replace({0: ShardPosition(document=8, samples=8), 1: included})
     snapshot = Snapshot({"extra": {"positions": peers.to_list()}, "retired": [3]}, {})
 
-    ElasticTrainee(Trainer(dataloader=loader)).follow(snapshot, included=True)  # type: ignore[arg-type]
+    ElasticAdapter(Trainer(dataloader=loader)).follow(snapshot, included=True)  # type: ignore[arg-type]
 
     assert loader.committed == peers
     assert loader.retired == [3]

@@ -36,7 +36,7 @@ from elastic_train.replica.data.documents import open_documents
 from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.sources import find_source
 from elastic_train.replica.evaluation import Evaluation, evaluator
-from elastic_train.replica.notice import Notice
+from elastic_train.replica.notice import DrainRequest
 from elastic_train.replica.state import moments
 from elastic_train.replica.titan.translate import translate
 from elastic_train.store import open_store
@@ -114,7 +114,7 @@ class Rank(Trainer):
         self.run_config = config
         self.schedule = OuterSchedule(steps=config.training.steps, sync_every=10)
         self.control = Alone()
-        self.notice = Notice()
+        self.notice = DrainRequest()
         self.incarnation = SimpleNamespace(slot=1)
         self.beacon = SimpleNamespace(during=lambda phase: contextlib.nullcontext())
         self.reads_data = True
@@ -231,7 +231,7 @@ def test_its_time_is_taken_off_the_interval_if_others_would_wait(rank: Rank) -> 
 
 
 def test_one_that_is_to_leave_does_not_evaluate(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank, "notice", Notice())
+    monkeypatch.setattr(rank, "notice", DrainRequest())
     rank.notice.give(60.0)
 
     assert rank.evaluate() == ("outer step 1 was not evaluated: the replica is to leave",)

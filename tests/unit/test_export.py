@@ -23,7 +23,7 @@ from elastic_train.config import CheckpointConfig, ConfigError, EnvironmentProbl
 from elastic_train.config.flavors import SHAPES, Shape
 from elastic_train.replica.data.corpus import BOS, ensure_corpus
 from elastic_train.replica.durable.content import OUTER_ANCHOR
-from elastic_train.replica.durable.folder import Facts, finish
+from elastic_train.replica.durable.folder import CheckpointInfo, finish
 from elastic_train.replica.titan.flavors import model_spec
 from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.replica.weights import export as exporting
@@ -89,7 +89,7 @@ def write(run_dir: Path, state: dict[str, Any], step: int = 20) -> Path:
     """A run's folder with one snapshot."""
     folder = run_dir / "checkpoint"
     dcp.save(state, storage_writer=dcp.FileSystemWriter(folder / "staging"), no_dist=True)
-    facts = Facts(step=step, outer_step=1, state_hash="", whole=False, origin={"model.flavor": "small"})
+    facts = CheckpointInfo(step=step, outer_step=1, state_hash="", whole=False, origin={"model.flavor": "small"})
     (run_dir / "config.toml").write_text(to_toml(RunConfig()))
     copy_tokenizer(ensure_corpus().tokenizer, run_dir / "tokenizer")
     return finish(folder / "staging", facts, keep=0).path

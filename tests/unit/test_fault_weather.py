@@ -5,11 +5,11 @@ from statistics import fmean
 
 import pytest
 
-from scripts.fault_weather import DEATHS, HANGS, HOSTS, OUTSIDE, SUPERVISION, Gust, deal, gusts
+from scripts.fault_weather import DEATHS, HANGS, HOSTS, OUTSIDE, SUPERVISION, FaultEvent, draw_faults, inject_fault
 
 
-def some(seed: int, count: int = 4000) -> list[Gust]:
-    return list(islice(gusts(seed, mtbf_s=15.0, replicas=3, ranks=2), count))
+def some(seed: int, count: int = 4000) -> list[FaultEvent]:
+    return list(islice(draw_faults(seed, mtbf_s=15.0, replicas=3, ranks=2), count))
 
 
 def test_the_same_seed_brings_the_same_faults() -> None:
@@ -25,7 +25,9 @@ def test_shares_of_the_kinds(kinds: tuple[str, ...], share: float) -> None:
 
 
 def test_hosts_are_struck_where_there_are_several() -> None:
-    with_hosts = Counter(gust.kind for gust in islice(gusts(0, mtbf_s=15.0, replicas=3, ranks=1, hosts=True), 4000))
+    with_hosts = Counter(
+        gust.kind for gust in islice(draw_faults(0, mtbf_s=15.0, replicas=3, ranks=1, hosts=True), 4000)
+    )
     assert sum(with_hosts[kind] for kind in SUPERVISION + HOSTS) / 4000 == pytest.approx(0.1, abs=0.03)
     assert all(with_hosts[kind] for kind in SUPERVISION + HOSTS)
 
@@ -37,8 +39,8 @@ def test_the_time_between_faults_and_their_places() -> None:
 
 
 def test_nothing_strikes_where_nothing_runs(tmp_path: Path) -> None:
-    outside = Gust(after_s=0.0, kind=OUTSIDE, replica=1, rank=0)
+    outside = FaultEvent(after_s=0.0, kind=OUTSIDE, replica=1, rank=0)
     other = {"event": "procs_started", "replica": 0, "pids": [1]}
-    assert deal(outside, tmp_path, [other]) == "replica 1 has no processes yet"
-    told = Gust(after_s=0.0, kind="kill", replica=1, rank=0)
-    assert "no living run" in str(deal(told, tmp_path, []))
+    assert inject_fault(outside, tmp_path, [other]) == "replica 1 has no processes yet"
+    told = FaultEvent(after_s=0.0, kind="kill", replica=1, rank=0)
+    assert "no living run" in str(inject_fault(told, tmp_path, []))

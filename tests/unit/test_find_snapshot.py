@@ -15,8 +15,8 @@ from elastic_train.config import (
     TrainingConfig,
 )
 from elastic_train.orchestrator.resume import find_snapshot
-from elastic_train.replica.durable.folder import Facts, finish, staging_folder
-from elastic_train.replica.durable.origin import origin_of
+from elastic_train.replica.durable.folder import CheckpointInfo, finish, staging_folder
+from elastic_train.replica.durable.origin import training_identity
 
 
 def left_by_a_run(
@@ -25,12 +25,12 @@ def left_by_a_run(
     staging = staging_folder(run_dir / "ckpt", 0, 0)
     staging.mkdir(parents=True)
     (staging / "__0_0.distcp").write_text("tensors")
-    facts = Facts(
+    facts = CheckpointInfo(
         step=step,
         outer_step=outer_step,
         state_hash="00ff",
         whole=whole,
-        origin={**origin_of(config()), **(origin or {})},
+        origin={**training_identity(config()), **(origin or {})},
     )
     return finish(staging, facts, keep=0).path
 

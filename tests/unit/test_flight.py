@@ -10,14 +10,21 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.engine import ForeignReplica
+from elastic_train.diloco.engine import IncompatibleReplica
 from elastic_train.diloco.flat import FlatFragment, flatten
-from elastic_train.diloco.flight import Contribution, Flight, Flown, Guarded, NonFiniteMean, Pilot
-from elastic_train.diloco.metadata import Row, Standing
+from elastic_train.diloco.flight import (
+    AttemptResult,
+    AttemptRunner,
+    BackgroundAttempt,
+    Contribution,
+    LiveMemberMissing,
+    NonFiniteMean,
+)
+from elastic_train.diloco.metadata import MemberReport, MemberStatus
 from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.quorum import Formed, QuorumCount, QuorumFailed, QuorumSeat
+from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, Reducer
-from elastic_train.diloco.wire import Wire
+from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.communicator import ExchangeError
 from tests.rows import NEWEST, ROW
 from tests.wires import CPU, Members, members
@@ -29,10 +36,10 @@ TOKENS = (10, 30, 5)
 OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.01)
 
 
-class Seat(QuorumSeat):
+class Seat(QuorumRequest):
     """A request that is answered when the test says so, with a quorum or a failure."""
 
-    def __init__(self, answer: Formed | Exception | None = None) -> None:
+    def __init__(self, answer: Quorum | Exception | None = None) -> None:
         self.here = threading.Event()
         self.waits = threading.Event()
         self._answer = answer
@@ -41,7 +48,7 @@ class Seat(QuorumSeat):
         self.waits.set()
         return self.here.wait(timeout_s)
 
-    def take(self) -> Formed:
+    def take(self) -> Quorum:
         if isinstance(self._answer, Exception):
             raise self._answer
         assert self._answer is not None
@@ -54,7 +61,7 @@ class Member:
     def __init__(
         self,
         rank: int,
-        wire: Wire,
+        wire: PeerGroup,
         *,
         row: dict[str, Any],
         weighting: str = "tokens",
@@ -75,16 +82,16 @@ class Member:
         self.progress = torch.full((2, 4), 10**rank, dtype=torch.int64)
         self.points: list[str] = []
         self.quorums: list[tuple[int, list[int]]] = []
-        self.guard: Callable[[list[Row]], None] = lambda rows: None
+        self.guard: Callable[[list[MemberReport]], None] = lambda rows: None
         self.at_point: Callable[[str], None] = self.points.append
-        self.count = QuorumCount()
+        self.count = QuorumNumbering()
         names = tuple(f"replica_{i}:x" for i in range(wire.world))
-        self.formed = Formed(key=0xAB, number=3, replica_ids=names, rank=rank)
+        self.formed = Quorum(key=0xAB, number=3, replica_ids=names, rank=rank)
         self.seat = Seat(self.formed)
         self.gave_up = False
         self._abort, wire.abort = wire.abort, self._give_up  # type: ignore[method-assign]
         self.feedback = Feedback() if compression != "none" else None
-        self.pilot = Pilot(
+        self.pilot = AttemptRunner(
             quorum=self.seat,
             count=self.count,
             wire=wire,
@@ -105,7 +112,7 @@ class Member:
     def _pass(self, point: str) -> None:
         self.at_point(point)
 
-    def _check(self, rows: list[Row]) -> None:
+    def _check(self, rows: list[MemberReport]) -> None:
         self.guard(rows)
 
     @property
@@ -113,7 +120,7 @@ class Member:
         """Which one this member brings."""
         return self.row.outer_step % len(self.fragments)
 
-    def fly(self, *, stored: bool = False) -> Flown:
+    def run(self, *, stored: bool = False) -> AttemptResult:
         fragment, kept = self.fragments[self.fragment], None
         if stored:
             kept = torch.empty(fragment.numel)
@@ -121,7 +128,7 @@ class Member:
             # The inner steps beside the sync are no part of it.
             self.parameters[self.fragment].data += 9.0
         mine = Contribution(fragment=self.fragment, row=self.row, trained=0, progress=self.progress, stored=kept)
-        return self.pilot.fly(mine, self.feedback)
+        return self.pilot.run(mine, self.feedback)
 
     def agreed(self) -> list[int]:
         """What no attempt may touch: the outer state, and the parameters."""
@@ -141,8 +148,8 @@ class World:
             Member(rank, wire, row=(rows or {}).get(rank, {}), **settings) for rank, wire in enumerate(joined.wires)
         ]
 
-    def fly(self, **how: Any) -> list[Flown]:
-        return self._joined.each(lambda rank: self.members[rank].fly(**how))
+    def run(self, **how: Any) -> list[AttemptResult]:
+        return self._joined.each(lambda rank: self.members[rank].run(**how))
 
     def oracle(self, weights: Sequence[float], fragment: int = NEWEST % 2) -> tuple[torch.Tensor, torch.Tensor]:
         """Anchor and momentum of the candidate, in float64."""
@@ -202,13 +209,13 @@ def test_all_members_compute_the_weighted_step(world: int, weighting: str, store
         shares = [TOKENS[rank] / total if weighting == "tokens" else 1 / world for rank in range(world)]
         expected = quorum.oracle(shares)
 
-        ends = quorum.fly(stored=stored)
+        ends = quorum.run(stored=stored)
         assert not any(member.gave_up for member in quorum.members)
 
     for member, flown in zip(quorum.members, ends, strict=True):
         assert flown.error is None
         assert flown.complete
-        assert flown.standing is Standing.OK
+        assert flown.standing is MemberStatus.OK
         check_candidate(member, expected)
         assert flown.candidate == member.fragments[0].candidate.hash()
         assert [row.slot for row in flown.counted] == list(range(world))
@@ -225,7 +232,7 @@ def test_the_fragment_whose_turn_it_is_becomes_a_candidate(pair: Members, outer_
     expected = quorum.oracle([0.25, 0.75], outer_step % 2)
     before = [member.agreed() for member in quorum.members]
 
-    quorum.fly()
+    quorum.run()
 
     for member in quorum.members:
         check_candidate(member, expected, outer_step % 2)
@@ -243,7 +250,7 @@ def test_the_outer_step_is_that_of_torch(pair: Members, nesterov: bool) -> None:
     deltas = [member.fragments[0].committed.anchor - member.parameters[0].detach() for member in quorum.members]
     parameter.grad = 0.25 * deltas[0] + 0.75 * deltas[1]
 
-    quorum.fly()
+    quorum.run()
     sgd.step()
 
     torch.testing.assert_close(quorum.members[1].fragments[0].candidate.anchor, parameter.detach())
@@ -256,7 +263,7 @@ def test_what_is_compressed_is_the_same_on_all_and_near_the_truth(
     quorum = World(three, compression=compression)
     expected = quorum.oracle(by_tokens(0, 1, 2))
 
-    ends = quorum.fly()
+    ends = quorum.run()
 
     assert len({flown.candidate for flown in ends}) == 1
     for member in quorum.members:
@@ -266,7 +273,7 @@ def test_what_is_compressed_is_the_same_on_all_and_near_the_truth(
 def test_an_attempt_that_is_made_again_comes_to_the_same(pair: Members) -> None:
     quorum = World(pair)
 
-    first, second = quorum.fly(), quorum.fly()
+    first, second = quorum.run(), quorum.run()
 
     assert [flown.candidate for flown in first] == [flown.candidate for flown in second]
 
@@ -276,17 +283,17 @@ def test_who_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members)
     quorum.members[1].row = replace(quorum.members[1].row, weight_tokens=0)
     expected = quorum.oracle(by_tokens(0, 2))
 
-    ends = quorum.fly()
+    ends = quorum.run()
 
     assert len({flown.candidate for flown in ends}) == 1
-    assert ends[1].standing is Standing.OK
+    assert ends[1].standing is MemberStatus.OK
     check_candidate(quorum.members[1], expected)
 
 
 def test_a_fragment_without_parameters_is_synced_all_the_same(pair: Members) -> None:
     quorum = World(pair, sizes=(0, 3))
 
-    ends = quorum.fly()
+    ends = quorum.run()
 
     assert all(flown.complete for flown in ends)
     assert len({flown.candidate for flown in ends}) == 1
@@ -298,7 +305,7 @@ def test_members_are_told_the_quorum_by_the_number_that_never_goes_back(pair: Me
     # One was there before the Lighthouse began to count anew.
     quorum.members[1].count.base = 40
 
-    ends = quorum.fly()
+    ends = quorum.run()
 
     assert [member.quorums for member in quorum.members] == [[(43, [0, 1])]] * 2
     assert [[row.id_base for row in flown.rows] for flown in ends] == [[0, 40]] * 2
@@ -307,13 +314,13 @@ def test_members_are_told_the_quorum_by_the_number_that_never_goes_back(pair: Me
 # -- members that do not count -----------------------------------------------------------------------------------------
 
 
-def check_left_out(quorum: World, left_out: int, standing: Standing, **how: bool) -> None:
+def check_left_out(quorum: World, left_out: int, standing: MemberStatus, **how: bool) -> None:
     """One member does not count: all data goes its way, and that member has nothing of it."""
     others, member = [rank for rank in range(3) if rank != left_out], quorum.members[left_out]
     expected = quorum.oracle(by_tokens(*others))
     before = [fragment.committed.hash() for fragment in member.fragments], member.candidates()
 
-    ends = quorum.fly(**how)
+    ends = quorum.run(**how)
 
     for flown in ends:
         assert flown.error is None
@@ -340,7 +347,7 @@ def test_who_is_behind_passes_on_zeros_for_the_fragment_of_the_others(
     quorum = World(three, {left_out: {"outer_step": NEWEST - 1, "state_hash": 9}}, compression=compression)
     assert quorum.members[left_out].fragment != NEWEST % 2
 
-    check_left_out(quorum, left_out, Standing.BEHIND, stored=stored)
+    check_left_out(quorum, left_out, MemberStatus.BEHIND, stored=stored)
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
@@ -349,17 +356,17 @@ def test_who_is_not_finite_weighs_nothing(three: Members, value: float, compress
     quorum = World(three, {1: {"finite": False}}, compression=compression)
     quorum.members[1].parameters[0].data[3] = value
 
-    check_left_out(quorum, 1, Standing.NON_FINITE)
+    check_left_out(quorum, 1, MemberStatus.NON_FINITE)
 
 
 def test_who_has_diverged_is_not_in_the_average(three: Members) -> None:
-    check_left_out(World(three, {1: {"state_hash": 2}}), 1, Standing.DIVERGED)
+    check_left_out(World(three, {1: {"state_hash": 2}}), 1, MemberStatus.DIVERGED)
 
 
 def test_if_nobody_is_finite_there_is_no_candidate(pair: Members) -> None:
     quorum = World(pair, {rank: {"finite": False} for rank in range(2)})
 
-    ends = quorum.fly()
+    ends = quorum.run()
 
     assert [(flown.complete, flown.candidate, flown.counted) for flown in ends] == [(True, 0, [])] * 2
 
@@ -378,8 +385,8 @@ def test_who_runs_another_config_learns_it_and_the_others_who_it_is(
 
         def act(rank: int) -> str:
             try:
-                flown = quorum.members[rank].fly()
-            except ForeignReplica as error:
+                flown = quorum.members[rank].run()
+            except IncompatibleReplica as error:
                 return f"foreign: {error}"
             assert not flown.complete
             assert flown.candidate == 0
@@ -397,9 +404,9 @@ def test_who_runs_another_config_learns_it_and_the_others_who_it_is(
 
 @pytest.mark.parametrize("guarded", [{0}, {0, 1}])
 def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> None:
-    def refuse(rows: list[Row]) -> None:
+    def refuse(rows: list[MemberReport]) -> None:
         assert [row.slot for row in rows] == [0, 1]
-        raise Guarded("replica 2 lives on")
+        raise LiveMemberMissing("replica 2 lives on")
 
     with members(2) as joined:
         quorum = World(joined)
@@ -407,12 +414,12 @@ def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> 
             quorum.members[rank].guard = refuse
         before = [(member.agreed(), member.candidates()) for member in quorum.members]
 
-        ends = quorum.fly()
+        ends = quorum.run()
         # So that nobody waits for it.
         assert all(member.gave_up for member in quorum.members)
 
     for rank, flown in enumerate(ends):
-        assert isinstance(flown.error, Guarded if rank in guarded else ExchangeError)
+        assert isinstance(flown.error, LiveMemberMissing if rank in guarded else ExchangeError)
         assert not flown.complete
         assert flown.candidate == 0
         assert flown.formed == quorum.members[rank].formed
@@ -432,7 +439,7 @@ def test_an_anchor_that_is_no_number_any_more_fails_the_attempt_of_all(
         quorum.members[1].fragments[0].committed.anchor[2] = value
         before = [member.agreed() for member in quorum.members]
 
-        ends = quorum.fly()
+        ends = quorum.run()
 
     assert [type(flown.error) for flown in ends] == [NonFiniteMean] * world
     assert not any(flown.complete or flown.candidate for flown in ends)
@@ -444,7 +451,7 @@ def test_a_momentum_that_is_no_number_any_more_fails_where_it_is() -> None:
         quorum = World(joined)
         quorum.members[1].fragments[0].committed.momentum[2] = torch.inf
 
-        sound, damaged = quorum.fly()
+        sound, damaged = quorum.run()
 
     assert isinstance(damaged.error, NonFiniteMean)
     assert (sound.error, sound.complete) == (None, True)
@@ -460,7 +467,7 @@ def test_who_stops_in_the_middle_of_the_data_stops_the_others(failing: int) -> N
         quorum.members[failing].at_point = stop
         before = [member.agreed() for member in quorum.members]
 
-        ends = quorum.fly()
+        ends = quorum.run()
 
     assert isinstance(ends[failing].error, OSError)
     assert isinstance(ends[1 - failing].error, ExchangeError)
@@ -473,7 +480,7 @@ def test_a_quorum_that_came_to_nothing_is_the_end_of_the_attempt() -> None:
         quorum = World(joined)
         quorum.members[0].seat._answer = QuorumFailed("the Lighthouse is gone")
 
-        (flown,) = quorum.fly()
+        (flown,) = quorum.run()
 
     assert isinstance(flown.error, QuorumFailed)
     assert (flown.formed, flown.rows, flown.complete) == (None, [], False)
@@ -483,7 +490,7 @@ def test_a_quorum_that_came_to_nothing_is_the_end_of_the_attempt() -> None:
 # -- beside the inner steps --------------------------------------------------------------------------------------------
 
 
-class Line(Wire):
+class Line(PeerGroup):
     """A wire that counts operations which a test says were begun; it can be told how often it was looked at."""
 
     def __init__(self) -> None:
@@ -503,14 +510,14 @@ class Line(Wire):
 def test_an_attempt_is_called_back_while_it_waits() -> None:
     seat, flights = Seat(), []
 
-    def fly() -> Flown:
+    def run() -> AttemptResult:
         flights.append("flown")
-        return Flown()
+        return AttemptResult()
 
-    flight = Flight(seat, Line(), fly)
+    flight = BackgroundAttempt(seat, Line(), fly)
     assert seat.waits.wait(TIMEOUT_S)
 
-    assert flight.recall()
+    assert flight.cancel()
 
     # It ended, so a quorum that comes now is another's to take.
     assert not flight._thread.is_alive()
@@ -520,29 +527,29 @@ def test_an_attempt_is_called_back_while_it_waits() -> None:
 
 
 def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
-    seat, flies, go, end = Seat(), threading.Event(), threading.Event(), Flown()
+    seat, flies, go, end = Seat(), threading.Event(), threading.Event(), AttemptResult()
 
-    def fly() -> Flown:
+    def run() -> AttemptResult:
         flies.set()
         assert go.wait(TIMEOUT_S)
         return end
 
-    flight = Flight(seat, Line(), fly)
+    flight = BackgroundAttempt(seat, Line(), fly)
     seat.here.set()
     assert flies.wait(TIMEOUT_S)
 
-    assert not flight.recall()
+    assert not flight.cancel()
     assert flight.began
     go.set()
-    assert flight.land(lambda: None) is end
-    assert not flight.recall()
+    assert flight.wait(lambda: None) is end
+    assert not flight.cancel()
 
 
 def test_a_flight_takes_the_quorum_that_was_there_before_it() -> None:
-    seat, end = Seat(), Flown()
+    seat, end = Seat(), AttemptResult()
     seat.here.set()
 
-    assert Flight(seat, Line(), lambda: end).land(lambda: None) is end
+    assert BackgroundAttempt(seat, Line(), lambda: end).wait(lambda: None) is end
 
 
 def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> None:
@@ -553,16 +560,16 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
         signs.append(line.begun)
         heard.release()
 
-    def fly() -> Flown:
+    def run() -> AttemptResult:
         for number in range(1, 4):
             line.begun = number
             # The next one begins when this one was noticed.
             while signs[-1:] != [number]:
                 assert heard.acquire(timeout=TIMEOUT_S)
-        return Flown()
+        return AttemptResult()
 
     seat.here.set()
-    Flight(seat, line, fly).land(alive)
+    BackgroundAttempt(seat, line, fly).wait(alive)
 
     assert [number for number in signs if number] == [1, 2, 3]
 
@@ -570,32 +577,32 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
 def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
     seat, line, signs = Seat(), Line(), []
 
-    def fly() -> Flown:
+    def run() -> AttemptResult:
         line.begun = 1
         assert line.looked_often.wait(TIMEOUT_S)
-        return Flown()
+        return AttemptResult()
 
-    flight = Flight(seat, line, fly)
+    flight = BackgroundAttempt(seat, line, fly)
     seat.here.set()
-    flight.land(lambda: signs.append(line.begun))
+    flight.wait(lambda: signs.append(line.begun))
 
     assert line.looks > 5
     # The first look may be from before it hung.
     assert signs in ([1], [0, 1])
 
 
-@pytest.mark.parametrize("error", [ForeignReplica("another model"), SystemExit(3)], ids=["foreign", "exit"])
+@pytest.mark.parametrize("error", [IncompatibleReplica("another model"), SystemExit(3)], ids=["foreign", "exit"])
 def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) -> None:
     seat = Seat()
 
-    def fly() -> Flown:
+    def run() -> AttemptResult:
         raise error
 
-    flight = Flight(seat, Line(), fly)
+    flight = BackgroundAttempt(seat, Line(), fly)
     seat.here.set()
 
     with pytest.raises(type(error)) as raised:
-        flight.land(lambda: None)
+        flight.wait(lambda: None)
     assert raised.value is error
 
 
@@ -605,11 +612,11 @@ def test_a_foreign_replica_learns_it_when_it_lands() -> None:
         for member in quorum.members:
             member.seat.here.set()
 
-        def act(rank: int) -> Flown | None:
+        def act(rank: int) -> AttemptResult | None:
             member = quorum.members[rank]
             try:
-                return Flight(member.seat, member.wire, member.fly).land(lambda: None)
-            except ForeignReplica:
+                return BackgroundAttempt(member.seat, member.wire, member.run).wait(lambda: None)
+            except IncompatibleReplica:
                 return None
 
         home, foreign = joined.each(act)

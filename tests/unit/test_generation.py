@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from elastic_train.orchestrator.barrier import ColdStart
-from elastic_train.orchestrator.generation import Generation, GenerationOver, Plea
+from elastic_train.orchestrator.barrier import StartBarrier
+from elastic_train.orchestrator.generation import RestoreRequest, RunAttempt, RunAttemptEnded
 
 
 async def settle() -> None:
@@ -22,7 +22,7 @@ def play(scenario: Coroutine[Any, Any, None]) -> None:
 
 def test_what_is_waited_for_ends_with_the_generation() -> None:
     async def scenario() -> None:
-        generation, ended = Generation(barrier=ColdStart(1)), asyncio.Event()
+        generation, ended = RunAttempt(barrier=StartBarrier(1)), asyncio.Event()
 
         async def training() -> None:
             try:
@@ -34,7 +34,7 @@ def test_what_is_waited_for_ends_with_the_generation() -> None:
         await settle()
         assert not waiting.done()
         generation.end()
-        with pytest.raises(GenerationOver):
+        with pytest.raises(RunAttemptEnded):
             await waiting
         assert ended.is_set()
 
@@ -43,7 +43,7 @@ def test_what_is_waited_for_ends_with_the_generation() -> None:
 
 def test_what_is_done_counts_even_at_the_end() -> None:
     async def scenario() -> None:
-        generation = Generation(barrier=ColdStart(1))
+        generation = RunAttempt(barrier=StartBarrier(1))
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         done.set_result(7)
         generation.end()
@@ -54,13 +54,13 @@ def test_what_is_done_counts_even_at_the_end() -> None:
 
 def test_the_first_plea_counts() -> None:
     async def scenario() -> None:
-        generation = Generation(barrier=ColdStart(1))
+        generation = RunAttempt(barrier=StartBarrier(1))
         asked = asyncio.ensure_future(generation.asked())
         await settle()
         assert not asked.done()
-        first = Plea(cause="signal", reason="first")
+        first = RestoreRequest(cause="signal", reason="first")
         generation.ask_to_restore(first)
-        generation.ask_to_restore(Plea(cause="hang", reason="second"))
+        generation.ask_to_restore(RestoreRequest(cause="hang", reason="second"))
         assert await asked is first
 
     play(scenario())
@@ -68,7 +68,7 @@ def test_the_first_plea_counts() -> None:
 
 def test_a_joiner_waits_until_somebody_holds_the_state() -> None:
     async def scenario() -> None:
-        generation = Generation(barrier=ColdStart(1))
+        generation = RunAttempt(barrier=StartBarrier(1))
         # Before the release nobody is a joiner.
         await asyncio.wait_for(generation.worth_joining(), 1)
         generation.barrier.give_up(0)

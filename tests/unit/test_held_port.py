@@ -2,13 +2,13 @@ import socket
 
 import pytest
 
-from elastic_train.orchestrator.held_port import HeldPort
+from elastic_train.orchestrator.held_port import ReservedPort
 
 HOST = "127.0.0.1"
 
 
 def test_its_server_can_come_and_go() -> None:
-    held = HeldPort(HOST, 0)
+    held = ReservedPort(HOST, 0)
     try:
         for _ in range(2):
             address = (HOST, held.number)
@@ -23,7 +23,7 @@ def test_its_server_can_come_and_go() -> None:
 
 
 def test_nobody_else_gets_it() -> None:
-    held = HeldPort(HOST, 0)
+    held = ReservedPort(HOST, 0)
     try:
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
             other.bind((HOST, held.number))
@@ -36,6 +36,6 @@ def test_nobody_else_gets_it() -> None:
 
 def test_a_port_at_which_somebody_listens_is_refused() -> None:
     with socket.create_server((HOST, 0)) as server, pytest.raises(OSError, match="in use"):
-        HeldPort(HOST, server.getsockname()[1])
+        ReservedPort(HOST, server.getsockname()[1])
     with pytest.raises(OSError, match="assign requested address"):
-        HeldPort("192.0.2.1", 0)
+        ReservedPort("192.0.2.1", 0)

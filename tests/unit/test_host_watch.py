@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from elastic_train.clock import ManualClock, SystemClock
-from elastic_train.orchestrator.host_watch import HostWatch
+from elastic_train.orchestrator.host_watch import HostMonitor
 
 Hold = Callable[[int], Awaitable[int]]
 
@@ -14,8 +14,8 @@ async def never() -> str:
     raise AssertionError("unreachable")
 
 
-def watch(hold: Hold, broken: Callable[[], Awaitable[str]] = never) -> HostWatch:
-    return HostWatch(hold, broken, timeout_s=0.5, start_s=0.5, clock=SystemClock())
+def watch(hold: Hold, broken: Callable[[], Awaitable[str]] = never) -> HostMonitor:
+    return HostMonitor(hold, broken, timeout_s=0.5, start_s=0.5, clock=SystemClock())
 
 
 def test_each_question_names_the_last_answer() -> None:
@@ -30,7 +30,7 @@ def test_each_question_names_the_last_answer() -> None:
     clock = ManualClock()
 
     async def scene() -> float:
-        watching = HostWatch(hold, never, timeout_s=0.5, start_s=0.5, clock=clock)
+        watching = HostMonitor(hold, never, timeout_s=0.5, start_s=0.5, clock=clock)
         assert "has not answered for" in await watching.lost()
         clock.advance(5.0)
         return watching.heard_at
@@ -45,7 +45,7 @@ def test_one_that_never_answers_is_lost() -> None:
         return last
 
     clock = ManualClock()
-    watching = HostWatch(hold, never, timeout_s=0.5, start_s=0.5, clock=clock)
+    watching = HostMonitor(hold, never, timeout_s=0.5, start_s=0.5, clock=clock)
     assert "has not answered for" in asyncio.run(watching.lost())
     clock.advance(5.0)
     # It may have been started in this moment, and goes on from then.

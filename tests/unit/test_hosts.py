@@ -1,6 +1,6 @@
 """Which host is given next."""
 
-from elastic_train.orchestrator.scheduler.hosts import Hosts, Place
+from elastic_train.orchestrator.scheduler.hosts import Hosts, HostShare
 
 
 def places(hosts: Hosts, number: int, now: float = 0.0, count: int = 1) -> list[str]:
@@ -16,7 +16,7 @@ def test_hosts_are_shared_out_evenly_until_everything_is_taken() -> None:
 def test_what_is_given_back_is_given_again() -> None:
     hosts = Hosts(["a", "b"], replicas_per_host=1, cool_down_s=60.0)
     assert places(hosts, 2) == ["a0", "b0"]
-    hosts.give_back(Place(host="a", position=0), failed=False, now=1.0)
+    hosts.give_back(HostShare(host="a", position=0), failed=False, now=1.0)
     assert places(hosts, 2, now=1.0) == ["a0", "-"]
 
 
@@ -43,7 +43,7 @@ def test_a_failure_is_forgotten_in_time() -> None:
 def test_a_replica_of_several_hosts_gets_different_ones_or_waits() -> None:
     hosts = Hosts(["a", "b", "c"], replicas_per_host=1, cool_down_s=60.0)
     assert places(hosts, 2, count=2) == ["a0 b0", "-"]
-    hosts.give_back(Place(host="b", position=0), failed=True, now=1.0)
+    hosts.give_back(HostShare(host="b", position=0), failed=True, now=1.0)
     assert places(hosts, 2, now=2.0, count=2) == ["c0 b0", "-"]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from elastic_train.orchestrator.interruption import Interruption
+from elastic_train.orchestrator.interruption import ShutdownSignals
 
 END_S = 20
 
@@ -24,7 +24,7 @@ def handlers() -> Iterator[None]:
 @pytest.mark.parametrize(("first", "second"), [(signal.SIGINT, signal.SIGTERM), (signal.SIGTERM, signal.SIGTERM)])
 def test_signals_in_a_row(first: signal.Signals, second: signal.Signals) -> None:
     async def play() -> None:
-        interruption = Interruption()
+        interruption = ShutdownSignals()
         interruption.listen()
         os.kill(os.getpid(), first)
         await asyncio.wait_for(interruption.asked(), END_S)

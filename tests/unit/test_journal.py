@@ -8,10 +8,10 @@ import torch
 
 from elastic_train.clock import ManualClock
 from elastic_train.diloco.engine import Sync, SyncKind
-from elastic_train.diloco.trainee import Source
+from elastic_train.diloco.trainee import StateSource
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
-from elastic_train.replica.journal import Journal
+from elastic_train.replica.journal import SyncEvents
 from elastic_train.vocabulary import EVENTS
 
 NOW = 1000.5
@@ -49,7 +49,7 @@ class Book:
     def __init__(self, folder: Path, rank: int = 0, others: Sequence[Sequence[int]] = ()) -> None:
         self._path = folder / "events.jsonl"
         self.events_writer = EventWriter(self._path, ManualClock(NOW), replica=2, incarnation=1)
-        self.journal = Journal(self.events_writer, Control(rank, others))  # type: ignore[arg-type]
+        self.journal = SyncEvents(self.events_writer, Control(rank, others))  # type: ignore[arg-type]
 
     def events(self) -> list[dict[str, Any]]:
         """What was written, without what stands in every event."""
@@ -58,7 +58,7 @@ class Book:
         return [{key: value for key, value in record.items() if key not in STEADY} for record in records]
 
 
-Act = Callable[[Journal], None]
+Act = Callable[[SyncEvents], None]
 
 WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
     "quorum": (
@@ -199,7 +199,7 @@ def test_a_heal_is_that_of_all_ranks(tmp_path: Path) -> None:
 def test_a_heal_from_memory_names_who_confirmed_it(tmp_path: Path) -> None:
     book = Book(tmp_path, others=[[1, 0, 20, 3, 2, 1, 0, *[0] * 30]])
 
-    book.journal.heal_finished(1, {1: 0}, 5, 0.01, 2, Source.MEMORY)
+    book.journal.heal_finished(1, {1: 0}, 5, 0.01, 2, StateSource.MEMORY)
 
     assert book.events() == [
         {
@@ -226,7 +226,7 @@ def test_another_rank_has_its_part_in_a_heal(tmp_path: Path) -> None:
             return super().gather(row)
 
     book = Book(tmp_path)
-    journal = Journal(book.events_writer, Listening(1, [[0] * 37]))  # type: ignore[arg-type]
+    journal = SyncEvents(book.events_writer, Listening(1, [[0] * 37]))  # type: ignore[arg-type]
 
     journal.heal_finished(1, {1: 100}, 5, 0.9, -7)
 

@@ -6,7 +6,7 @@ import pytest
 
 from elastic_train.config import RunConfig, load_config
 from elastic_train.config.flavors import SHAPES
-from elastic_train.diloco.outer import advice
+from elastic_train.diloco.outer import outer_lr_hint
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.planning.parameters import total
 from elastic_train.planning.plan import RunPlan, plan_of
@@ -62,7 +62,7 @@ def test_it_fits_the_accelerators_with_room_to_spare(name):
 @pytest.mark.parametrize("name", CLUSTERS)
 def test_its_outer_rate_is_the_advised_one(name):
     config, _ = planned(name)
-    assert advice(config.diloco.outer_lr, config.orchestrator.replicas) is None
+    assert outer_lr_hint(config.diloco.outer_lr, config.orchestrator.replicas) is None
 
 
 @pytest.mark.parametrize("name", CLUSTERS)

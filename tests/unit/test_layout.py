@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.peer_ckpt.layout import LENGTH_BYTES, Layout, LayoutError, Place
+from elastic_train.peer_ckpt.layout import LENGTH_BYTES, Layout, LayoutError, TensorSpec
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 DTYPES = [torch.bool, torch.uint8, torch.int64, torch.bfloat16, torch.float32, torch.float8_e4m3fn]
@@ -52,7 +52,7 @@ def described(metadata: object = None, **entries: object) -> bytes:
 
 
 def test_a_tensor_has_its_place() -> None:
-    place = Place(section="a", name="w", dtype=torch.float32, shape=(2, 3))
+    place = TensorSpec(section="a", name="w", dtype=torch.float32, shape=(2, 3))
     assert Layout.decode(described(a__w=PLACE)).places == (place,)
 
 

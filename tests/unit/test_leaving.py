@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
-from elastic_train.replica.notice import Notice
+from elastic_train.replica.notice import DrainRequest
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.controls import Alone
 
 
 def trainer(sync: Sync, *, told: bool) -> Any:
     """A trainer at the end of an interval."""
-    notice = Notice()
+    notice = DrainRequest()
     if told:
         notice.give(60.0)
     engine = SimpleNamespace(due=True, sync=lambda: sync)

@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.flat import flatten
-from elastic_train.diloco.ledger import Ledger
+from elastic_train.diloco.ledger import CommittedState
 from elastic_train.diloco.publication import OUTER
-from elastic_train.diloco.quorum import Formed
+from elastic_train.diloco.quorum import Quorum
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.controls import Alone, each, together
@@ -19,13 +19,13 @@ from tests.controls import Alone, each, together
 MEMBERS = [(0, 3), (2, 0)]
 
 
-def ledger_of(*sizes: int, control: ControlGroup | None = None, first: float = 0.0) -> Ledger:
+def ledger_of(*sizes: int, control: ReplicaGroup | None = None, first: float = 0.0) -> CommittedState:
     """Of fragments of those sizes, whose numbers count up."""
     modules = [nn.ParameterList([nn.Parameter(torch.arange(float(size)) + first)]) for size in sizes]
-    return Ledger(flatten(modules, device=torch.device("cpu"), pin_memory=False), control or Alone())
+    return CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), control or Alone())
 
 
-def commit(ledger: Ledger, outer_step: int, fragment: int, value: float) -> int:
+def commit(ledger: CommittedState, outer_step: int, fragment: int, value: float) -> int:
     """An outer step whose candidate is ``value`` throughout; the hash of it."""
     candidate = ledger.fragments[fragment].candidate
     candidate.anchor.fill_(value)
@@ -36,7 +36,7 @@ def commit(ledger: Ledger, outer_step: int, fragment: int, value: float) -> int:
     return state_hash
 
 
-def shown(ledger: Ledger, outer_step: int, **header: Any) -> Snapshot:
+def shown(ledger: CommittedState, outer_step: int, **header: Any) -> Snapshot:
     """What a peer gets of it."""
     outer: dict[str, torch.Tensor] = {}
     for index, fragment in enumerate(ledger.fragments):
@@ -131,7 +131,7 @@ def test_a_candidate_that_is_being_computed_is_no_damage() -> None:
 
 def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
     donor, joiner = ledger_of(3, 2), ledger_of(3, 2, first=50.0)
-    donor.count.see(Formed(key=1, number=6, replica_ids=("a", "b"), rank=0))
+    donor.count.see(Quorum(key=1, number=6, replica_ids=("a", "b"), rank=0))
     donor.count.agree([40])
     for step in range(1, 4):
         commit(donor, step, step % 2, float(step))
@@ -168,7 +168,7 @@ def test_the_header_names_the_state_and_its_outer_step() -> None:
 def test_fragments_that_are_carried_keep_what_they_have_learned(carried: set[int]) -> None:
     parameters = [nn.Parameter(torch.arange(float(size))) for size in (3, 2)]
     modules = [nn.ParameterList([parameter]) for parameter in parameters]
-    ledger = Ledger(flatten(modules, device=torch.device("cpu"), pin_memory=False), Alone())
+    ledger = CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), Alone())
     donor = ledger_of(3, 2, first=8.0)
     for parameter in parameters:
         parameter.data += 0.5

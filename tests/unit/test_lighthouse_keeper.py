@@ -14,10 +14,10 @@ from elastic_train.events import Record, read_all
 from elastic_train.lighthouse.actor import Listening, Ports
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.orchestrator import lighthouse_keeper
-from elastic_train.orchestrator.end import RunEnd
-from elastic_train.orchestrator.lighthouse_keeper import LighthouseKeeper
-from elastic_train.peer_ckpt.directory import Directory
-from elastic_train.peer_ckpt.roll import Roll
+from elastic_train.orchestrator.end import RunResult
+from elastic_train.orchestrator.lighthouse_keeper import LighthouseSupervisor
+from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.peer_ckpt.roll import Membership
 from elastic_train.replica.watch.process_end import ProcessEnd
 from tests.contexts import context_in
 
@@ -36,7 +36,7 @@ class Life:
         self.over: asyncio.Future[ProcessEnd] = asyncio.get_running_loop().create_future()
         self.killed = self.stopped = False
 
-    async def start(self, ports: Ports, roll: Roll) -> Listening:
+    async def start(self, ports: Ports, roll: Membership) -> Listening:
         self._world.started.append((ports, roll))
         if self.number in self._world.fails:
             raise EnvironmentProblem("it cannot listen")
@@ -76,11 +76,11 @@ class World:
             clock=self.clock,
             generation=None,
         )
-        self.started: list[tuple[Ports, Roll]] = []
+        self.started: list[tuple[Ports, Membership]] = []
         self.lives: list[Life] = []
         self.fails: set[int] = set()
         self.answers = True
-        self.keeper = LighthouseKeeper(self.run, make=self._make)
+        self.keeper = LighthouseSupervisor(self.run, make=self._make)
 
     def _make(self, number: int) -> Life:
         self.lives.append(Life(self, number))
@@ -90,7 +90,7 @@ class World:
         return [event for event in read_all(self.events) if event["event"] in names]
 
     @contextlib.asynccontextmanager
-    async def kept(self) -> AsyncIterator[asyncio.Task[RunEnd]]:
+    async def kept(self) -> AsyncIterator[asyncio.Task[RunResult]]:
         """While it lasts the keeper is at work."""
         await self.keeper.start()
         keeping = asyncio.ensure_future(self.keeper.keep())
@@ -109,7 +109,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Worl
     def make(**settings: Any) -> World:
         made = World(tmp_path, **settings)
         monkeypatch.setattr(lighthouse_keeper, "_PROBE_S", 0.01)
-        monkeypatch.setattr(lighthouse_keeper, "answers", lambda address, timeout_s: made.answers)
+        monkeypatch.setattr(lighthouse_keeper, "is_responding", lambda address, timeout_s: made.answers)
         return made
 
     return make
@@ -135,7 +135,7 @@ def test_what_was_killed_is_started_again_at_its_address(world: Callable[..., Wo
             first, second = (ports for ports, _ in world.started)
             assert first == second
             assert 0 not in (first.lighthouse, first.registry)
-            assert Directory(registry, world.run.token).refresh()
+            assert RegistryClient(registry, world.run.token).refresh()
         told = world.told("lighthouse_started", "lighthouse_lost")
         assert [event["event"] for event in told] == ["lighthouse_started", "lighthouse_lost", "lighthouse_started"]
         assert (told[1]["cause"], told[1]["signal"], told[1]["error"]) == ("signal", "SIGKILL", "killed by SIGKILL")
@@ -149,7 +149,7 @@ def test_what_was_killed_is_started_again_at_its_address(world: Callable[..., Wo
 def test_what_the_registry_knew_is_what_its_successor_knows(world: Callable[..., World]) -> None:
     async def scene(world: World) -> None:
         async with world.kept():
-            replica = Directory(world.run.registry, world.run.token)
+            replica = RegistryClient(world.run.registry, world.run.token)
             replica.register(0, 4, ["http://a:1"])
             replica.ended(1, 2)
             for slot in (3, 1):
@@ -160,7 +160,7 @@ def test_what_the_registry_knew_is_what_its_successor_knows(world: Callable[...,
             await until(lives_begun(world, 2))
             assert world.started[1][1] == known
             assert known.retired == (3, 1)
-            newcomer = Directory(world.run.registry, world.run.token)
+            newcomer = RegistryClient(world.run.registry, world.run.token)
             assert newcomer.roll() == known
             assert newcomer.is_dead(1, 2)
             assert not newcomer.is_dead(0, 4)
@@ -177,7 +177,7 @@ def test_losses_in_a_row_end_the_run(world: Callable[..., World], external: bool
                 world.lives[number].end(KILLED)
             end = await keeping
         what = "the registry of the replicas" if external else "the Lighthouse"
-        assert end == RunEnd(
+        assert end == RunResult(
             status="failed", cause="signal", reason=f"{what} is lost 3 times in a row: killed by SIGKILL"
         )
         assert len(world.told("lighthouse_lost")) == 3
@@ -259,7 +259,7 @@ def test_a_controller_that_was_stopped_itself_asks_again_first(world: Callable[.
                 return len(asked) != 2
 
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(lighthouse_keeper, "answers", ask)
+                patch.setattr(lighthouse_keeper, "is_responding", ask)
                 await until(lambda: len(asked) > 8)
             assert world.told("lighthouse_lost") == []
 

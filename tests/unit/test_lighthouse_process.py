@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from elastic_train.lighthouse.probe import answers
+from elastic_train.lighthouse.probe import is_responding
 from tests.programs import finished
 from tests.waiting import wait_until
 
@@ -37,20 +37,20 @@ def test_one_that_serves_answers_and_one_that_is_stopped_does_not(
     lighthouse: tuple[subprocess.Popen[str], str],
 ) -> None:
     process, address = lighthouse
-    assert answers(address, PATIENCE_S)
+    assert is_responding(address, PATIENCE_S)
     process.send_signal(signal.SIGSTOP)
     # One thread after the other stops, and the one that answers may not be the first.
-    wait_until(lambda: not answers(address, 0.5))
-    assert not answers(address, 0.5)
+    wait_until(lambda: not is_responding(address, 0.5))
+    assert not is_responding(address, 0.5)
     process.send_signal(signal.SIGCONT)
-    assert answers(address, PATIENCE_S)
+    assert is_responding(address, PATIENCE_S)
 
 
 def test_nobody_and_somebody_else_do_not_answer() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"http://127.0.0.1:{server.getsockname()[1]}"
-        assert not answers(address, 0.2)
-    assert not answers(address, PATIENCE_S)
+        assert not is_responding(address, 0.2)
+    assert not is_responding(address, PATIENCE_S)
 
 
 def test_what_is_loaded_is_what_the_rest_of_torchft_uses() -> None:

@@ -239,7 +239,7 @@ def test_every_event_can_be_told() -> None:
     for name in words.TOLD:
         each = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
         fold.apply(each)
-        assert (words.happening(each, fold) is None) == (name in untold), name
+        assert (words.event_message(each, fold) is None) == (name in untold), name
 
 
 def test_progress_of_the_preparation_takes_one_line() -> None:

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from elastic_train.diloco.control import Word
+from elastic_train.diloco.control import Broadcast
 from elastic_train.diloco.engine import SyncFailed
-from elastic_train.diloco.lookout import Lookout, Watch
+from elastic_train.diloco.lookout import PeerPoller, QuorumWaiter
 from elastic_train.diloco.peers import PeerState
-from elastic_train.diloco.quorum import QuorumSeat
+from elastic_train.diloco.quorum import QuorumRequest
 from tests.controls import Alone
 from tests.waiting import wait_until
 
@@ -40,7 +40,7 @@ def test_a_watch_keeps_what_it_found(caplog: pytest.LogCaptureFixture) -> None:
         return seen
 
     with caplog.at_level(logging.ERROR):
-        watch = Watch(look, 0.001)
+        watch = PeerPoller(look, 0.001)
         assert over.wait(TIMEOUT_S)
         watch.stop()
 
@@ -49,7 +49,7 @@ def test_a_watch_keeps_what_it_found(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_a_watch_that_was_stopped_ends() -> None:
-    watch = Watch(lambda: None, 0.001)
+    watch = PeerPoller(lambda: None, 0.001)
 
     watch.stop()
 
@@ -57,7 +57,7 @@ def test_a_watch_that_was_stopped_ends() -> None:
 
 
 def test_the_first_look_is_not_at_once() -> None:
-    watch = Watch(lambda: AHEAD, 3600.0)
+    watch = PeerPoller(lambda: AHEAD, 3600.0)
 
     watch.stop()
     wait_until(lambda: not watch._thread.is_alive())
@@ -72,13 +72,13 @@ class Led(Alone):
         super().__init__()
         self.rank, self._words = 1, list(words)
 
-    def word(self, row: Any) -> Word:
+    def broadcast(self, row: Any) -> Broadcast:
         import torch
 
-        return Word(torch.tensor(self._words.pop(0)), None)
+        return Broadcast(torch.tensor(self._words.pop(0)), None)
 
 
-class Seat(QuorumSeat):
+class Seat(QuorumRequest):
     """A request that is answered when the test says so."""
 
     def __init__(self, *answers: bool) -> None:
@@ -93,11 +93,11 @@ class Seat(QuorumSeat):
 
 
 def test_a_quorum_ends_the_wait() -> None:
-    lookout = Lookout(Alone(), lambda: None)
+    lookout = QuorumWaiter(Alone(), lambda: None)
 
     assert lookout.wait(Seat(False, False, True), 4, soon()) is None
-    assert lookout.glance(Seat(False), 4) == (False, None)
-    assert lookout.glance(Seat(True), 4) == (True, None)
+    assert lookout.poll(Seat(False), 4) == (False, None)
+    assert lookout.poll(Seat(True), 4) == (True, None)
 
 
 @pytest.mark.parametrize(
@@ -108,31 +108,31 @@ def test_a_quorum_ends_the_wait() -> None:
 def test_a_rank_that_waits_shows_that_it_does(control: Alone, seat: Seat) -> None:
     turns: list[bool] = []
 
-    assert Lookout(control, lambda: None, lambda: turns.append(True)).wait(seat, 4, soon()) is None
+    assert QuorumWaiter(control, lambda: None, lambda: turns.append(True)).wait(seat, 4, soon()) is None
 
     assert len(turns) == 2
 
 
 def test_a_peer_that_is_ahead_ends_the_wait() -> None:
-    lookout = Lookout(Alone(), lambda: AHEAD)
+    lookout = QuorumWaiter(Alone(), lambda: AHEAD)
     lookout.start(0.001)
 
     assert lookout.wait(Seat(False), 4, soon()) == AHEAD
-    assert lookout.glance(Seat(False), 4) == (False, AHEAD)
+    assert lookout.poll(Seat(False), 4) == (False, AHEAD)
     # By now this replica is there itself.
-    assert lookout.glance(Seat(False), 5) == (False, None)
+    assert lookout.poll(Seat(False), 5) == (False, None)
     lookout.stop()
-    assert lookout.glance(Seat(False), 4) == (False, None)
+    assert lookout.poll(Seat(False), 4) == (False, None)
 
 
 def test_the_wait_has_a_bound() -> None:
     with pytest.raises(SyncFailed, match=r"no quorum within diloco\.quorum_timeout_s"):
-        Lookout(Alone(), lambda: None).wait(Seat(False), 4, time.monotonic() - 1)
+        QuorumWaiter(Alone(), lambda: None).wait(Seat(False), 4, time.monotonic() - 1)
 
 
 def test_the_other_ranks_go_by_rank_0() -> None:
     seat = Seat(True)
 
-    assert Lookout(Led([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(seat, 4, soon()) is None
-    assert Lookout(Led([2, *AHEAD.to_ints()]), lambda: None).wait(seat, 4, soon()) == AHEAD
-    assert Lookout(Led([0, *AHEAD.to_ints()]), lambda: None).glance(seat, 4) == (False, AHEAD)
+    assert QuorumWaiter(Led([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(seat, 4, soon()) is None
+    assert QuorumWaiter(Led([2, *AHEAD.to_ints()]), lambda: None).wait(seat, 4, soon()) == AHEAD
+    assert QuorumWaiter(Led([0, *AHEAD.to_ints()]), lambda: None).poll(seat, 4) == (False, AHEAD)

@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.replica.meeting import tell_of_others
+from elastic_train.replica.meeting import set_torchrun_env
 from elastic_train.replica.rank import Incarnation
 
 PROGRAM = """
 import os
 import torch.distributed as dist
-from elastic_train.replica.meeting import expect_store
+from elastic_train.replica.meeting import use_agent_store
 from elastic_train.store import open_store
 
 store = open_store("127.0.0.1")
-expect_store()
+use_agent_store()
 os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(store.port))
 # Somebody else has the port, as far as whoever would open it is concerned.
 dist.init_process_group("gloo")
@@ -45,7 +45,7 @@ def test_a_rank_on_another_host_knows_its_place_as_by_torchrun(monkeypatch: pyte
         part=1,
         fired=frozenset(),
     )
-    tell_of_others(incarnation, 4, 1234)
+    set_torchrun_env(incarnation, 4, 1234)
     assert os.environ == {
         "MASTER_ADDR": "10.0.0.1",
         "MASTER_PORT": "1234",

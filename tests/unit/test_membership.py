@@ -14,9 +14,9 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
-from elastic_train.diloco.quorum import Formed, QuorumSeat
+from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.exchange.group import Group
-from elastic_train.replica.membership import Seat, make_group, make_manager, slot_of
+from elastic_train.replica.membership import ManagerAddress, make_group, make_manager, slot_of
 from elastic_train.replica.rank import Incarnation
 from tests.outer import HOST, OUTER, lighthouse
 from tests.programs import running
@@ -53,12 +53,12 @@ def test_a_manager_listens_at_its_hosts_address_alone() -> None:
 # -- ids ---------------------------------------------------------------------------------------------------------------
 
 
-def seat(address: str, slot: int, run: str = "run") -> Seat:
-    return Seat(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST, run=run)
+def seat(address: str, slot: int, run: str = "run") -> ManagerAddress:
+    return ManagerAddress(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST, run=run)
 
 
 @contextlib.contextmanager
-def managed(where: Seat) -> Iterator[Manager]:
+def managed(where: ManagerAddress) -> Iterator[Manager]:
     """A Manager, until the end of the context."""
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
     group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
@@ -70,7 +70,7 @@ def managed(where: Seat) -> Iterator[Manager]:
         group.abort()
 
 
-def id_of(where: Seat) -> str:
+def id_of(where: ManagerAddress) -> str:
     with managed(where) as manager:
         return str(manager._store.get(REPLICA_ID_KEY), "utf-8")
 
@@ -87,7 +87,7 @@ def test_a_slot_keeps_its_id_over_incarnations_and_shares_it_with_nobody() -> No
 
 def test_the_runs_token_makes_the_difference_and_does_not_show(tmp_path: Path) -> None:
     one, two = (
-        Seat.of(
+        ManagerAddress.of(
             Incarnation(
                 config=RunConfig(),
                 run_dir=tmp_path,
@@ -120,7 +120,7 @@ def test_who_begins_anew_with_all_others_shares_no_id_with_those_who_died(tmp_pa
         fired=frozenset(),
         token="secret",
     )
-    before, after = (Seat.of(replace(incarnation, restores=number), rank=0, ranks=1) for number in (0, 1))
+    before, after = (ManagerAddress.of(replace(incarnation, restores=number), rank=0, ranks=1) for number in (0, 1))
     assert before.run != after.run
 
 
@@ -129,19 +129,19 @@ def test_torchft_gives_other_managers_ids_as_before() -> None:
         assert torchft.manager.uuid is uuid
 
 
-def quorum_of(*seats: QuorumSeat) -> list[Formed]:
+def quorum_of(*seats: QuorumRequest) -> list[Quorum]:
     """The next quorum, as each of them sees it."""
     for each in seats:
         each.announce(0)
     return [taken(each) for each in seats]
 
 
-def taken(seat: QuorumSeat) -> Formed:
+def taken(seat: QuorumRequest) -> Quorum:
     assert seat.wait(30), "no quorum"
     return seat.take()
 
 
-def settled(*seats: QuorumSeat) -> list[Formed]:
+def settled(*seats: QuorumRequest) -> list[Quorum]:
     """A quorum of these that is not their first, so that nobody asks for new groups any more."""
     quorum_of(*seats)
     for each in seats:
@@ -151,11 +151,11 @@ def settled(*seats: QuorumSeat) -> list[Formed]:
 
 def test_a_joiner_under_an_old_id_makes_a_new_quorum_for_all() -> None:
     with lighthouse(min_replicas=2) as address, managed(seat(address, 0)) as manager:
-        survivor = QuorumSeat(manager)
+        survivor = QuorumRequest(manager)
         with managed(seat(address, 1)) as old:
-            before = settled(survivor, QuorumSeat(old))
+            before = settled(survivor, QuorumRequest(old))
         with managed(seat(address, 1)) as new:
-            after = quorum_of(survivor, QuorumSeat(new))
+            after = quorum_of(survivor, QuorumRequest(new))
 
     assert {formed.replica_ids for formed in before} == {formed.replica_ids for formed in after}
     assert len({formed.number for formed in after}) == len({formed.key for formed in after}) == 1
@@ -168,15 +168,15 @@ import sys
 from datetime import timedelta
 import torch.distributed as dist
 from elastic_train.device import Device
-from elastic_train.diloco.quorum import QuorumSeat
-from elastic_train.replica.membership import Seat, make_manager
+from elastic_train.diloco.quorum import QuorumRequest
+from elastic_train.replica.membership import ManagerAddress, make_manager
 from elastic_train.exchange.group import Group
 from tests.outer import HOST, OUTER
 
 store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
-where = Seat(slot=1, rank=0, ranks=1, lighthouse=sys.argv[1], host=HOST, run="run")
+where = ManagerAddress(slot=1, rank=0, ranks=1, lighthouse=sys.argv[1], host=HOST, run="run")
 group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
-member = QuorumSeat(make_manager(where, config=OUTER, min_replicas=1, store=store, group=group))
+member = QuorumRequest(make_manager(where, config=OUTER, min_replicas=1, store=store, group=group))
 member.announce(0)
 assert member.wait(60)
 member.take()
@@ -192,7 +192,7 @@ def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -
         contextlib.ExitStack() as stack,
         running(_MEMBER, address) as member,
     ):
-        survivor = QuorumSeat(stack.enter_context(managed(seat(address, 0))))
+        survivor = QuorumRequest(stack.enter_context(managed(seat(address, 0))))
         survivor.announce(0)
         assert member.stdout is not None
         assert member.stdout.readline() == "in\n"
@@ -201,13 +201,13 @@ def test_a_replica_that_is_back_under_its_old_id_is_what_the_others_wait_for() -
         member.wait()
 
         # One with another id does not take its place.
-        stranger = QuorumSeat(stack.enter_context(managed(seat(address, 2))))
+        stranger = QuorumRequest(stack.enter_context(managed(seat(address, 2))))
         survivor.announce(0)
         stranger.announce(0)
         assert not survivor.wait(1)
         assert not stranger.fired
 
-        back = QuorumSeat(stack.enter_context(managed(seat(address, 1))))
+        back = QuorumRequest(stack.enter_context(managed(seat(address, 1))))
         back.announce(0)
         after = [taken(each) for each in (survivor, back, stranger)]
 

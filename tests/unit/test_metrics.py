@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.metrics import Quorum, RunFold
+from elastic_train.metrics import QuorumRecord, RunState
 from elastic_train.observe import words
 from elastic_train.timeline import BUCKETS
 from tests.unit.walkthrough import START, event, events, metrics, metrics_records, states, sync
 
 
-def folded(*log: Record | list[Record]) -> RunFold:
-    fold = RunFold()
+def folded(*log: Record | list[Record]) -> RunState:
+    fold = RunState()
     for part in log:
         for each in part if isinstance(part, list) else [part]:
             fold.apply(each)
@@ -35,7 +35,7 @@ def failed(after: float, replica: int, incarnation: int = 0, **fields: Any) -> R
     return event(after, "failure_detected", replica, incarnation, **{"cause": "signal", "signal": "SIGKILL"} | fields)
 
 
-def told() -> RunFold:
+def told() -> RunState:
     fold = folded(events())
     for record in metrics_records():
         fold.apply_metrics(record)
@@ -43,7 +43,7 @@ def told() -> RunFold:
 
 
 def test_an_empty_fold_can_be_shown() -> None:
-    fold = RunFold()
+    fold = RunState()
     assert (fold.status, fold.wall_s(), fold.efficiency(), fold.replicas) == ("starting", 0.0, None, {})
     assert (fold.first_loss, fold.last_loss) == (None, None)
 
@@ -59,7 +59,7 @@ def test_the_run_as_a_whole() -> None:
     assert fold.last_loss == 5.25
     assert fold.checkpoint is not None
     assert fold.checkpoint.path == "outputs/tiny/last"
-    assert fold.quorum == Quorum(quorum_id=3, participants=(0, 1, 2), t=START + 12.9)
+    assert fold.quorum == QuorumRecord(quorum_id=3, participants=(0, 1, 2), t=START + 12.9)
     assert [fault.spec for fault in fold.faults] == ["0.0@25:kill"]
 
 
@@ -277,7 +277,7 @@ def test_a_replica_waits_until_its_last_rank_goes_on() -> None:
         assert words.waits(fold, START + 45.0) == (
             [f"replica 0 waits for the data hub, for 40.0 s now: {view.waits[0].reason}"] if view.waits else []
         )
-        said.append(None if fold.is_echo else words.happening(each, fold))
+        said.append(None if fold.is_echo else words.event_message(each, fold))
     assert said == [
         "replica 0 waits for the data hub: HTTP 503",
         None,
@@ -318,10 +318,10 @@ def test_one_that_failed_or_ended_waits_no_more(end: list[Record]) -> None:
 
 def test_a_failure_names_its_host_and_the_record() -> None:
     fold = folded(started(), failed(5.0, 0, host="localhost", record=""))
-    assert words.victim(fold.recoveries[0]) == "replica 0 failed: killed by SIGKILL"
+    assert words.failure_message(fold.recoveries[0]) == "replica 0 failed: killed by SIGKILL"
     fold = folded(started(), failed(5.0, 0, rank=1, host="node17", record="a.jsonl, record 3"))
     text = "replica 0 rank 1 on node17 failed: killed by SIGKILL, while it read a.jsonl, record 3"
-    assert words.victim(fold.recoveries[0]) == text
+    assert words.failure_message(fold.recoveries[0]) == text
 
 
 def test_a_failure_that_two_watchers_report_is_one() -> None:

@@ -3,12 +3,12 @@ import logging
 import pytest
 
 from elastic_train.clock import ManualClock
-from elastic_train.peer_ckpt.outage import Outage
+from elastic_train.peer_ckpt.outage import OutageLogger
 
 
 def test_a_line_at_first_then_one_a_minute_and_one_at_the_end(caplog: pytest.LogCaptureFixture) -> None:
     clock = ManualClock()
-    outage = Outage("it", logging.getLogger("outage"), clock)
+    outage = OutageLogger("it", logging.getLogger("outage"), clock)
     caplog.set_level(logging.INFO)
     outage.is_over()
     for _ in range(700):

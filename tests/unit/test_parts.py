@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.peer_ckpt.parts import Part, cut, spans, views
+from elastic_train.peer_ckpt.parts import Chunk, cut, spans, views
 
 SIZES = st.lists(st.integers(0, 40), max_size=8)
 
@@ -38,7 +38,7 @@ def test_the_spans_of_all_parts_are_the_section(sizes: list[int], limit: int) ->
 @given(SIZES, st.integers(1, 9))
 def test_a_part_that_goes_beyond_its_section_is_refused(sizes: list[int], more: int) -> None:
     with pytest.raises(ValueError, match="ends at byte"):
-        list(spans(sizes, Part(section="a", start=0, stop=sum(sizes) + more)))
+        list(spans(sizes, Chunk(section="a", start=0, stop=sum(sizes) + more)))
 
 
 @given(st.lists(st.integers(0, 9), max_size=6), st.integers(1, 50))
@@ -51,7 +51,7 @@ def test_the_views_of_all_parts_are_the_tensors_bytes(counts: list[int], limit: 
 
 def test_views_write_into_the_tensors() -> None:
     target = [torch.zeros(3, dtype=torch.uint8), torch.zeros(()), torch.zeros(2, 2, dtype=torch.uint8)]
-    for view in views(target, Part(section="a", start=2, stop=9)):
+    for view in views(target, Chunk(section="a", start=2, stop=9)):
         view[:] = bytes([255]) * len(view)
     assert target[0].tolist() == [0, 0, 255]
     assert target[1].isnan()

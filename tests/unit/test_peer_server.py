@@ -18,7 +18,7 @@ from elastic_train.peer_ckpt.layout import LENGTH_BYTES, Layout
 from elastic_train.peer_ckpt.manifest import CHECKSUM_BYTES, encode_manifest
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from tests.liar import Liar
+from tests.liar import CannedServer
 
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
@@ -343,10 +343,10 @@ def test_an_address_that_is_none_is_no_answer(client: PeerClient, address: str) 
 
 @pytest.mark.parametrize("body", [b"[1]", b"nonsense", b"\xff"])
 def test_a_status_that_is_no_object_is_no_answer(client: PeerClient, body: bytes) -> None:
-    with closing(Liar(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))) as liar:
+    with closing(CannedServer(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))) as liar:
         assert client.status(liar.address, timeout_s=TIMEOUT_S) is None
 
 
 def test_a_peer_that_falls_silent_is_waited_for_so_long(client: PeerClient) -> None:
-    with closing(Liar(b"", then_silent=True)) as liar:
+    with closing(CannedServer(b"", then_silent=True)) as liar:
         assert client.status(liar.address, timeout_s=0.1) is None

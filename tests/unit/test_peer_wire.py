@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.peer_ckpt.wire import FIELD_LIMIT, HEAD_LIMIT, BadHead, Head, Wire
+from elastic_train.peer_ckpt.wire import FIELD_LIMIT, HEAD_LIMIT, BadHead, Headers, HttpConnection
 
 TIMEOUT_S = 30.0
 
 
 @pytest.fixture
-def ends() -> Iterator[tuple[Wire, socket.socket]]:
+def ends() -> Iterator[tuple[HttpConnection, socket.socket]]:
     here, there = socket.socketpair()
-    wire = Wire(here)
+    wire = HttpConnection(here)
     yield wire, there
     wire.close()
     there.close()
@@ -27,13 +27,13 @@ def soon() -> float:
 
 
 def test_a_head_is_its_first_line_and_its_fields() -> None:
-    head = Head.parse(b"POST /held HTTP/1.1\r\nContent-Length: 12\r\nHOST:a:1 \r\nConnection: Close")
+    head = Headers.parse(b"POST /held HTTP/1.1\r\nContent-Length: 12\r\nHOST:a:1 \r\nConnection: Close")
     assert head.start == "POST /held HTTP/1.1"
     assert head.fields == {"content-length": "12", "host": "a:1", "connection": "Close"}
     assert head.length == 12
     assert head.is_last
-    assert not Head.parse(b"GET / HTTP/1.1").is_last
-    assert Head.parse(b"").length == 0
+    assert not Headers.parse(b"GET / HTTP/1.1").is_last
+    assert Headers.parse(b"").length == 0
 
 
 @pytest.mark.parametrize(
@@ -55,13 +55,13 @@ def test_a_head_is_its_first_line_and_its_fields() -> None:
 )
 def test_a_head_that_could_be_misunderstood_is_none(field: bytes) -> None:
     with pytest.raises(BadHead):
-        Head.parse(b"GET / HTTP/1.1\r\n" + field)
+        Headers.parse(b"GET / HTTP/1.1\r\n" + field)
 
 
 @given(content=st.binary(max_size=200))
 def test_whatever_comes_is_a_head_or_is_none(content: bytes) -> None:
     try:
-        assert Head.parse(content).length >= 0
+        assert Headers.parse(content).length >= 0
     except BadHead:
         return
 
@@ -72,7 +72,7 @@ def test_messages_arrive_whole_in_whatever_pieces_they_come(pieces: list[int], b
     left = message + message
     here, there = socket.socketpair()
     with here, there:
-        wire = Wire(here)
+        wire = HttpConnection(here)
         for size in pieces:
             there.sendall(left[:size])
             left = left[size:]
@@ -86,7 +86,7 @@ def test_messages_arrive_whole_in_whatever_pieces_they_come(pieces: list[int], b
             assert received == body
 
 
-def test_a_head_is_waited_for_so_long(ends: tuple[Wire, socket.socket]) -> None:
+def test_a_head_is_waited_for_so_long(ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     there.sendall(b"GET / HTTP/1.1\r\n")
     with pytest.raises(TimeoutError):
@@ -97,14 +97,14 @@ def test_a_head_is_waited_for_so_long(ends: tuple[Wire, socket.socket]) -> None:
     assert wire.read_head(soon(), TIMEOUT_S).start == "GET / HTTP/1.1"
 
 
-def test_a_head_may_have_so_many_bytes(ends: tuple[Wire, socket.socket]) -> None:
+def test_a_head_may_have_so_many_bytes(ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     there.sendall(b"x" * HEAD_LIMIT)
     with pytest.raises(BadHead, match="more than"):
         wire.read_head(soon(), TIMEOUT_S)
 
 
-def test_the_end_of_the_connection_is_no_message(ends: tuple[Wire, socket.socket]) -> None:
+def test_the_end_of_the_connection_is_no_message(ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     there.sendall(b"GET / HTTP/1.1\r\n")
     there.close()
@@ -114,14 +114,14 @@ def test_the_end_of_the_connection_is_no_message(ends: tuple[Wire, socket.socket
         wire.read_into(memoryview(bytearray(100)), soon(), TIMEOUT_S)
 
 
-def test_nothing_is_no_message_either(ends: tuple[Wire, socket.socket]) -> None:
+def test_nothing_is_no_message_either(ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     assert not wire.wait(0.01)
     there.close()
     assert not wire.wait(TIMEOUT_S)
 
 
-def test_nothing_is_sent_or_received_once_it_is_cut_off(ends: tuple[Wire, socket.socket]) -> None:
+def test_nothing_is_sent_or_received_once_it_is_cut_off(ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     wire.cut_off()
     wire.cut_off()

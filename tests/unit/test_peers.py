@@ -8,11 +8,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.doubt import Answer, Docket, Word
-from elastic_train.diloco.peers import NO_OFFER, Offer, Peers, PeerState, Transfers, status_of
+from elastic_train.diloco.doubt import AttemptLog, AttemptReply, AttemptState
+from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState, Transfers, status_of
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.client import Fetched, PeerClient, TransferFailed
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
@@ -32,7 +32,7 @@ class Replica:
 
     def __init__(self, slot: int, incarnation: int, outer_step: int) -> None:
         self.slot, self.incarnation, self.outer_step = slot, incarnation, outer_step
-        self.docket = Docket()
+        self.docket = AttemptLog()
         self.left = False
         self.nonsense: dict[str, Any] = {}
         self.state_hash = -(100 + slot)
@@ -61,7 +61,7 @@ class World:
 
     def __init__(self) -> None:
         self.registry = RegistryServer(HOST, 0, TOKEN)
-        self.directory = Directory(self.registry.url, TOKEN)
+        self.directory = RegistryClient(self.registry.url, TOKEN)
         self.replicas: list[Replica] = []
 
     def add(self, slot: int, outer_step: int = 0, *, incarnation: int = 0) -> Replica:
@@ -71,7 +71,7 @@ class World:
         return replica
 
     def peers(self, slot: int = ME, *, rank: int = 0, transfers: Transfers = TRANSFERS) -> Peers:
-        directory = Directory(self.registry.url, TOKEN)
+        directory = RegistryClient(self.registry.url, TOKEN)
         return Peers(slot, rank, directory, PeerClient(TOKEN), transfers=transfers, host=HOST)
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ def test_a_state_is_confirmed_by_a_donor_that_has_it_now(world: World) -> None:
     for donor in donors:
         donor.state_hash = 7
     peers = world.peers()
-    offer = Offer(outer_step=4, state_hash=7, donors=((0, 2), (3, 2)))
+    offer = DonorOffer(outer_step=4, state_hash=7, donors=((0, 2), (3, 2)))
     assert peers.confirms(offer) == (0, 2)
 
     # The registry's word is older than what the first one says.
@@ -119,14 +119,14 @@ def test_a_state_is_confirmed_by_a_donor_that_has_it_now(world: World) -> None:
     # Others have it, but they are not who was offered.
     world.add(4, 4, incarnation=1).state_hash = 7
     assert peers.confirms(offer) is None
-    assert peers.confirms(Offer(outer_step=4, state_hash=7, donors=((4, 0), (9, 0)))) is None
-    assert peers.confirms(Offer(outer_step=4, state_hash=7, donors=((4, 1),))) == (4, 1)
+    assert peers.confirms(DonorOffer(outer_step=4, state_hash=7, donors=((4, 0), (9, 0)))) is None
+    assert peers.confirms(DonorOffer(outer_step=4, state_hash=7, donors=((4, 1),))) == (4, 1)
 
 
 def test_a_donor_that_is_gone_confirms_nothing(world: World) -> None:
     donor = world.add(0, 4)
     peers = world.peers()
-    offer = Offer(outer_step=4, state_hash=donor.state_hash, donors=((0, 0),))
+    offer = DonorOffer(outer_step=4, state_hash=donor.state_hash, donors=((0, 0),))
     assert peers.confirms(offer) == (0, 0)
     donor.server.close()
     assert peers.confirms(offer) is None
@@ -215,11 +215,11 @@ def test_a_peer_answers_about_an_attempt_and_hears_who_is_dead(world: World) -> 
     replica.docket.doubt("7f.5")
     peers = world.peers()
 
-    assert peers.ask(0, 1, "7f.5", frozenset({3, 12})) == Answer(word=Word.DOUBT)
+    assert peers.ask(0, 1, "7f.5", frozenset({3, 12})) == AttemptReply(word=AttemptState.DOUBT)
     assert not replica.docket.accept("7f.5", 12, 1)
     assert replica.docket.accept("7f.5", 4, -99)
-    assert peers.ask(0, 1, "7f.5", frozenset()) == Answer(word=Word.COMMITTED, candidate=-99)
-    assert peers.ask(0, 1, "other", frozenset()) == Answer(word=Word.UNKNOWN)
+    assert peers.ask(0, 1, "7f.5", frozenset()) == AttemptReply(word=AttemptState.COMMITTED, candidate=-99)
+    assert peers.ask(0, 1, "other", frozenset()) == AttemptReply(word=AttemptState.UNKNOWN)
 
 
 def test_another_incarnations_answer_is_none(world: World) -> None:
@@ -230,7 +230,7 @@ def test_another_incarnations_answer_is_none(world: World) -> None:
     peers = world.peers()
 
     assert peers.ask(0, 1, "7f.5", frozenset()) is None
-    assert peers.ask(0, 2, "7f.5", frozenset()) == Answer(word=Word.NOVOTE)
+    assert peers.ask(0, 2, "7f.5", frozenset()) == AttemptReply(word=AttemptState.NOVOTE)
     assert peers.ask(1, 0, "7f.5", frozenset()) is None
     replaced.server.close()
     assert peers.ask(0, 2, "7f.5", frozenset()) is None
@@ -258,11 +258,11 @@ def test_who_is_dead_is_what_the_registry_says(world: World) -> None:
 
 
 def test_an_offer_survives_its_journey() -> None:
-    offer = Offer(outer_step=5, state_hash=-9, donors=((1, 0), (3, 2)))
+    offer = DonorOffer(outer_step=5, state_hash=-9, donors=((1, 0), (3, 2)))
 
     assert len(offer.to_ints()) == len(NO_OFFER)
-    assert Offer.from_ints(offer.to_ints()) == offer
-    assert Offer.from_ints(NO_OFFER) is None
+    assert DonorOffer.from_ints(offer.to_ints()) == offer
+    assert DonorOffer.from_ints(NO_OFFER) is None
 
 
 def test_the_registry_says_who_gives_the_newest_state(world: World) -> None:
@@ -273,8 +273,8 @@ def test_the_registry_says_who_gives_the_newest_state(world: World) -> None:
     offer = world.peers().offer(0)
 
     # The busy one is the last choice.
-    assert offer == Offer(outer_step=7, state_hash=7, donors=((4, 0), (1, 0)))
-    assert world.peers().offer(0, [0]) == Offer(outer_step=6, state_hash=6, donors=((0, 0),))
+    assert offer == DonorOffer(outer_step=7, state_hash=7, donors=((4, 0), (1, 0)))
+    assert world.peers().offer(0, [0]) == DonorOffer(outer_step=6, state_hash=6, donors=((0, 0),))
     assert world.peers().offer(8) is None
 
 
@@ -289,8 +289,8 @@ def test_without_the_registrys_word_the_peers_are_asked(world: World, away: bool
         world.registry.close()
 
     # One state from those that have it: another hash is another state.
-    assert peers.offer(0) == Offer(outer_step=7, state_hash=8, donors=((3, 0),))
-    assert peers.offer(0, [0, 1]) == Offer(outer_step=7, state_hash=7, donors=((1, 0),))
+    assert peers.offer(0) == DonorOffer(outer_step=7, state_hash=8, donors=((3, 0),))
+    assert peers.offer(0, [0, 1]) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
 
 
 @pytest.mark.parametrize("told", [True, False])
@@ -301,20 +301,20 @@ def test_after_a_failure_donors_are_offered_one_at_a_time(world: World, told: bo
             world.directory.held(slot, 0, outer_step=7, state_hash=7, host=HOST)
     peers = world.peers()
 
-    assert peers.offer(0, None, {(3, 0)}) == Offer(outer_step=7, state_hash=7, donors=((0, 0),))
-    assert peers.offer(0, None, {(0, 0), (3, 0)}) == Offer(outer_step=7, state_hash=7, donors=((1, 0),))
+    assert peers.offer(0, None, {(3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((0, 0),))
+    assert peers.offer(0, None, {(0, 0), (3, 0)}) == DonorOffer(outer_step=7, state_hash=7, donors=((1, 0),))
     assert peers.offer(0, None, {(0, 0), (1, 0), (3, 0)}) is None
 
 
 # -- fetching ----------------------------------------------------------------------------------------------------------
 
 
-def offer_of(*replicas: Replica, outer_step: int = 5) -> Offer:
+def offer_of(*replicas: Replica, outer_step: int = 5) -> DonorOffer:
     donors = tuple((replica.slot, replica.incarnation) for replica in replicas)
-    return Offer(outer_step=outer_step, state_hash=-100, donors=donors)
+    return DonorOffer(outer_step=outer_step, state_hash=-100, donors=donors)
 
 
-def fetch(peers: Peers, offer: Offer) -> Fetched:
+def fetch(peers: Peers, offer: DonorOffer) -> Fetched:
     return peers.fetch(offer, ["outer"], ["outer"], alive=lambda: None)
 
 

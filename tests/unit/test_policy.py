@@ -9,23 +9,23 @@ from hypothesis import strategies as st
 
 from elastic_train.config import RecoveryConfig
 from elastic_train.orchestrator.policy import (
-    AskToRestore,
     Decision,
     Failure,
-    Loss,
     Reallocate,
+    RequestRestore,
     RestartInPlace,
     RestoreAll,
     Retire,
+    RunFailure,
     Stop,
     decide,
-    decide_for_all,
+    decide_restore,
     is_deadly,
 )
 from elastic_train.vocabulary import CAUSES
 
 RECOVERY = RecoveryConfig()
-ESCALATION = (RestartInPlace, Reallocate, Retire, AskToRestore, Stop)
+ESCALATION = (RestartInPlace, Reallocate, Retire, RequestRestore, Stop)
 
 
 def failure(
@@ -100,12 +100,12 @@ def test_failures_in_a_row_climb_the_ladder() -> None:
 
 def test_the_levels_have_the_names_of_the_log() -> None:
     assert [kind.level for kind in ESCALATION] == ["restart_in_place", "reallocate", "retire", "restore", "stop"]
-    assert RestoreAll.level == AskToRestore.level
+    assert RestoreAll.level == RequestRestore.level
 
 
 def test_without_enough_others_only_all_together_can_go_on() -> None:
     failures = different(8)
-    assert verdict(failures[7], failures[:7], live=2, min_replicas=3) == AskToRestore(
+    assert verdict(failures[7], failures[:7], live=2, min_replicas=3) == RequestRestore(
         "signal",
         "replica 0 used up its restarts and reallocations (SIGKILL), and without it only 2 of at least 3 "
         "replicas would be left",
@@ -145,7 +145,7 @@ def test_the_same_error_at_the_same_step_is_not_tried_for_ever() -> None:
     same = [failure("exception", error="ValueError: bad row", step=7)] * 3
     assert isinstance(verdict(same[1], same[:1]), RestartInPlace)
     assert verdict(same[2], same[:2]) == Retire("exception")
-    assert verdict(same[2], same[:2], live=0) == AskToRestore(
+    assert verdict(same[2], same[:2], live=0) == RequestRestore(
         "exception",
         "replica 0 failed 3 times in a row at step 7 (ValueError: bad row), "
         "and without it only 0 of at least 1 replicas would be left",
@@ -310,7 +310,7 @@ def test_all_go_back_only_where_too_few_would_be_left(
     last: Failure, history: list[Failure], recovery: RecoveryConfig, jitter: float, live: int, least: int
 ) -> None:
     decision = verdict(last, history, live=live, min_replicas=least, recovery=recovery, jitter=jitter)
-    if isinstance(decision, AskToRestore):
+    if isinstance(decision, RequestRestore):
         assert live < least
     if isinstance(decision, Stop):
         assert last.cause == "config_error"
@@ -330,8 +330,8 @@ def test_the_only_endless_restart_is_a_preempted_one(
         assert len(counted) <= recovery.restarts_in_place + recovery.reallocations + len(records)
 
 
-def loss(outer_step: int | None = 3, *, healthy_s: float = 0.0) -> Loss:
-    return Loss(
+def loss(outer_step: int | None = 3, *, healthy_s: float = 0.0) -> RunFailure:
+    return RunFailure(
         cause="signal",
         reason="all are dead",
         outer_step=outer_step,
@@ -341,9 +341,9 @@ def loss(outer_step: int | None = 3, *, healthy_s: float = 0.0) -> Loss:
 
 
 def verdict_for_all(
-    last: Loss, history: Sequence[Loss] = (), *, recovery: RecoveryConfig = RECOVERY
+    last: RunFailure, history: Sequence[RunFailure] = (), *, recovery: RecoveryConfig = RECOVERY
 ) -> RestoreAll | Stop:
-    return decide_for_all(last, history, recovery=recovery, jitter=0.0)
+    return decide_restore(last, history, recovery=recovery, jitter=0.0)
 
 
 def test_all_go_back_to_the_snapshot_and_wait_longer_each_time() -> None:

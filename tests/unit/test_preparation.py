@@ -129,10 +129,10 @@ def test_a_copy_that_was_written_at_another_time_is_the_same_data(tmp_path: Path
 
 
 def test_of_many_at_once_one_converts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[conversion.Part] = []
+    calls: list[conversion.ConversionPart] = []
     convert = conversion.convert
 
-    def counted(part: conversion.Part, target: Path) -> conversion.Converted:
+    def counted(part: conversion.ConversionPart, target: Path) -> conversion.Converted:
         calls.append(part)
         return convert(part, target)
 

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 import torch
 
-from elastic_train.diloco.control import ControlGroup
-from elastic_train.diloco.doubt import Answer, Docket, Word
-from elastic_train.diloco.peers import Offer, Peers, PeerState, Transfers
-from elastic_train.diloco.presence import Identity, Presence
+from elastic_train.diloco.control import ReplicaGroup
+from elastic_train.diloco.doubt import AttemptLog, AttemptReply, AttemptState
+from elastic_train.diloco.peers import DonorOffer, Peers, PeerState, Transfers
+from elastic_train.diloco.presence import EngineSettings, PeerEndpoint
 from elastic_train.diloco.publication import INNER, OUTER
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.client import PeerClient
-from elastic_train.peer_ckpt.directory import Directory, RegistrationRefused
+from elastic_train.peer_ckpt.directory import RegistrationRefused, RegistryClient
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from tests.controls import Alone, each, together
 
@@ -38,14 +38,14 @@ class World:
 
     def __init__(self) -> None:
         self.registry = RegistryServer(HOST, 0, TOKEN)
-        self.docket = Docket()
+        self.docket = AttemptLog()
         self.journal = Journal()
-        self.made: list[Presence] = []
+        self.made: list[PeerEndpoint] = []
 
     def presence(
-        self, control: ControlGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
-    ) -> Presence:
-        identity = Identity(
+        self, control: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
+    ) -> PeerEndpoint:
+        identity = EngineSettings(
             slot=SLOT,
             incarnation=incarnation,
             host=host,
@@ -56,12 +56,12 @@ class World:
             watchdog_s=TIMEOUT_S,
         )
         journal: Any = self.journal
-        made = Presence(identity, control or Alone(), self.directory(), self.docket, journal)
+        made = PeerEndpoint(identity, control or Alone(), self.directory(), self.docket, journal)
         self.made.append(made)
         return made
 
-    def directory(self) -> Directory:
-        return Directory(self.registry.url, TOKEN)
+    def directory(self) -> RegistryClient:
+        return RegistryClient(self.registry.url, TOKEN)
 
     def peers(self, *, rank: int = 0) -> Peers:
         """As another replica has them."""
@@ -142,7 +142,7 @@ def test_each_rank_gives_its_own_part(world: World) -> None:
     each(2, lambda rank: presences[rank].register())
     for rank, presence in enumerate(presences):
         presence.server.publish(Snapshot({"outer_step": 4}, {OUTER: {"anchor": torch.full((2,), float(rank))}}))
-    offer = Offer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
+    offer = DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
 
     parts = [world.peers(rank=rank).fetch(offer, [OUTER], [OUTER], alive=lambda: None) for rank in range(2)]
 
@@ -155,12 +155,14 @@ def test_an_answer_about_an_attempt_comes_with_the_status(world: World) -> None:
     world.docket.open("ab.7")
     world.docket.doubt("ab.7")
 
-    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == Answer(word=Word.DOUBT)
+    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == AttemptReply(word=AttemptState.DOUBT)
 
     # Whoever asked was promised that nothing comes from the dead any more.
     assert not world.docket.accept("ab.7", 3, 1)
     assert world.docket.accept("ab.7", 4, -99)
-    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset()) == Answer(word=Word.COMMITTED, candidate=-99)
+    assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset()) == AttemptReply(
+        word=AttemptState.COMMITTED, candidate=-99
+    )
 
 
 def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
@@ -168,7 +170,7 @@ def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
     presence.register()
     header = {"outer_step": 4, "whole_hash": -123}
     presence.server.publish(Snapshot(header, {INNER: {"m": torch.zeros(2)}, OUTER: {"anchor": torch.zeros(2)}}))
-    peers, offer = world.peers(), Offer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
+    peers, offer = world.peers(), DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
 
     fetched = peers.fetch(offer, [INNER, OUTER], [OUTER], alive=lambda: None)
     assert world.journal.told == []
@@ -185,7 +187,7 @@ def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> N
     presence.holds({"outer_step": 4, "state_hash": -9})
 
     assert world.peers().offer(0, [SLOT]) == (
-        Offer(outer_step=4, state_hash=-9, donors=((SLOT, INCARNATION),)) if rank == 0 else None
+        DonorOffer(outer_step=4, state_hash=-9, donors=((SLOT, INCARNATION),)) if rank == 0 else None
     )
 
 

@@ -5,7 +5,7 @@ from tests.programs import finished
 # Prints in every way there is: Python, logging, native code, a child.
 PRINTS = """
 import ctypes, logging, os, pathlib, subprocess, sys
-from elastic_train.process_log import print_to, stderr_to
+from elastic_train.process_log import redirect_output, stderr_to
 
 path = pathlib.Path(sys.argv[1])
 def say(word):
@@ -21,7 +21,7 @@ def test_everything_that_a_process_prints_goes_to_its_log(tmp_path: Path) -> Non
     log = tmp_path / "logs" / "replica_0" / "rank_0.log"
 
     for word in ("first", "second"):
-        done = finished(PRINTS + f"print_to(path); say({word!r})", log)
+        done = finished(PRINTS + f"redirect_output(path); say({word!r})", log)
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
     written = log.read_text()

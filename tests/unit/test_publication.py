@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.flat import FlatFragment, flatten
-from elastic_train.diloco.publication import INNER, OUTER, Publication, whole_hash
+from elastic_train.diloco.publication import INNER, OUTER, SnapshotPublisher, whole_hash
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.memory_index import read_index
@@ -75,7 +75,7 @@ class Shop:
             allocate=memory.allocate if memory is not None else None,
         )
         trainee: Any = self.rank
-        self.publication = Publication(server, self.fragments, trainee, snapshots=snapshots, memory=memory)
+        self.publication = SnapshotPublisher(server, self.fragments, trainee, snapshots=snapshots, memory=memory)
 
     def publish(self, **header: Any) -> Snapshot:
         """Publish, and wait for it."""

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.diloco.engine import COLD_START_STEP
-from elastic_train.diloco.quorum import FencedClient, Formed, QuorumCount, QuorumFailed, QuorumSeat
+from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest, UniqueQuorumClient
 from elastic_train.exchange.group import Group
-from elastic_train.replica.membership import Seat, make_manager, slot_of
+from elastic_train.replica.membership import ManagerAddress, make_manager, slot_of
 from tests.outer import HOST, OUTER, lighthouse
 
 PAIR = ("replica_0:a", "replica_1:b")
@@ -39,7 +39,7 @@ class Lighthouse:
         return self.answer
 
 
-def keys_of(number: int, members: tuple[str, ...], *asked: tuple[FencedClient, int]) -> list[int]:
+def keys_of(number: int, members: tuple[str, ...], *asked: tuple[UniqueQuorumClient, int]) -> list[int]:
     """The keys of the members of one quorum, each of which asks at its step and hears the greatest of all."""
     greatest = max(client._stamp << 24 | step for client, step in asked)
     keys = []
@@ -53,25 +53,25 @@ def keys_of(number: int, members: tuple[str, ...], *asked: tuple[FencedClient, i
     return keys
 
 
-def key_of(client: FencedClient, number: int, members: tuple[str, ...], step: int = 1) -> int:
+def key_of(client: UniqueQuorumClient, number: int, members: tuple[str, ...], step: int = 1) -> int:
     return keys_of(number, members, (client, step))[0]
 
 
-def member(*, is_new: bool = False) -> FencedClient:
+def member(*, is_new: bool = False) -> UniqueQuorumClient:
     """One of a run; a new incarnation asks for a new group."""
-    client = FencedClient(Lighthouse())
+    client = UniqueQuorumClient(Lighthouse())
     client.stamp(is_new)
     return client
 
 
 def test_the_answer_is_kept_and_the_rest_passes_through() -> None:
     asked = Lighthouse()
-    client = FencedClient(asked)
+    client = UniqueQuorumClient(asked)
     asked.will_say(4, PAIR, 9, 1)
 
     answer = client._quorum(group_rank=0, step=3, commit_failures=0)
 
-    assert client.formed == Formed(key=answer.quorum_id, number=4, replica_ids=PAIR, rank=1)
+    assert client.formed == Quorum(key=answer.quorum_id, number=4, replica_ids=PAIR, rank=1)
     assert (answer.max_step, answer.replica_rank) == (9, 1)
     assert asked.asked == [{"group_rank": 0, "step": 3, "commit_failures": 0}]
     assert client.other == "passed through"
@@ -79,7 +79,7 @@ def test_the_answer_is_kept_and_the_rest_passes_through() -> None:
 
 def test_a_stamp_is_above_the_step_and_makes_the_lighthouse_count_up() -> None:
     asked = Lighthouse()
-    client = FencedClient(asked, draw=lambda: 5)
+    client = UniqueQuorumClient(asked, draw=lambda: 5)
     asked.will_say(4, PAIR)
     client.stamp(True)
 
@@ -252,11 +252,11 @@ def manager() -> FakeManager:
 
 
 @pytest.fixture
-def seat(manager: FakeManager) -> QuorumSeat:
-    return QuorumSeat(manager)
+def seat(manager: FakeManager) -> QuorumRequest:
+    return QuorumRequest(manager)
 
 
-def test_a_request_goes_from_announced_to_taken(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_a_request_goes_from_announced_to_taken(seat: QuorumRequest, manager: FakeManager) -> None:
     assert (seat.pending, seat.fired, seat.wait(0)) == (False, False, True)
 
     seat.announce(3)
@@ -270,7 +270,7 @@ def test_a_request_goes_from_announced_to_taken(seat: QuorumSeat, manager: FakeM
     assert manager.states == [{"step": 3 + COLD_START_STEP, "batches_committed": 0}]
 
 
-def test_a_pending_request_is_not_asked_again_but_its_step_follows(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_a_pending_request_is_not_asked_again_but_its_step_follows(seat: QuorumRequest, manager: FakeManager) -> None:
     seat.announce(3)
     seat.announce(4)
 
@@ -282,7 +282,7 @@ def test_a_pending_request_is_not_asked_again_but_its_step_follows(seat: QuorumS
     assert len(manager.requests) == 2
 
 
-def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(seat: QuorumRequest, manager: FakeManager) -> None:
     seat.announce(3)
     manager.requests[-1].set_exception(TimeoutError("the Lighthouse is gone"))
     assert seat.fired
@@ -296,7 +296,7 @@ def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(seat: Quoru
     assert seat.take().number == 2
 
 
-def test_a_group_that_could_not_be_set_up_is_no_quorum(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_a_group_that_could_not_be_set_up_is_no_quorum(seat: QuorumRequest, manager: FakeManager) -> None:
     seat.announce(3)
     manager.answers(2)
     manager.error = SimpleNamespace(original_exception=ConnectionError("nobody is at the store"))
@@ -307,7 +307,7 @@ def test_a_group_that_could_not_be_set_up_is_no_quorum(seat: QuorumSeat, manager
     assert not seat.pending
 
 
-def test_only_an_unbroken_group_may_stay(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_only_an_unbroken_group_may_stay(seat: QuorumRequest, manager: FakeManager) -> None:
     told, keys = [], []
     for broken in [True, False, True, True, False]:
         seat.rebuild_group(broken)
@@ -322,27 +322,27 @@ def test_only_an_unbroken_group_may_stay(seat: QuorumSeat, manager: FakeManager)
     assert len(set(keys)) == 3
 
 
-def test_a_new_incarnation_asks_for_a_new_group(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_a_new_incarnation_asks_for_a_new_group(seat: QuorumRequest, manager: FakeManager) -> None:
     seat.announce(0)
     manager.answers(1)
 
     assert manager._client._client.asked[-1]["commit_failures"] == 1
 
 
-def test_to_leave_is_not_to_wait(seat: QuorumSeat, manager: FakeManager) -> None:
+def test_to_leave_is_not_to_wait(seat: QuorumRequest, manager: FakeManager) -> None:
     seat.shutdown()
 
     assert manager.left
 
 
 @pytest.fixture
-def real_seat() -> Iterator[QuorumSeat]:
+def real_seat() -> Iterator[QuorumRequest]:
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
     with lighthouse() as address:
         group = Group(connect_s=OUTER.connect_timeout_s, timeout_s=OUTER.timeout_s)
-        made = QuorumSeat(
+        made = QuorumRequest(
             make_manager(
-                Seat(slot=3, rank=0, ranks=1, lighthouse=address, host=HOST),
+                ManagerAddress(slot=3, rank=0, ranks=1, lighthouse=address, host=HOST),
                 config=OUTER,
                 min_replicas=1,
                 store=store,
@@ -356,7 +356,7 @@ def real_seat() -> Iterator[QuorumSeat]:
             group.abort()
 
 
-def test_a_real_lighthouse_answers(real_seat: QuorumSeat) -> None:
+def test_a_real_lighthouse_answers(real_seat: QuorumRequest) -> None:
     """With torchft's own Manager, whose inner parts the seat reaches into."""
     taken = []
     for outer_step, broken in enumerate([False, False, True]):
@@ -376,19 +376,19 @@ def test_a_real_lighthouse_answers(real_seat: QuorumSeat) -> None:
 # -- numbers for people ------------------------------------------------------------------------------------------------
 
 
-def formed(number: int, members: tuple[str, ...] = PAIR, group: int = 0) -> Formed:
+def formed(number: int, members: tuple[str, ...] = PAIR, group: int = 0) -> Quorum:
     """``group`` tells groups apart that have the same number and members."""
     key = hash((number, members, group)) % 2**40 + 1
-    return Formed(key=key, number=number, replica_ids=members, rank=0)
+    return Quorum(key=key, number=number, replica_ids=members, rank=0)
 
 
-def shown(count: QuorumCount, quorum: Formed, *others: int) -> int:
+def shown(count: QuorumNumbering, quorum: Quorum, *others: int) -> int:
     count.see(quorum)
     return count.agree([count.base, *others])
 
 
 def test_without_a_restart_it_is_the_lighthouses_number() -> None:
-    count = QuorumCount()
+    count = QuorumNumbering()
 
     assert [shown(count, formed(number, ALONE if number > 2 else PAIR)) for number in (1, 2, 2, 3, 7)] == [
         1,
@@ -400,19 +400,19 @@ def test_without_a_restart_it_is_the_lighthouses_number() -> None:
 
 
 def test_after_a_restart_it_goes_on_counting() -> None:
-    count = QuorumCount()
+    count = QuorumNumbering()
 
     assert [shown(count, formed(number)) for number in (1, 5, 1, 2, 1)] == [1, 5, 6, 7, 8]
 
 
 def test_those_who_begin_anew_together_go_on_counting() -> None:
-    count = QuorumCount(42)
+    count = QuorumNumbering(42)
 
     assert [shown(count, formed(number)) for number in (3, 4, 1)] == [45, 46, 47]
 
 
 def test_a_number_that_others_have_now_tells_of_a_restart() -> None:
-    count = QuorumCount()
+    count = QuorumNumbering()
     shown(count, formed(1))
 
     assert shown(count, formed(1, REPLACED)) == 2
@@ -420,7 +420,7 @@ def test_a_number_that_others_have_now_tells_of_a_restart() -> None:
 
 def test_a_number_that_stands_for_another_group_now_tells_of_a_restart() -> None:
     """As after a restart of the Lighthouse and of a replica, which has kept its id."""
-    count, joiner = QuorumCount(), QuorumCount()
+    count, joiner = QuorumNumbering(), QuorumNumbering()
     shown(count, formed(1))
     joiner.follow(count.to_list())
 
@@ -428,7 +428,7 @@ def test_a_number_that_stands_for_another_group_now_tells_of_a_restart() -> None
 
 
 def test_a_joiner_counts_like_its_peers() -> None:
-    old, joiner = QuorumCount(), QuorumCount()
+    old, joiner = QuorumNumbering(), QuorumNumbering()
     for number in (4, 1, 2):
         shown(old, formed(number))
     joiner.follow(old.to_list())
@@ -440,7 +440,7 @@ def test_a_joiner_counts_like_its_peers() -> None:
 
 
 def test_who_missed_a_restart_hears_of_it() -> None:
-    knows, missed = QuorumCount(), QuorumCount()
+    knows, missed = QuorumNumbering(), QuorumNumbering()
     for number in (4, 1):
         shown(knows, formed(number))
     shown(missed, formed(1))
@@ -457,8 +457,8 @@ def test_who_missed_a_restart_hears_of_it() -> None:
 @given(st.lists(st.tuples(st.sets(st.integers(0, 2), min_size=1), st.integers(1, 3), st.booleans()), max_size=15))
 def test_all_members_show_the_same_number_and_it_only_grows(history: list[tuple[set[int], int, bool]]) -> None:
     """Over any history of a Lighthouse that skips numbers and is restarted, with replicas that are away for a while."""
-    counts = {slot: QuorumCount() for slot in range(3)}
-    seen: dict[int, tuple[Formed, int]] = {}
+    counts = {slot: QuorumNumbering() for slot in range(3)}
+    seen: dict[int, tuple[Quorum, int]] = {}
     number = 0
     for slots, skipped, restarted in history:
         number = (0 if restarted else number) + skipped

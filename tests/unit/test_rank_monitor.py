@@ -8,7 +8,7 @@ import pytest
 
 from elastic_train.clock import ManualClock
 from elastic_train.events import EventWriter, read_all
-from elastic_train.replica.watch.beacon import Beacon, BeaconReader, Phase
+from elastic_train.replica.watch.beacon import BeaconReader, Heartbeat, Phase
 from elastic_train.replica.watch.rank_monitor import RankMonitor
 from elastic_train.replica.watch.wait_log import WaitLog
 from tests.waiting import wait_until
@@ -28,8 +28,8 @@ def events(tmp_path: Path, clock: ManualClock) -> EventWriter:
 
 
 @pytest.fixture
-def beacon(tmp_path: Path) -> Iterator[Beacon]:
-    beacon = Beacon(tmp_path / "beacon")
+def beacon(tmp_path: Path) -> Iterator[Heartbeat]:
+    beacon = Heartbeat(tmp_path / "beacon")
     yield beacon
     beacon.close()
 
@@ -41,7 +41,7 @@ def told(folder: Path) -> list[dict[str, object]]:
 
 
 def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
-    tmp_path: Path, beacon: Beacon, events: EventWriter, clock: ManualClock
+    tmp_path: Path, beacon: Heartbeat, events: EventWriter, clock: ManualClock
 ) -> None:
     monitor, reader = RankMonitor(beacon, events, clock, frozenset()), BeaconReader(tmp_path / "beacon")
 
@@ -51,7 +51,7 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
         return sample.phase, reader.record()
 
     for phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.STEP, Phase.EVALUATE):
-        beacon.moved(phase)
+        beacon.record_progress(phase)
         monitor.reading(RECORD)
         assert seen() == (phase, RECORD)
         with contextlib.suppress(ConnectionError), monitor.remote(HUB):
@@ -62,7 +62,7 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
 
 
 def test_a_record_that_is_skipped_is_told_once(
-    tmp_path: Path, beacon: Beacon, events: EventWriter, clock: ManualClock
+    tmp_path: Path, beacon: Heartbeat, events: EventWriter, clock: ManualClock
 ) -> None:
     monitor = RankMonitor(beacon, events, clock, frozenset({RECORD}))
     for _ in range(2):

@@ -8,7 +8,7 @@ import os, runpy, signal
 from elastic_train.replica import notice, rank_process
 
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-notice.here().heed(True)
+notice.here().accept_sigterm(True)
 runpy.run_module = lambda *arguments, **options: os.kill(os.getpid(), signal.SIGTERM)
 rank_process.main()
 print(notice.here().warned)

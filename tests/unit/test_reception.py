@@ -5,25 +5,25 @@ from collections.abc import Callable
 
 import pytest
 
-from elastic_train.orchestrator.scheduler.reception import Caller, Reception, reached_at
+from elastic_train.orchestrator.scheduler.reception import ConnectedWorker, WorkerRendezvous, reached_at
 
 TIMEOUT_S = 60.0
 
 
-async def call(reception: Reception, line: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def call(reception: WorkerRendezvous, line: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     reader, writer = await asyncio.open_connection("127.0.0.1", reception.port)
     writer.write(line.encode())
     return reader, writer
 
 
-async def opened() -> Reception:
-    reception = Reception()
+async def opened() -> WorkerRendezvous:
+    reception = WorkerRendezvous()
     await reception.open("127.0.0.1", 0)
     return reception
 
 
 def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
-    async def scene() -> list[Caller]:
+    async def scene() -> list[ConnectedWorker]:
         reception = await opened()
         party = reception.expect("job-1", 2)
         writers = []
@@ -56,7 +56,7 @@ def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
     ids=["secret", "job", "part", "address", "stranger", "endless"],
 )
 def test_who_is_not_expected_is_turned_away(line: Callable[[str], str]) -> None:
-    async def scene() -> tuple[bytes, list[Caller]]:
+    async def scene() -> tuple[bytes, list[ConnectedWorker]]:
         reception = await opened()
         party = reception.expect("job-1", 1)
         reader, writer = await call(reception, line(reception.token))
@@ -73,7 +73,7 @@ def test_who_is_not_expected_is_turned_away(line: Callable[[str], str]) -> None:
 
 
 def test_a_part_has_one_host() -> None:
-    async def scene() -> list[Caller]:
+    async def scene() -> list[ConnectedWorker]:
         reception = await opened()
         party = reception.expect("job-1", 1)
         _, first = await call(reception, f"call {reception.token} job-1 0 10.0.0.1 first\n")
@@ -91,7 +91,7 @@ def test_a_part_has_one_host() -> None:
 
 def test_an_address_of_another_machine_is_served_at_every_address_of_this_one() -> None:
     async def scene() -> int:
-        reception = Reception()
+        reception = WorkerRendezvous()
         await reception.open("203.0.113.1", 0)
         _, writer = await call(reception, "")
         writer.close()

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from elastic_train.lighthouse.registry import IncarnationEnded, Registry, RegistryServer
-from elastic_train.peer_ckpt.directory import Directory, RegistrationRefused
-from elastic_train.peer_ckpt.request import RequestFailed, ask
-from elastic_train.peer_ckpt.roll import PeerEntry, Roll
+from elastic_train.peer_ckpt.directory import RegistrationRefused, RegistryClient
+from elastic_train.peer_ckpt.request import RequestFailed, request_json
+from elastic_train.peer_ckpt.roll import Membership, PeerEntry
 
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
@@ -27,8 +27,8 @@ def server() -> Iterator[RegistryServer]:
 
 
 @pytest.fixture
-def directory(server: RegistryServer) -> Directory:
-    return Directory(server.url, TOKEN)
+def directory(server: RegistryServer) -> RegistryClient:
+    return RegistryClient(server.url, TOKEN)
 
 
 def test_the_dead_cannot_register() -> None:
@@ -59,35 +59,35 @@ def test_nothing_is_lost_when_several_register_at_once() -> None:
     assert registry.roll.ended == dict.fromkeys(range(8), 49)
 
 
-def test_replicas_find_each_other(server: RegistryServer, directory: Directory) -> None:
-    other = Directory(server.url, TOKEN)
+def test_replicas_find_each_other(server: RegistryServer, directory: RegistryClient) -> None:
+    other = RegistryClient(server.url, TOKEN)
     directory.register(0, 0, RANKS)
     other.register(1, 4, RANKS[:1])
     expected = {0: entry(0), 1: PeerEntry(incarnation=4, addresses=RANKS[:1])}
     assert directory.peers() == other.peers() == expected
 
 
-def test_an_end_reaches_everybody(server: RegistryServer, directory: Directory) -> None:
+def test_an_end_reaches_everybody(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
     assert not directory.is_dead(0, 2)
     assert directory.is_dead(0, 1)
-    assert Directory(server.url, TOKEN).ended(0, 2)
+    assert RegistryClient(server.url, TOKEN).ended(0, 2)
     assert directory.is_dead(0, 2)
     assert directory.peers() == {}
 
 
-def test_a_newer_incarnation_proves_that_the_older_is_gone(server: RegistryServer, directory: Directory) -> None:
+def test_a_newer_incarnation_proves_that_the_older_is_gone(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
-    Directory(server.url, TOKEN).register(0, 3, RANKS)
+    RegistryClient(server.url, TOKEN).register(0, 3, RANKS)
     assert directory.is_dead(0, 2)
     assert not directory.is_dead(0, 3)
 
 
-def test_who_is_not_known_is_not_dead(directory: Directory) -> None:
+def test_who_is_not_known_is_not_dead(directory: RegistryClient) -> None:
     assert not directory.is_dead(5, 0)
 
 
-def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer, directory: Directory) -> None:
+def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
     directory.register(1, 0, RANKS)
     directory.ended(1, 0)
@@ -99,7 +99,7 @@ def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer,
     directory.register(0, 1, RANKS)
 
 
-def test_a_registry_that_starts_anew_revives_nobody(server: RegistryServer, directory: Directory) -> None:
+def test_a_registry_that_starts_anew_revives_nobody(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
     directory.ended(1, 0)
     port = int(server.url.rpartition(":")[2])
@@ -108,16 +108,16 @@ def test_a_registry_that_starts_anew_revives_nobody(server: RegistryServer, dire
     try:
         assert directory.roll().ended == {1: 0}
         assert directory.peers() == {0: entry(1)}
-        assert Directory(server.url, TOKEN).peers() == {}
+        assert RegistryClient(server.url, TOKEN).peers() == {}
     finally:
         successor.close()
 
 
 def test_one_that_was_given_what_is_known_says_it_from_the_beginning() -> None:
-    roll = Roll(peers={0: entry(1)}, ended={0: 0, 2: 5}, retired=(3, 2))
+    roll = Membership(peers={0: entry(1)}, ended={0: 0, 2: 5}, retired=(3, 2))
     server = RegistryServer("127.0.0.1", 0, TOKEN, roll=roll)
     try:
-        newcomer = Directory(server.url, TOKEN)
+        newcomer = RegistryClient(server.url, TOKEN)
         assert newcomer.roll() == roll
         assert newcomer.is_dead(2, 5)
         with pytest.raises(RegistrationRefused):
@@ -126,7 +126,9 @@ def test_one_that_was_given_what_is_known_says_it_from_the_beginning() -> None:
         server.close()
 
 
-def test_one_that_starts_anew_is_told_again_by_those_who_know(server: RegistryServer, directory: Directory) -> None:
+def test_one_that_starts_anew_is_told_again_by_those_who_know(
+    server: RegistryServer, directory: RegistryClient
+) -> None:
     directory.register(0, 1, RANKS)
     directory.ended(1, 0)
     for slot in (3, 2):
@@ -138,12 +140,12 @@ def test_one_that_starts_anew_is_told_again_by_those_who_know(server: RegistrySe
     successor = RegistryServer("127.0.0.1", port, TOKEN)
     try:
         assert directory.refresh()
-        assert Directory(server.url, TOKEN).roll() == Roll(peers={0: entry(1)}, ended={1: 4}, retired=(3, 2))
+        assert RegistryClient(server.url, TOKEN).roll() == Membership(peers={0: entry(1)}, ended={1: 4}, retired=(3, 2))
     finally:
         successor.close()
 
 
-def test_who_has_seen_an_end_knows_it_though_nobody_heard(server: RegistryServer, directory: Directory) -> None:
+def test_who_has_seen_an_end_knows_it_though_nobody_heard(server: RegistryServer, directory: RegistryClient) -> None:
     server.close()
     assert not directory.ended(1, 0)
     assert directory.is_dead(1, 0)
@@ -152,8 +154,8 @@ def test_who_has_seen_an_end_knows_it_though_nobody_heard(server: RegistryServer
 
 def test_who_cannot_register_learns_why(server: RegistryServer) -> None:
     with pytest.raises(RegistrationRefused, match=r"replica 0 could not be registered: .*401"):
-        Directory(server.url, "another").register(0, 0, RANKS)
-    directory = Directory(server.url, TOKEN)
+        RegistryClient(server.url, "another").register(0, 0, RANKS)
+    directory = RegistryClient(server.url, TOKEN)
     directory.ended(0, 3)
     with pytest.raises(RegistrationRefused, match="409 incarnation 3 of replica 0 has ended"):
         directory.register(0, 3, RANKS)
@@ -162,7 +164,7 @@ def test_who_cannot_register_learns_why(server: RegistryServer) -> None:
 
 
 def test_a_registry_that_is_away_is_a_line_and_not_a_flood(
-    server: RegistryServer, directory: Directory, caplog: pytest.LogCaptureFixture
+    server: RegistryServer, directory: RegistryClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="elastic_train.peer_ckpt")
     port = int(server.url.rpartition(":")[2])
@@ -184,10 +186,12 @@ def test_a_registry_that_is_away_is_a_line_and_not_a_flood(
 
 
 @pytest.mark.parametrize("target", ["/roll", "/register", "/ended"])
-def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, directory: Directory, target: str) -> None:
+def test_without_the_token_nothing_is_told_or_taken(
+    server: RegistryServer, directory: RegistryClient, target: str
+) -> None:
     body = None if target == "/roll" else {"slot": 0, "incarnation": 0, "addresses": []}
     with pytest.raises(RequestFailed, match="401"):
-        ask(server.url, target, "another", timeout_s=TIMEOUT_S, body=body)
+        request_json(server.url, target, "another", timeout_s=TIMEOUT_S, body=body)
     assert directory.roll().to_json() == {"peers": {}, "ended": {}, "retired": ()}
 
 
@@ -206,17 +210,17 @@ def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, dire
         {"slot": 0, "incarnation": 0, "addresses": ["x" * (2 << 20)]},
     ],
 )
-def test_what_makes_no_sense_is_refused(server: RegistryServer, directory: Directory, body: Any) -> None:
+def test_what_makes_no_sense_is_refused(server: RegistryServer, directory: RegistryClient, body: Any) -> None:
     with pytest.raises(RequestFailed):
-        ask(server.url, "/register", TOKEN, timeout_s=TIMEOUT_S, body=body)
+        request_json(server.url, "/register", TOKEN, timeout_s=TIMEOUT_S, body=body)
     assert directory.peers() == {}
 
 
 def test_there_is_nothing_else(server: RegistryServer) -> None:
     with pytest.raises(RequestFailed, match="404"):
-        ask(server.url, "/roll", TOKEN, timeout_s=TIMEOUT_S, body={})
+        request_json(server.url, "/roll", TOKEN, timeout_s=TIMEOUT_S, body={})
     with pytest.raises(RequestFailed, match="404"):
-        ask(server.url, "/ended", TOKEN, timeout_s=TIMEOUT_S)
+        request_json(server.url, "/ended", TOKEN, timeout_s=TIMEOUT_S)
 
 
 def test_it_listens_where_it_was_told_to() -> None:

@@ -9,8 +9,8 @@ from torchft.coordination import LighthouseClient
 from elastic_train.clock import ManualClock
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.relay import HeartbeatRelay
-from elastic_train.peer_ckpt.directory import Directory
-from elastic_train.replica.membership import RegistryHeartbeat, Seat
+from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.replica.membership import ManagerAddress, RegistryHeartbeat
 from tests.outer import HOST, lighthouse
 from tests.waiting import wait_until
 
@@ -33,8 +33,8 @@ def test_a_replica_is_alive_until_its_heartbeat_expires_or_its_end_is_known():
 def test_a_replica_renews_its_heartbeat_until_it_leaves():
     clock = ManualClock()
     with closing(RegistryServer(HOST, 0, "token", clock=clock)) as registry:
-        seat = Seat(slot=3, rank=0, ranks=1, lighthouse="", host=HOST, run="run")
-        heartbeat = RegistryHeartbeat(Directory(registry.url, "token"), seat, 0, timeout_ms=100)
+        seat = ManagerAddress(slot=3, rank=0, ranks=1, lighthouse="", host=HOST, run="run")
+        heartbeat = RegistryHeartbeat(RegistryClient(registry.url, "token"), seat, 0, timeout_ms=100)
         heartbeat.start()
         try:
             assert registry.alive() == ["replica_3:run"]

@@ -5,16 +5,16 @@ from contextlib import closing
 
 import pytest
 
-from elastic_train.diloco.quorum import Formed, QuorumFailed
+from elastic_train.diloco.quorum import Quorum, QuorumFailed
 from elastic_train.diloco.rendezvous import await_members
-from elastic_train.orchestrator.held_port import HeldPort
+from elastic_train.orchestrator.held_port import ReservedPort
 from elastic_train.store import open_store
 
 HOST = "127.0.0.1"
 
 
 def arrive(port, place, *, key=1, rank=0, dead=(), timeout_s=3600.0):
-    formed = Formed(key=key, number=1, replica_ids=("a", "b"), rank=place)
+    formed = Quorum(key=key, number=1, replica_ids=("a", "b"), rank=place)
     await_members(formed, f"{HOST}:{port}", rank=rank, ended=lambda members: dead, timeout_s=timeout_s)
 
 
@@ -34,5 +34,5 @@ def test_a_known_death_ends_the_wait():
 
 
 def test_a_store_that_died_with_its_member_is_not_waited_for():
-    with closing(HeldPort(HOST, 0)) as port, pytest.raises(ConnectionRefusedError):
+    with closing(ReservedPort(HOST, 0)) as port, pytest.raises(ConnectionRefusedError):
         arrive(port.number, 0)

@@ -11,8 +11,8 @@ from http import HTTPStatus
 import pytest
 
 from elastic_train.peer_ckpt import service
-from elastic_train.peer_ckpt.request import Connection, RequestFailed, ask, request
-from elastic_train.peer_ckpt.service import Exchange, TokenServer
+from elastic_train.peer_ckpt.request import Connection, RequestFailed, request, request_json
+from elastic_train.peer_ckpt.service import HttpRequest, TokenServer
 
 TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
@@ -30,7 +30,7 @@ class Servant:
         self.server = TokenServer("127.0.0.1", port, TOKEN, self.respond)
         self.address = self.server.address
 
-    def respond(self, exchange: Exchange) -> None:
+    def respond(self, exchange: HttpRequest) -> None:
         self.threads.append(threading.current_thread())
         if exchange.place == "/none":
             exchange.refuse(HTTPStatus.NOT_FOUND, exchange.arguments.get("reason", ""))
@@ -166,7 +166,7 @@ def test_an_answer_of_the_old_protocol_ends_its_connection() -> None:
 )
 def test_what_is_no_answer_is_a_failed_request(content: bytes) -> None:
     with scripted(saying(content)) as address, pytest.raises(RequestFailed, match=address):
-        ask(address, "/", TOKEN, timeout_s=TIMEOUT_S)
+        request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("beginning", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n"])
@@ -186,7 +186,7 @@ def test_who_says_a_little_now_and_then_is_given_up_in_the_end(beginning: bytes)
             return
 
     with scripted(dribble) as address, pytest.raises(RequestFailed, match="timed out"):
-        ask(address, "/", TOKEN, timeout_s=0.2)
+        request_json(address, "/", TOKEN, timeout_s=0.2)
 
 
 def wait_for_the_end(taken: socket.socket) -> None:

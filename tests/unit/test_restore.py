@@ -13,15 +13,15 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.barrier import ColdStart
-from elastic_train.orchestrator.end import RunEnd
-from elastic_train.orchestrator.generation import Generation, Plea
+from elastic_train.orchestrator.barrier import StartBarrier
+from elastic_train.orchestrator.end import RunResult
+from elastic_train.orchestrator.generation import RestoreRequest, RunAttempt
 from elastic_train.orchestrator.policy import Failure
 from elastic_train.orchestrator.restore import Restorer, last_snapshot
 from elastic_train.orchestrator.runfolder import RunFolder
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.durable.folder import DurableSnapshot, Facts, finish
-from elastic_train.replica.durable.origin import origin_of
+from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo, finish
+from elastic_train.replica.durable.origin import training_identity
 from tests.contexts import context_in
 
 SLOTS = 2
@@ -57,21 +57,21 @@ class Scene:
     def __init__(self, folder: Path, config: RunConfig = CONFIG) -> None:
         self.config = config
         self.folder = RunFolder(folder)
-        self.run = context_in(folder, config=config, generation=Generation(barrier=ColdStart(SLOTS)))
+        self.run = context_in(folder, config=config, generation=RunAttempt(barrier=StartBarrier(SLOTS)))
         self.replicas = [Replica(slot) for slot in range(SLOTS)]
         self.heard: Callable[[], None] = lambda: None
 
     async def hear(self) -> None:
         self.heard()
 
-    def keep(self) -> Awaitable[RunEnd]:
+    def keep(self) -> Awaitable[RunResult]:
         slots = cast("list[ReplicaSlot]", self.replicas)
         return asyncio.ensure_future(Restorer(self.run, slots, self.hear).keep())
 
     def snapshot(self, outer_step: int) -> Path:
         return write_snapshot(self.folder.path / self.config.checkpoint.folder, outer_step, self.config).path
 
-    async def begin(self) -> Generation:
+    async def begin(self) -> RunAttempt:
         """All replicas are ready, and released."""
         generation = self.run.generation
         generation.holders.update(replica.slot for replica in self.replicas if not replica.state.is_end)
@@ -94,12 +94,14 @@ def failure(slot: int) -> Failure:
     )
 
 
-def write_snapshot(folder: Path, outer_step: int, config: RunConfig) -> DurableSnapshot:
+def write_snapshot(folder: Path, outer_step: int, config: RunConfig) -> Checkpoint:
     staging = folder / f".staging-{outer_step}"
     staging.mkdir(parents=True)
     (staging / "data").write_bytes(b"numbers")
     step = outer_step * config.diloco.sync_every
-    facts = Facts(step=step, outer_step=outer_step, state_hash="", whole=True, origin=origin_of(config))
+    facts = CheckpointInfo(
+        step=step, outer_step=outer_step, state_hash="", whole=True, origin=training_identity(config)
+    )
     return finish(staging, facts, keep=0)
 
 
@@ -109,7 +111,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def over(generation: Generation) -> None:
+async def over(generation: RunAttempt) -> None:
     await asyncio.wait_for(generation.over(), END_S)
 
 
@@ -220,7 +222,7 @@ def test_a_plea_before_the_release_ends_the_run(tmp_path: Path) -> None:
         scene = Scene(tmp_path)
         scene.snapshot(1)
         keeping = scene.keep()
-        scene.run.generation.ask_to_restore(Plea(cause="exception", reason="replica 0 cannot start"))
+        scene.run.generation.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
         end = await asyncio.wait_for(keeping, END_S)
         assert (end.cause, end.reason) == ("exception", "replica 0 cannot start")
 
@@ -233,7 +235,7 @@ def test_a_plea_afterwards_takes_all_back(tmp_path: Path) -> None:
         scene.snapshot(1)
         keeping = asyncio.ensure_future(scene.keep())
         first = await scene.begin()
-        first.ask_to_restore(Plea(cause="exception", reason="replica 0 gave up"))
+        first.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 gave up"))
         await over(first)
         assert "replica 0 gave up" in scene.events("note")[0]["text"]
         keeping.cancel()

@@ -14,8 +14,8 @@ from elastic_train.config import ConfigError, ModelConfig, RunConfig, TrainingCo
 from elastic_train.orchestrator.resume import continued, find_snapshot
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, data_of, from_json, remarks, settle, to_json
 from elastic_train.replica.data.sources import Source
-from elastic_train.replica.durable.folder import DurableSnapshot, Facts, finish, staging_folder
-from elastic_train.replica.durable.origin import origin_of
+from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo, finish, staging_folder
+from elastic_train.replica.durable.origin import training_identity
 
 
 def config(place: Path) -> RunConfig:
@@ -39,12 +39,12 @@ def old(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def snapshot(tmp_path: Path, old: Path) -> DurableSnapshot:
+def snapshot(tmp_path: Path, old: Path) -> Checkpoint:
     """Left by a run on the data in the old place."""
     staging = staging_folder(tmp_path / "run" / "checkpoint", 0, 0)
     staging.mkdir(parents=True)
     (staging / DATA_FILE).write_text(to_json(settle(config(old))))
-    facts = Facts(step=20, outer_step=1, state_hash="", whole=True, origin=origin_of(config(old)))
+    facts = CheckpointInfo(step=20, outer_step=1, state_hash="", whole=True, origin=training_identity(config(old)))
     return finish(staging, facts, keep=0)
 
 
@@ -57,7 +57,7 @@ def names(data: RunData) -> list[str]:
     return [file.name for file in data.training.files]
 
 
-def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, snapshot: DurableSnapshot) -> None:
+def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
     new = tmp_path / "new"
     shutil.copytree(old, new, copy_function=shutil.copyfile)
     shutil.rmtree(old)
@@ -68,7 +68,7 @@ def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, sna
     assert data.training.path == str(new / "data")
 
 
-def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, snapshot: DurableSnapshot) -> None:
+def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
     before = settle(config(old)).training.key
     (old / "data" / "a0.txt").write_text("new")
 
@@ -91,7 +91,7 @@ def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, s
     ],
 )
 def test_other_data_is_refused_by_name(
-    tmp_path: Path, old: Path, snapshot: DurableSnapshot, change: Callable[[Path], object], words: str
+    tmp_path: Path, old: Path, snapshot: Checkpoint, change: Callable[[Path], object], words: str
 ) -> None:
     change(old)
 
@@ -99,7 +99,7 @@ def test_other_data_is_refused_by_name(
         go_on(old, tmp_path / "run")
 
 
-def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: DurableSnapshot) -> None:
+def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
     other = dataclasses.replace(config(old), training=TrainingConfig(steps=100))
     found, _ = find_snapshot(other, tmp_path / "run")
 
@@ -107,7 +107,7 @@ def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Du
         continued(settle(other), found)
 
 
-def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: DurableSnapshot) -> None:
+def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> None:
     def at(revision: str) -> RunData:
         return RunData(training=Source(kind="hub", name="org/texts", key=revision))
 
@@ -120,7 +120,7 @@ def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: DurableSnapshot) -
 
 
 def test_the_embedded_corpus_is_that_of_one_python(
-    tmp_path: Path, snapshot: DurableSnapshot, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, snapshot: Checkpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = settle(RunConfig())
     assert continued(data, snapshot_with(snapshot, data)) == (data, [])
@@ -130,16 +130,16 @@ def test_the_embedded_corpus_is_that_of_one_python(
         continued(data, snapshot_with(snapshot, elsewhere))
 
 
-def snapshot_with(snapshot: DurableSnapshot, data: RunData) -> DurableSnapshot:
+def snapshot_with(snapshot: Checkpoint, data: RunData) -> Checkpoint:
     (snapshot.path / DATA_FILE).write_text(to_json(data))
     return snapshot
 
 
-def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path, snapshot: DurableSnapshot) -> None:
+def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
     manifest = json.loads((snapshot.path / "MANIFEST.json").read_text())
     staging = staging_folder(tmp_path / "first" / "checkpoint", 0, 0)
     staging.mkdir(parents=True)
-    finish(staging, Facts(**manifest["facts"]), keep=0)
+    finish(staging, CheckpointInfo(**manifest["facts"]), keep=0)
 
     data = settle(config(old))
     assert continued(data, find_snapshot(config(old), tmp_path / "first")[0]) == (data, [])

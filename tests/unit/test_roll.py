@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.peer_ckpt.roll import PeerEntry, Roll
+from elastic_train.peer_ckpt.roll import Membership, PeerEntry
 
 SLOTS = st.integers(0, 2)
 INCARNATIONS = st.integers(0, 3)
@@ -17,33 +17,33 @@ def entry(incarnation: int) -> PeerEntry:
     return PeerEntry(incarnation=incarnation, addresses=(f"http://a:{incarnation}", f"http://b:{incarnation}"))
 
 
-def after(news: list[tuple[bool, int, int]], roll: Roll | None = None) -> Roll:
-    roll = roll or Roll()
+def after(news: list[tuple[bool, int, int]], roll: Membership | None = None) -> Membership:
+    roll = roll or Membership()
     for is_end, slot, incarnation in news:
         roll = roll.with_end(slot, incarnation) if is_end else roll.with_peer(slot, entry(incarnation))
     return roll
 
 
-def without(slots: list[int]) -> Roll:
-    roll = Roll()
+def without(slots: list[int]) -> Membership:
+    roll = Membership()
     for slot in slots:
         roll = roll.with_retired(slot)
     return roll
 
 
-def dead(roll: Roll) -> set[tuple[int, int]]:
+def dead(roll: Membership) -> set[tuple[int, int]]:
     return {(slot, incarnation) for slot in range(3) for incarnation in range(5) if roll.is_dead(slot, incarnation)}
 
 
 def test_an_incarnation_is_dead_once_it_has_ended_or_a_newer_one_is_there() -> None:
-    roll = Roll().with_peer(0, entry(1))
+    roll = Membership().with_peer(0, entry(1))
     assert dead(roll) == {(0, 0)}
     assert dead(roll.with_end(0, 1)) == {(0, 0), (0, 1)}
     assert dead(roll.with_peer(0, entry(3))) == {(0, 0), (0, 1), (0, 2)}
 
 
 def test_an_end_takes_only_who_has_ended_off_the_roll() -> None:
-    roll = Roll().with_peer(0, entry(1)).with_peer(1, entry(0))
+    roll = Membership().with_peer(0, entry(1)).with_peer(1, entry(0))
     assert roll.with_end(0, 0).peers == roll.peers
     assert roll.with_end(0, 1).peers == {1: entry(0)}
 
@@ -58,7 +58,7 @@ def test_the_dead_do_not_come_back() -> None:
 
 def test_who_registers_again_has_new_addresses() -> None:
     moved = PeerEntry(incarnation=1, addresses=("http://c:1",))
-    assert Roll().with_peer(0, entry(1)).with_peer(0, moved).peers == {0: moved}
+    assert Membership().with_peer(0, entry(1)).with_peer(0, moved).peers == {0: moved}
 
 
 @given(NEWS, NEWS)
@@ -82,7 +82,7 @@ def test_together_two_rolls_know_all_of_the_dead(
 @given(NEWS, RETIRED)
 def test_a_roll_can_be_sent(news: list[tuple[bool, int, int]], retired: list[int]) -> None:
     roll = after(news, without(retired))
-    assert Roll.from_json(json.loads(json.dumps(roll.to_json()))) == roll
+    assert Membership.from_json(json.loads(json.dumps(roll.to_json()))) == roll
 
 
 def test_the_retired_stay_in_the_order_in_which_they_were_told() -> None:
@@ -119,4 +119,4 @@ def test_an_order_that_is_known_is_not_changed(caplog: pytest.LogCaptureFixture)
 )
 def test_what_is_no_roll_is_refused(value: Any) -> None:
     with pytest.raises(ValueError, match="this is no roll"):
-        Roll.from_json(value)
+        Membership.from_json(value)

@@ -20,7 +20,7 @@ from elastic_train.peer_ckpt.manifest import CHECKSUM_BYTES
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.peer_ckpt.wire import Wire
+from elastic_train.peer_ckpt.wire import HttpConnection
 from tests.unit.test_tls import make_authority, make_member
 from tests.waiting import wait_until
 
@@ -42,11 +42,11 @@ def file() -> Iterator[int]:
 
 
 @pytest.fixture
-def ends() -> Iterator[tuple[Wire, socket.socket]]:
+def ends() -> Iterator[tuple[HttpConnection, socket.socket]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         there = socket.create_connection(listener.getsockname(), TIMEOUT_S)
         here, _ = listener.accept()
-    with closing(Wire(here)) as wire, there:
+    with closing(HttpConnection(here)) as wire, there:
         yield wire, there
 
 
@@ -64,7 +64,7 @@ def read(connection: socket.socket, size: int) -> bytes:
 # -- a connection ------------------------------------------------------------------------------------------------------
 
 
-def test_bytes_of_a_file_arrive_as_they_are(file: int, ends: tuple[Wire, socket.socket]) -> None:
+def test_bytes_of_a_file_arrive_as_they_are(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     content = torch.arange(3 << 20, dtype=torch.int32).numpy().tobytes()
     os.write(file, content)
@@ -76,7 +76,7 @@ def test_bytes_of_a_file_arrive_as_they_are(file: int, ends: tuple[Wire, socket.
     sender.join()
 
 
-def test_it_waits_for_room_so_long(file: int, ends: tuple[Wire, socket.socket]) -> None:
+def test_it_waits_for_room_so_long(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, _ = ends
     os.truncate(file, 64 << 20)
 
@@ -86,13 +86,13 @@ def test_it_waits_for_room_so_long(file: int, ends: tuple[Wire, socket.socket]) 
         wire.send_file(file, 0, 1, time.monotonic(), TIMEOUT_S)
 
 
-def test_a_file_that_ends_too_early_is_an_error(file: int, ends: tuple[Wire, socket.socket]) -> None:
+def test_a_file_that_ends_too_early_is_an_error(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
     os.write(file, b"abc")
     with pytest.raises(OSError, match="ends at byte 3"):
         ends[0].send_file(file, 0, 4, soon(), TIMEOUT_S)
 
 
-def test_who_waits_for_room_is_cut_off(file: int, ends: tuple[Wire, socket.socket]) -> None:
+def test_who_waits_for_room_is_cut_off(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     os.truncate(file, 64 << 20)
     failures: list[OSError] = []
@@ -170,13 +170,13 @@ def test_a_state_arrives_the_same_from_wherever_it_lies(
 ) -> None:
     memory = SharedMemory(f"/proc/self/fd/{file}", room=ROOM)
     sent: list[int] = []
-    send_file = Wire.send_file
+    send_file = HttpConnection.send_file
 
-    def counted(wire: Wire, file: int, start: int, size: int, deadline: float, idle_s: float) -> None:
+    def counted(wire: HttpConnection, file: int, start: int, size: int, deadline: float, idle_s: float) -> None:
         sent.append(size)
         send_file(wire, file, start, size, deadline, idle_s)
 
-    monkeypatch.setattr(Wire, "send_file", counted)
+    monkeypatch.setattr(HttpConnection, "send_file", counted)
     with closing(serve(state(memory if in_memory else None), memory, host)) as server:
         fetched = PeerClient(TOKEN).fetch([donor(server)], ["outer", "inner"], want=STEP, timeout_s=TIMEOUT_S)
 
@@ -195,7 +195,7 @@ def test_what_is_encrypted_is_not_sent_from_the_file(
     def fail(*arguments: object) -> None:
         raise AssertionError("that would be plain text")
 
-    monkeypatch.setattr(Wire, "send_file", fail)
+    monkeypatch.setattr(HttpConnection, "send_file", fail)
     with closing(serve(state(memory), memory, tls=member)) as server:
         fetched = PeerClient(TOKEN, tls=member).fetch([donor(server)], ["outer"], want=STEP, timeout_s=TIMEOUT_S)
 

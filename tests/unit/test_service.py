@@ -19,8 +19,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.peer_ckpt import service
-from elastic_train.peer_ckpt.request import Connection, RequestFailed, ask
-from elastic_train.peer_ckpt.service import Exchange, TokenServer
+from elastic_train.peer_ckpt.request import Connection, RequestFailed, request_json
+from elastic_train.peer_ckpt.service import HttpRequest, TokenServer
 from elastic_train.peer_ckpt.wire import HEAD_LIMIT
 
 TOKEN = "0123456789abcdef"
@@ -28,7 +28,7 @@ TIMEOUT_S = 30.0
 AUTHORIZED = b"Authorization: Bearer " + TOKEN.encode() + b"\r\n"
 
 
-def respond(exchange: Exchange) -> None:
+def respond(exchange: HttpRequest) -> None:
     match exchange.place:
         case "/fails":
             raise RuntimeError("no idea")
@@ -49,7 +49,7 @@ def respond(exchange: Exchange) -> None:
 
 
 @contextmanager
-def serving(answer: Callable[[Exchange], None] = respond) -> Iterator[TokenServer]:
+def serving(answer: Callable[[HttpRequest], None] = respond) -> Iterator[TokenServer]:
     server = TokenServer("127.0.0.1", 0, TOKEN, answer)
     try:
         yield server
@@ -135,7 +135,7 @@ def test_a_body_that_nobody_reads_is_no_request(server: TokenServer) -> None:
 @pytest.mark.parametrize(("place", "said"), [("/fails/later", "cut off|closed"), ("/short", "cut off")])
 def test_an_answer_that_is_too_short_ends_the_connection(server: TokenServer, place: str, said: str) -> None:
     with pytest.raises(RequestFailed, match=said):
-        ask(server.address, place, TOKEN, timeout_s=TIMEOUT_S)
+        request_json(server.address, place, TOKEN, timeout_s=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("place", ["/fails", "/mute"])
@@ -158,7 +158,7 @@ def test_garbage_is_refused_or_cut_off() -> None:
             assert not said or said.startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 401 "))
 
         refuses()
-        assert ask(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
+        assert request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
 
 
 def test_a_wrong_token_ends_the_connection(server: TokenServer) -> None:
@@ -231,11 +231,11 @@ def test_it_accepts_again_once_there_are_file_descriptors(
         return accept(self)
 
     with caplog.at_level(logging.INFO), connect(server) as stranger:
-        ask(server.address, "/", TOKEN, timeout_s=TIMEOUT_S)
+        request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S)
         monkeypatch.setattr(socket.socket, "accept", accept_in_the_end)
         # The first may still be accepted by a call that began before.
         for _ in range(2):
-            assert ask(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
+            assert request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
         assert next(failing, None) is None
         assert read_all(stranger) == b""
     assert {record.levelno for record in caplog.records} == {logging.INFO}
@@ -249,7 +249,7 @@ def test_it_serves_again_once_there_are_threads(server: TokenServer, monkeypatch
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", fail)
         assert say(server) == b""
-    assert ask(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
+    assert request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
 
 
 def test_strangers_are_counted_rather_than_logged(
@@ -315,7 +315,7 @@ def withstand(strangers: int) -> dict[str, float]:
         with Connection(server.address, TOKEN) as kept:
             while not flooded.is_set():
                 try:
-                    assert ask(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
+                    assert request_json(server.address, "/", TOKEN, timeout_s=TIMEOUT_S) == ["GET", "/", {}]
                     get(kept)
                 except RequestFailed as failure:
                     failures.append(failure)

@@ -5,14 +5,14 @@ import pytest
 
 from elastic_train.config import ConfigError, FaultsConfig, OrchestratorConfig
 from elastic_train.orchestrator.chance import random_faults
-from elastic_train.simulation.failures import DEVICE, HOST, PROCESS, Strike, Wear, mean_gap_s, strikes
+from elastic_train.simulation.failures import DEVICE, HOST, PROCESS, FailureRates, SimulatedFailure, mean_gap_s, strikes
 from tests.unit.simulated import config
 
-WEAR = Wear(mtbf_hours=100, host_share=0.2, device_share=0.6)
-CALM = Wear(mtbf_hours=0, host_share=0.2, device_share=0.6)
+WEAR = FailureRates(mtbf_hours=100, host_share=0.2, device_share=0.6)
+CALM = FailureRates(mtbf_hours=0, host_share=0.2, device_share=0.6)
 
 
-def first(count: int, of=None, wear: Wear = WEAR, seed: int = 0) -> list[Strike]:
+def first(count: int, of=None, wear: FailureRates = WEAR, seed: int = 0) -> list[SimulatedFailure]:
     return list(itertools.islice(strikes(of or config(replicas=50), wear, seed), count))
 
 
@@ -44,7 +44,7 @@ def test_injected_faults_are_those_of_a_real_run():
     t = 0.0
     for strike, (after_s, fault) in zip(simulated, random_faults(faults, replicas=3, ranks=1), strict=False):
         t += after_s
-        assert strike == Strike(t=t, replica=fault.replica, kind=fault.kind, on_purpose=True)
+        assert strike == SimulatedFailure(t=t, replica=fault.replica, kind=fault.kind, on_purpose=True)
 
 
 def test_both_come_in_the_order_of_their_time():

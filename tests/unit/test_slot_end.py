@@ -19,7 +19,7 @@ from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sources import Source
-from elastic_train.replica.ending import Ending
+from elastic_train.replica.ending import TrainResult
 from elastic_train.replica.rank import Incarnation
 from elastic_train.replica.watch.failure import ReplicaFailure
 from tests.contexts import context_in
@@ -42,9 +42,9 @@ class Actor:
         self.deaf = False
         """Whether what the replica has written cannot be read."""
         self.writes: Callable[[], Awaitable[ReplicaFailure | None]] | None = None
-        self._endings: asyncio.Queue[Ending | ReplicaFailure] = asyncio.Queue()
+        self._endings: asyncio.Queue[TrainResult | ReplicaFailure] = asyncio.Queue()
 
-    def ends(self, ending: Ending | ReplicaFailure) -> None:
+    def ends(self, ending: TrainResult | ReplicaFailure) -> None:
         self._endings.put_nowait(ending)
 
     def says(self, name: str, incarnation: int = 0, **fields: Any) -> None:
@@ -58,7 +58,7 @@ class Actor:
         self.asked.append("prepare_data")
         await self.has_data.wait()
 
-    async def train(self) -> Ending | ReplicaFailure:
+    async def train(self) -> TrainResult | ReplicaFailure:
         self.asked.append("train")
         return await self._endings.get()
 
@@ -94,7 +94,7 @@ class Scene:
         self.slot._ensure_troupe = lambda: actor  # type: ignore[method-assign]
         living = self.slot._live
 
-        async def live() -> Ending | ReplicaFailure:
+        async def live() -> TrainResult | ReplicaFailure:
             self.slot._troupe = actor
             return await living()
 
@@ -138,7 +138,7 @@ def test_one_that_left_has_not_finished_whether_its_events_are_heard_or_not(tmp_
         scene.actor.deaf = deaf
         scene.run.draining = True
         await scene.slot.drain(1.0)
-        scene.actor.ends(Ending.LEFT)
+        scene.actor.ends(TrainResult.LEFT)
         end = await ended(task)
         assert (end.state, scene.slot.has_left, scene.slot.finished) == (ReplicaState.STOPPED, True, False)
         assert scene.slot.outer_step == (0 if deaf else 2)
@@ -155,7 +155,7 @@ def test_one_that_trained_to_the_end_has_finished_also_while_it_drains(tmp_path:
         if draining:
             scene.run.draining = True
             await scene.slot.drain(1.0)
-        scene.actor.ends(Ending.FINISHED)
+        scene.actor.ends(TrainResult.FINISHED)
         end = await ended(task)
         assert (end.state, scene.slot.has_left, scene.slot.finished) == (ReplicaState.SUCCEEDED, False, True)
 
@@ -227,7 +227,7 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
             await close(grace_s)
 
         scene.actor.close = closing  # type: ignore[method-assign]
-        scene.actor.ends(Ending.LEFT)
+        scene.actor.ends(TrainResult.LEFT)
         await scene.until(lambda: bool(closed_with) and scene.slot._allocation is None)
         assert closed_with == [ReplicaState.BACKOFF]
         assert scene.states[-2:] == ["DRAINING", "BACKOFF"]
@@ -242,7 +242,7 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
         assert len(scene.events("allocation_granted")) == 2
         # The segment is read on from where it was, which is on the same machine.
         scene.actor.says("first_step", incarnation=1)
-        await scene.slot.pump()
+        await scene.slot.merge_events()
         assert [len(scene.events(name)) for name in ("first_step", "sync_committed", "replica_left")] == [1, 1, 1]
         task.cancel()
         await asyncio.wait({task})
@@ -272,7 +272,7 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
 
         scene.actor.writes = write
         scene.actor.says("sync_committed", outer_step=2)
-        scene.actor.ends(Ending.LEFT)
+        scene.actor.ends(TrainResult.LEFT)
         await scene.until(lambda: "close" in scene.actor.asked)
         # Nobody goes back to an older one meanwhile.
         assert held == [True]
@@ -295,7 +295,7 @@ def test_what_nobody_could_go_on_from_is_not_written(tmp_path: Path, why: str) -
         scene.run.generation.holders.discard(1)
         if why == "stock":
             scene.actor.says("sync_committed", outer_step=2)
-        scene.actor.ends(Ending.LEFT)
+        scene.actor.ends(TrainResult.LEFT)
         await scene.until(lambda: "close" in scene.actor.asked)
         assert "save" not in scene.actor.asked
         task.cancel()

@@ -11,8 +11,8 @@ from elastic_train.events import read_all
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.orchestrator.scheduler import Allocation, Host, Scheduler
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.orchestrator.supervisor import SupervisorLost
-from elastic_train.peer_ckpt.directory import Directory
+from elastic_train.orchestrator.supervisor import ReplicaActorLost
+from elastic_train.peer_ckpt.directory import RegistryClient
 from elastic_train.replica.watch.process_end import ProcessEnd
 from tests.contexts import context_in
 
@@ -23,7 +23,7 @@ SILENCE_S = 10.0
 class Elsewhere(Scheduler):
     """Hosts that are gone when they are given back."""
 
-    def __init__(self, ended: Directory) -> None:
+    def __init__(self, ended: RegistryClient) -> None:
         self.released: list[tuple[bool, float]] = []
         self.known_then: list[dict[int, int]] = []
         self._directory = ended
@@ -65,7 +65,7 @@ def test_a_lost_host_is_waited_for_before_its_replica_is_called_dead(
 
 async def _play(folder: Path, registry: str, surely: bool, within_s: float, ended: dict[int, int]) -> None:
     clock = ManualClock()
-    scheduler = Elsewhere(Directory(registry, TOKEN))
+    scheduler = Elsewhere(RegistryClient(registry, TOKEN))
     run = context_in(folder, clock=clock, scheduler=scheduler, registry=registry, token=TOKEN)
     slot = ReplicaSlot(1, run, lambda slot: 1)
     await slot._allocate()
@@ -73,7 +73,9 @@ async def _play(folder: Path, registry: str, surely: bool, within_s: float, ende
     troupe: Any = Silent()
     slot._troupe = troupe
     clock.advance(SILENCE_S)
-    failure = slot._supervisor_lost(SupervisorLost(ProcessEnd(cause="host_lost", error="is lost with its host a"), ""))
+    failure = slot._supervisor_lost(
+        ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host a"), "")
+    )
     assert (failure.cause, failure.detect_s, failure.host) == ("host_lost", SILENCE_S, "a")
 
     await slot.shut_down(failed=True, surely=surely)
@@ -81,5 +83,5 @@ async def _play(folder: Path, registry: str, surely: bool, within_s: float, ende
     # 25 s until it ends itself and 2 s more, of which 10 have passed.
     assert scheduler.released == [(True, within_s)]
     assert scheduler.known_then == [{}]
-    assert Directory(registry, TOKEN).roll().ended == ended
+    assert RegistryClient(registry, TOKEN).roll().ended == ended
     assert [event["event"] for event in read_all(folder / "events.jsonl")][-1] == "failure_detected"

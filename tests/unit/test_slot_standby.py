@@ -14,8 +14,8 @@ import pytest
 from elastic_train.lifecycle import Trigger
 from elastic_train.orchestrator import slot as module
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.orchestrator.supervisor import SupervisorLost
-from elastic_train.orchestrator.turns import StandbyTurns
+from elastic_train.orchestrator.supervisor import ReplicaActorLost
+from elastic_train.orchestrator.turns import StandbyGate
 from elastic_train.replica.actor import SegmentPart
 from tests.contexts import context_in
 
@@ -28,13 +28,13 @@ class FakeTroupe:
     def __init__(self) -> None:
         self.asked: list[str] = []
         self.ready = asyncio.Event()
-        self._answers: asyncio.Queue[bool | SupervisorLost] = asyncio.Queue()
+        self._answers: asyncio.Queue[bool | ReplicaActorLost] = asyncio.Queue()
 
     def gone(self, *, taken: bool) -> None:
         self._answers.put_nowait(taken)
 
     def dies(self) -> None:
-        self._answers.put_nowait(SupervisorLost(None, "its process has ended"))
+        self._answers.put_nowait(ReplicaActorLost(None, "its process has ended"))
 
     async def make_standby(self, number: int) -> None:
         assert number == 0
@@ -45,13 +45,13 @@ class FakeTroupe:
         assert number == 0
         self.asked.append("standby_gone")
         answer = await self._answers.get()
-        if isinstance(answer, SupervisorLost):
+        if isinstance(answer, ReplicaActorLost):
             raise answer
         return answer
 
 
-def new_slot(folder: Path, turns: StandbyTurns | None = None) -> ReplicaSlot:
-    context = context_in(folder, turns=turns or StandbyTurns())
+def new_slot(folder: Path, turns: StandbyGate | None = None) -> ReplicaSlot:
+    context = context_in(folder, turns=turns or StandbyGate())
     return ReplicaSlot(SLOT, context, lambda slot: 1)
 
 
@@ -112,7 +112,7 @@ def test_there_is_none_before_the_first_step(tmp_path: Path) -> None:
 
 def test_they_are_made_one_after_the_other(tmp_path: Path) -> None:
     async def check() -> None:
-        turns = StandbyTurns()
+        turns = StandbyGate()
         slots = [new_slot(tmp_path / name, turns) for name in "ab"]
         first, second = FakeTroupe(), FakeTroupe()
         async with keeping(slots[0], first), keeping(slots[1], second):
@@ -219,7 +219,7 @@ def test_without_a_replica_actor_it_waits_and_lets_the_others_go_on(tmp_path: Pa
 
 def test_a_replica_that_failed_while_it_waited_for_its_turn_gets_none(tmp_path: Path) -> None:
     async def check() -> None:
-        turns = StandbyTurns()
+        turns = StandbyGate()
         slot, supervisor = new_slot(tmp_path, turns), FakeTroupe()
         turns.starts(0)
         begins(slot, 0)

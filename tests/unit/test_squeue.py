@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from elastic_train.orchestrator.scheduler.queue import JobPhase, QueueUnreachable
-from elastic_train.orchestrator.scheduler.squeue import Answer, find
+from elastic_train.orchestrator.scheduler.squeue import SqueueReply, find
 
 OLD = (Path(__file__).parents[1] / "data" / "squeue_22_05.json").read_text()
 PENDING, RUNNING, ENDED = JobPhase.PENDING, JobPhase.RUNNING, JobPhase.ENDED
@@ -57,7 +57,7 @@ def number(value: int) -> dict[str, Any]:
     ],
 )
 def test_what_22_05_said(job: str, phase: JobPhase, reason: str, nodes: str) -> None:
-    assert find(OLD, job) == Answer(phase=phase, reason=reason, nodes=nodes)
+    assert find(OLD, job) == SqueueReply(phase=phase, reason=reason, nodes=nodes)
 
 
 ALLOCATION = {"count": 2, "list": "n[1-2]", "allocation": [{"index": 0, "name": "n1"}, {"index": 1, "name": "n2"}]}
@@ -102,7 +102,7 @@ ALLOCATION = {"count": 2, "list": "n[1-2]", "allocation": [{"index": 0, "name": 
     ],
 )
 def test_what_later_ones_say(answer: str, phase: JobPhase, reason: str, nodes: str) -> None:
-    assert find(answer, "7") == Answer(phase=phase, reason=reason, nodes=nodes)
+    assert find(answer, "7") == SqueueReply(phase=phase, reason=reason, nodes=nodes)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_what_later_ones_say(answer: str, phase: JobPhase, reason: str, nodes: s
 )
 def test_every_end_is_one(state: str) -> None:
     for said in (new([state]), new([state, "COMPLETING"])):
-        assert find(said, "7") == Answer(phase=ENDED, reason=state, nodes="")
+        assert find(said, "7") == SqueueReply(phase=ENDED, reason=state, nodes="")
 
 
 def test_a_job_that_is_not_listed_is_not_over() -> None:

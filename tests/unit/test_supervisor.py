@@ -11,7 +11,7 @@ from monarch.actor import ActorError
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator import supervisor
-from elastic_train.orchestrator.supervisor import Supervisor, SupervisorLost
+from elastic_train.orchestrator.supervisor import ReplicaActorHandle, ReplicaActorLost
 
 KILLED = "the process this actor was running on failed: Killed(sig=9)"
 
@@ -51,8 +51,8 @@ def after(monkeypatch, tmp_path):
 
     async def scene(error):
         host = host_whose_actor_raises(error)
-        part = Supervisor(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
-        with pytest.raises(SupervisorLost) as lost:
+        part = ReplicaActorHandle(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
+        with pytest.raises(ReplicaActorLost) as lost:
             await part.ask("inject")
         (events,) = await asyncio.gather(part.ask_often("read_segment"), return_exceptions=True)
         await part.stop()
@@ -68,4 +68,4 @@ def test_events_are_still_read_after_an_actor_has_passed_on_the_death_of_a_rank(
 def test_reading_ends_at_once_when_monarch_reports_the_death_of_the_actor(after):
     end, events = after(RuntimeError(KILLED))
     assert end.signal == "SIGKILL"
-    assert isinstance(events, SupervisorLost)
+    assert isinstance(events, ReplicaActorLost)

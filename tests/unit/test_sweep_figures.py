@@ -4,7 +4,7 @@ import math
 import pytest
 
 from elastic_train.observe.history import RunHistory
-from elastic_train.sweep.figures import Interval, Trial, figures_of, read_trial, trial_of
+from elastic_train.sweep.figures import IntervalFigures, Trial, figures_of, read_trial, trial_of
 from tests.unit import walkthrough
 
 
@@ -22,7 +22,7 @@ def told(*more, loss=(7.0, 6.0, 5.0), upto=100.0):
 
 def trial(*intervals, **changes):
     made = Trial(
-        intervals=tuple(Interval(tokens=t, loss=loss, seconds=s) for t, loss, s in intervals),
+        intervals=tuple(IntervalFigures(tokens=t, loss=loss, seconds=s) for t, loss, s in intervals),
         validation_loss=None,
         bytes=1000,
         shares={"train": 0.7, "wait": 0.1, "sync": 0.1, "heal": 0.0, "down": 0.1},

@@ -1,13 +1,13 @@
 import math
 
-from elastic_train.sweep.figures import Figures
+from elastic_train.sweep.figures import TrialFigures
 from elastic_train.sweep.recommendation import Setting, loss_after, recommend
 
 TOLERANCE = 0.01
 
 
 def figures(loss, *, gain=0.5, seconds=100.0, sent=10.0):
-    return Figures(
+    return TrialFigures(
         loss=loss,
         gain=gain,
         tokens=1000,

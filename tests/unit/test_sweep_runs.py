@@ -14,7 +14,7 @@ from elastic_train.cli import main
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import read_all
 from elastic_train.orchestrator.accelerators import Accelerators
-from elastic_train.orchestrator.end import RunEnd
+from elastic_train.orchestrator.end import RunResult
 from elastic_train.sweep import conduct as conducting
 from elastic_train.sweep.capacity import places, runs_that_fit
 from elastic_train.sweep.folder import SweepFolder
@@ -72,7 +72,7 @@ def test_a_point_is_run_by_the_real_command_line_with_its_own_config(grid, folde
 
     def run(config, notes, **given):
         taken.append((config, given))
-        return RunEnd(status="succeeded")
+        return RunResult(status="succeeded")
 
     orchestrator = types.ModuleType("elastic_train.orchestrator.run")
     orchestrator.__dict__["run"] = run

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.peer_ckpt import service
-from elastic_train.peer_ckpt.request import Connection, RequestFailed, ask
-from elastic_train.peer_ckpt.service import Exchange, TokenServer
+from elastic_train.peer_ckpt.request import Connection, RequestFailed, request_json
+from elastic_train.peer_ckpt.service import HttpRequest, TokenServer
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="the openssl command makes the certificates")
@@ -57,12 +57,12 @@ def stranger(folder: Path, member: Tls) -> Tls:
     return Tls(certificate=made.certificate, key=made.key, authority=member.authority)
 
 
-def echo(exchange: Exchange) -> None:
+def echo(exchange: HttpRequest) -> None:
     exchange.answer([exchange.place, exchange.read_json() if exchange.command == "POST" else None])
 
 
 @contextmanager
-def serving(tls: Tls | None, respond: Callable[[Exchange], None] = echo) -> Iterator[str]:
+def serving(tls: Tls | None, respond: Callable[[HttpRequest], None] = echo) -> Iterator[str]:
     server = TokenServer("127.0.0.1", 0, TOKEN, respond, tls=tls)
     yield server.address
     server.close()
@@ -71,14 +71,14 @@ def serving(tls: Tls | None, respond: Callable[[Exchange], None] = echo) -> Iter
 def test_members_of_the_run_talk(member: Tls) -> None:
     with serving(member) as address:
         assert address.startswith("https://127.0.0.1:")
-        assert ask(address, "/a", TOKEN, timeout_s=TIMEOUT_S, body=[1], tls=member) == ["/a", [1]]
-        assert ask(address, "/b", TOKEN, timeout_s=TIMEOUT_S, tls=member) == ["/b", None]
+        assert request_json(address, "/a", TOKEN, timeout_s=TIMEOUT_S, body=[1], tls=member) == ["/a", [1]]
+        assert request_json(address, "/b", TOKEN, timeout_s=TIMEOUT_S, tls=member) == ["/b", None]
 
 
 def test_much_goes_over_one_connection(member: Tls) -> None:
     content = bytes(range(256)) * (20 << 10)
 
-    def send(exchange: Exchange) -> None:
+    def send(exchange: HttpRequest) -> None:
         exchange.begin(len(content), "application/octet-stream")
         exchange.send(memoryview(content))
 
@@ -90,28 +90,28 @@ def test_much_goes_over_one_connection(member: Tls) -> None:
 
 def test_a_member_still_needs_the_token(member: Tls) -> None:
     with serving(member) as address, pytest.raises(RequestFailed, match="401"):
-        ask(address, "/", "another", timeout_s=TIMEOUT_S, tls=member)
+        request_json(address, "/", "another", timeout_s=TIMEOUT_S, tls=member)
 
 
 def test_a_certificate_of_another_authority_lets_nobody_in(member: Tls, stranger: Tls) -> None:
     with serving(member) as address, pytest.raises(RequestFailed):
-        ask(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=stranger)
+        request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=stranger)
 
 
 def test_a_server_of_another_authority_is_not_trusted(member: Tls, stranger: Tls) -> None:
     with serving(stranger) as address, pytest.raises(RequestFailed, match="certificate verify failed"):
-        ask(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=member)
+        request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=member)
 
 
 def test_the_token_is_not_sent_in_plain_text(member: Tls, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "_HEAD_S", 0.1)
     with serving(None) as address:
         with pytest.raises(RequestFailed, match="https://host:port"):
-            ask(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=member)
+            request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=member)
         with pytest.raises(RequestFailed):
-            ask(address.replace("http:", "https:"), "/", TOKEN, timeout_s=TIMEOUT_S, tls=member)
+            request_json(address.replace("http:", "https:"), "/", TOKEN, timeout_s=TIMEOUT_S, tls=member)
     with serving(member) as address, pytest.raises(RequestFailed, match="http://host:port"):
-        ask(address, "/", TOKEN, timeout_s=TIMEOUT_S)
+        request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S)
 
 
 def test_who_does_not_shake_hands_is_let_go(member: Tls, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,14 +127,14 @@ def test_who_does_not_shake_hands_is_let_go(member: Tls, monkeypatch: pytest.Mon
                 except ConnectionError:
                     continue
         monkeypatch.undo()
-        assert ask(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=member) == ["/", None]
+        assert request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=member) == ["/", None]
 
 
 def test_a_transfer_that_is_cut_off_never_goes_on_in_plain_text(member: Tls) -> None:
     content = bytes(64 << 20)
-    exchanges: list[Exchange] = []
+    exchanges: list[HttpRequest] = []
 
-    def send(exchange: Exchange) -> None:
+    def send(exchange: HttpRequest) -> None:
         exchanges.append(exchange)
         exchange.begin(len(content), "application/octet-stream")
         exchange.send(memoryview(content))

@@ -15,8 +15,8 @@ from elastic_train.peer_ckpt.manifest import encode_manifest
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.transfer import Transfer
-from scripts.meddler import Act, Meddler
-from tests.liar import Liar
+from scripts.meddler import FaultProxy, NetworkFault
+from tests.liar import CannedServer
 from tests.waiting import wait_until
 
 TOKEN = "0123456789abcdef"
@@ -69,9 +69,9 @@ class World:
         self.snapshots[slot] = Snapshot(header, sections)
         self.servers[slot].publish(self.snapshots[slot])
 
-    def meddled(self, donor: Donor, act: Act, after: int) -> tuple[Donor, Meddler]:
+    def meddled(self, donor: Donor, act: NetworkFault, after: int) -> tuple[Donor, FaultProxy]:
         """The same donor as seen through a bad network."""
-        meddler = Meddler([donor.address], act, after)
+        meddler = FaultProxy([donor.address], act, after)
         self.meddlers.append(meddler)
         return Donor(slot=donor.slot, incarnation=0, address=meddler.address), meddler
 
@@ -156,7 +156,7 @@ def test_nothing_that_makes_no_sense_is_fetched(world: World) -> None:
 
 
 def test_two_donors_give_their_share_and_what_is_not_shared_comes_from_one(world: World) -> None:
-    first, meddler = world.meddled(world.replica(0), Act.STALL, INNER_BYTES // 2)
+    first, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
     second = world.replica(1)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
@@ -177,7 +177,7 @@ POINTS = [0, 1, 100, 20_000, INNER_BYTES // 2, INNER_BYTES + PART, ALL - 1]
 @pytest.mark.parametrize("after", POINTS)
 @pytest.mark.parametrize("is_primary", [True, False])
 def test_a_donor_that_dies_is_replaced_by_another(world: World, after: int, is_primary: bool) -> None:
-    bad, _ = world.meddled(world.replica(0), Act.CUT, after)
+    bad, _ = world.meddled(world.replica(0), NetworkFault.CUT, after)
     good = world.replica(1)
     fetched = fetch([bad, good] if is_primary else [good, bad])
     assert is_whole(fetched)
@@ -185,7 +185,7 @@ def test_a_donor_that_dies_is_replaced_by_another(world: World, after: int, is_p
 
 
 def test_the_last_donor_is_replaced_at_whatever_moment_it_dies(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    bad, meddler = world.meddled(world.replica(0), Act.STALL, 0)
+    bad, meddler = world.meddled(world.replica(0), NetworkFault.STALL, 0)
     good = world.replica(1)
     find_primary = Transfer._find_primary
 
@@ -201,13 +201,13 @@ def test_the_last_donor_is_replaced_at_whatever_moment_it_dies(world: World, mon
 
 @pytest.mark.parametrize("after", [0, 20_000, INNER_BYTES // 2])
 def test_a_donor_that_falls_silent_is_replaced_by_another(world: World, after: int) -> None:
-    bad, _ = world.meddled(world.replica(0), Act.STALL, after)
+    bad, _ = world.meddled(world.replica(0), NetworkFault.STALL, after)
     fetched = fetch([bad, world.replica(1)], idle_s=2.0)
     assert is_whole(fetched)
 
 
 def test_only_what_is_missing_is_fetched_again(world: World) -> None:
-    bad, _ = world.meddled(world.replica(0), Act.CUT, OUTER_BYTES // 2)
+    bad, _ = world.meddled(world.replica(0), NetworkFault.CUT, OUTER_BYTES // 2)
     good = world.replica(1)
     asked: list[set[Donor]] = []
 
@@ -223,7 +223,7 @@ def test_only_what_is_missing_is_fetched_again(world: World) -> None:
 
 
 def test_memory_is_used_again_when_the_primary_is_replaced(world: World) -> None:
-    bad, _ = world.meddled(world.replica(0), Act.CUT, INNER_BYTES // 2)
+    bad, _ = world.meddled(world.replica(0), NetworkFault.CUT, INNER_BYTES // 2)
     made: list[int] = []
 
     def allocate(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -239,7 +239,7 @@ def test_memory_is_used_again_when_the_primary_is_replaced(world: World) -> None
 
 @pytest.mark.parametrize("after", [0, 30_000, INNER_BYTES + 3 * PART])
 def test_what_arrives_damaged_does_not_count(world: World, after: int) -> None:
-    bad, meddler = world.meddled(world.replica(0), Act.FLIP, after)
+    bad, meddler = world.meddled(world.replica(0), NetworkFault.FLIP, after)
     lost: list[Collection[Donor]] = []
 
     def replace(donors: Collection[Donor]) -> Sequence[Donor]:
@@ -254,7 +254,7 @@ def test_what_arrives_damaged_does_not_count(world: World, after: int) -> None:
 
 
 def test_damage_without_another_donor_is_a_failure_that_says_so(world: World) -> None:
-    bad, _ = world.meddled(world.replica(3), Act.FLIP, 30_000)
+    bad, _ = world.meddled(world.replica(3), NetworkFault.FLIP, 30_000)
     with pytest.raises(TransferFailed, match=r"no donor is left: replica 3: .* arrived damaged"):
         fetch([bad])
 
@@ -262,7 +262,7 @@ def test_damage_without_another_donor_is_a_failure_that_says_so(world: World) ->
 @pytest.mark.parametrize("after", [70, 110, 200, 300])
 @pytest.mark.parametrize("section", ["inner", "outer"])
 def test_a_manifest_that_arrives_damaged_does_not_count(world: World, after: int, section: str) -> None:
-    bad, meddler = world.meddled(world.replica(0), Act.MISLEAD, after)
+    bad, meddler = world.meddled(world.replica(0), NetworkFault.MISLEAD, after)
     fetched = fetch([bad], [section], replace=lambda lost: [world.replica(1)])
     assert meddler.acted.is_set()
     assert is_whole(fetched)
@@ -270,7 +270,7 @@ def test_a_manifest_that_arrives_damaged_does_not_count(world: World, after: int
 
 @pytest.mark.parametrize("section", ["inner", "outer"])
 def test_memory_that_is_written_anew_is_fetched_elsewhere(world: World, section: str) -> None:
-    slow, meddler = world.meddled(world.replica(0), Act.STALL, INNER_BYTES // 2)
+    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
     good = world.replica(1)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
@@ -286,7 +286,7 @@ def test_memory_that_is_written_anew_is_fetched_elsewhere(world: World, section:
 
 
 def test_memory_that_is_written_anew_and_nowhere_else_is_a_failure(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), Act.STALL, INNER_BYTES // 2)
+    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
         if meddler.acted.is_set():
@@ -298,7 +298,7 @@ def test_memory_that_is_written_anew_and_nowhere_else_is_a_failure(world: World)
 
 
 def test_a_transfer_outlives_the_publication_of_the_next_states(world: World) -> None:
-    slow, meddler = world.meddled(world.replica(0), Act.STALL, INNER_BYTES // 2)
+    slow, meddler = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES // 2)
 
     def progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
         if meddler.acted.is_set():
@@ -344,8 +344,8 @@ def test_donors_that_have_all_gone_on_are_not_what_was_wanted(world: World) -> N
 
 def odd_one_is_left_out(world: World, tensors: dict[str, torch.Tensor]) -> bool:
     """Whether a donor is, that shows those tensors when another one has given almost everything."""
-    first, hold = world.meddled(world.replica(0), Act.STALL, ALL - 3 * PART)
-    odd, late = world.meddled(world.replica(1, tensors=tensors), Act.STALL, 0)
+    first, hold = world.meddled(world.replica(0), NetworkFault.STALL, ALL - 3 * PART)
+    odd, late = world.meddled(world.replica(1, tensors=tensors), NetworkFault.STALL, 0)
     lost: list[Collection[Donor]] = []
 
     def replace(donors: Collection[Donor]) -> Sequence[Donor]:
@@ -406,7 +406,7 @@ def test_whoever_asks_can_end_it(world: World, settings: dict[str, Any]) -> None
 
 
 def test_the_caller_looks_around_also_when_nothing_arrives(world: World) -> None:
-    silent, _ = world.meddled(world.replica(0), Act.STALL, 0)
+    silent, _ = world.meddled(world.replica(0), NetworkFault.STALL, 0)
     looks: list[None] = []
     seen: list[tuple[int, int, Mapping[Donor, int]]] = []
 
@@ -421,7 +421,7 @@ def test_the_caller_looks_around_also_when_nothing_arrives(world: World) -> None
 
 
 def test_it_takes_no_longer_than_it_may(world: World) -> None:
-    silent, _ = world.meddled(world.replica(0), Act.STALL, INNER_BYTES)
+    silent, _ = world.meddled(world.replica(0), NetworkFault.STALL, INNER_BYTES)
     with pytest.raises(TransferFailed, match=r"did not arrive within 0\.2 s|timed out"):
         fetch([silent], timeout_s=0.2)
 
@@ -477,5 +477,5 @@ WHOLE = described({"outer_step": STEP}, ["outer"], torch.ones(4))
     ],
 )
 def test_an_answer_that_is_no_snapshot_is_a_failed_transfer(answer: bytes, words: str) -> None:
-    with closing(Liar(answer)) as liar, pytest.raises(TransferFailed, match=words):
+    with closing(CannedServer(answer)) as liar, pytest.raises(TransferFailed, match=words):
         fetch([Donor(slot=0, incarnation=0, address=liar.address)], ["outer"])

@@ -12,12 +12,12 @@ from click.testing import CliRunner
 
 from scripts import transfer_trials
 from scripts.command_line import FAILED, PASSED
-from scripts.meddler import Act, Meddler
+from scripts.meddler import FaultProxy, NetworkFault
 from scripts.stress import stress
 from scripts.transfer_plan import INNER, OUTER, TROUBLES, Ending, Held, Plan, draw, judge
 from scripts.transfer_scene import Scene, make_section
 from scripts.trials import Trial, Trials, repeat, sum_up
-from tests.liar import Liar
+from tests.liar import CannedServer
 
 PLAN = Plan(trouble="kill", seed=0, donors=2, orders=((0, 1), (1,)), mib=8, fraction=0.5, struck=(0,))
 HELD = [
@@ -174,13 +174,13 @@ def test_sections_have_the_same_shapes_for_all_and_what_the_content_says() -> No
 
 
 @pytest.fixture
-def answers() -> Iterator[Liar]:
-    with closing(Liar(b"x" * 20_000)) as liar:
+def answers() -> Iterator[CannedServer]:
+    with closing(CannedServer(b"x" * 20_000)) as liar:
         yield liar
 
 
-def passed_on(answers: Liar, act: Act, after: int, request: bytes) -> bytes:
-    with closing(Meddler([answers.address] * 2, act, after)) as meddler:
+def passed_on(answers: CannedServer, act: NetworkFault, after: int, request: bytes) -> bytes:
+    with closing(FaultProxy([answers.address] * 2, act, after)) as meddler:
         port = int(meddler.addresses[1].rpartition(":")[2])
         with socket.create_connection(("127.0.0.1", port), 30.0) as connection:
             connection.sendall(request)
@@ -193,21 +193,23 @@ def passed_on(answers: Liar, act: Act, after: int, request: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("act", "request_line", "wrong"),
     [
-        (Act.FLIP, b"GET /part", 1),
-        (Act.FLIP, b"GET /manifest", 0),
-        (Act.MISLEAD, b"GET /manifest", 1),
-        (Act.MISLEAD, b"GET /part", 0),
+        (NetworkFault.FLIP, b"GET /part", 1),
+        (NetworkFault.FLIP, b"GET /manifest", 0),
+        (NetworkFault.MISLEAD, b"GET /manifest", 1),
+        (NetworkFault.MISLEAD, b"GET /part", 0),
     ],
 )
-def test_a_bit_is_flipped_where_it_should_be(answers: Liar, act: Act, request_line: bytes, wrong: int) -> None:
+def test_a_bit_is_flipped_where_it_should_be(
+    answers: CannedServer, act: NetworkFault, request_line: bytes, wrong: int
+) -> None:
     received = passed_on(answers, act, 100, request_line)
     assert len(received) == 20_000
     assert len(received) - received.count(b"x") == wrong
-    assert act is Act.FLIP or received.find(b"|") == (100 if wrong else -1)
+    assert act is NetworkFault.FLIP or received.find(b"|") == (100 if wrong else -1)
 
 
-def test_a_cut_comes_after_as_many_bytes_as_it_should(answers: Liar) -> None:
-    assert passed_on(answers, Act.CUT, 12_345, b"GET /part") == b"x" * 12_345
+def test_a_cut_comes_after_as_many_bytes_as_it_should(answers: CannedServer) -> None:
+    assert passed_on(answers, NetworkFault.CUT, 12_345, b"GET /part") == b"x" * 12_345
 
 
 @pytest.mark.parametrize("trouble", ["primary", "retire"])

@@ -10,10 +10,10 @@ import pytest
 from elastic_train.config import OrchestratorConfig, RunConfig
 from elastic_train.config.faults import FaultSpec
 from elastic_train.orchestrator import troupe as module
-from elastic_train.orchestrator.supervisor import SupervisorLost
-from elastic_train.orchestrator.troupe import Troupe
+from elastic_train.orchestrator.supervisor import ReplicaActorLost
+from elastic_train.orchestrator.troupe import ReplicaActorGroup
 from elastic_train.replica.actor import SegmentPart
-from elastic_train.replica.ending import Ending
+from elastic_train.replica.ending import TrainResult
 from elastic_train.replica.rank import Incarnation
 from elastic_train.replica.watch.failure import ReplicaFailure
 from elastic_train.replica.watch.process_end import ProcessEnd
@@ -22,7 +22,7 @@ END_S = 60
 PORT = 4711
 KILLED = ReplicaFailure(cause="signal", rank=1, step=9, error="killed by SIGKILL", signal="SIGKILL")
 CUT = ReplicaFailure(cause="comm_error", rank=0, step=9, error="connection reset", doubt=2)
-LOST = SupervisorLost(ProcessEnd(cause="host_lost", error="is lost with its host b"), "lost")
+LOST = ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host b"), "lost")
 
 
 class Actor:
@@ -85,7 +85,7 @@ class Scene:
         self.said: list[dict[str, Any]] = []
         self.actors = [Actor(name, self.told) for name in "ab"[:hosts]]
         parts: Any = self.actors
-        self.troupe = Troupe(parts, ranks=4, grace_s=7.0, say=self._say, tell_end=self._tell_end)
+        self.troupe = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, say=self._say, tell_end=self._tell_end)
         self.incarnation = Incarnation(
             config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=hosts)),
             run_dir=Path("run"),
@@ -206,7 +206,7 @@ def test_a_host_that_is_lost_explains_what_the_others_report_and_what_they_have_
         training = asyncio.ensure_future(scene.troupe.train())
         scene.actors[0].answers("train", CUT)
         scene.actors[1].answers("train", LOST)
-        with pytest.raises(SupervisorLost) as caught:
+        with pytest.raises(ReplicaActorLost) as caught:
             await training
         assert caught.value is LOST
         assert scene.told == []
@@ -260,11 +260,11 @@ def test_all_parts_leave_alike_and_a_warning_on_any_host_reaches_rank_0() -> Non
         assert scene.actors[0].was_asked("leave") == [(7.0,)]
         assert scene.actors[1].was_asked("leave") == []
         assert scene.said == [{"event": "drain_started", "rank": 3, "within_s": 7.0, "cause": "preempted"}]
-        scene.actors[0].answers("train", Ending.LEFT)
+        scene.actors[0].answers("train", TrainResult.LEFT)
         await asyncio.sleep(0)
         assert not training.done()
-        scene.actors[1].answers("train", Ending.LEFT)
-        assert await training is Ending.LEFT
+        scene.actors[1].answers("train", TrainResult.LEFT)
+        assert await training is TrainResult.LEFT
 
     play(scenario)
 

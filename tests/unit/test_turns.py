@@ -2,7 +2,7 @@
 
 import asyncio
 
-from elastic_train.orchestrator.turns import StandbyTurns
+from elastic_train.orchestrator.turns import StandbyGate
 
 ROUNDS = 20
 """Of the event loop: more than anything here needs to go on."""
@@ -16,7 +16,7 @@ async def settle() -> None:
 
 def test_one_at_a_time() -> None:
     async def check() -> None:
-        turns, log, ends = StandbyTurns(), list[str](), {name: asyncio.Event() for name in "ab"}
+        turns, log, ends = StandbyGate(), list[str](), {name: asyncio.Event() for name in "ab"}
 
         async def make(name: str) -> None:
             async with turns.turn():
@@ -37,7 +37,7 @@ def test_one_at_a_time() -> None:
 
 def test_not_while_any_replica_starts() -> None:
     async def check() -> None:
-        turns, had = StandbyTurns(), asyncio.Event()
+        turns, had = StandbyGate(), asyncio.Event()
 
         async def make() -> None:
             async with turns.turn():
@@ -61,7 +61,7 @@ def test_not_while_any_replica_starts() -> None:
 
 def test_who_gives_up_or_fails_leaves_the_turn_to_the_next() -> None:
     async def check() -> None:
-        turns, had = StandbyTurns(), list[str]()
+        turns, had = StandbyGate(), list[str]()
 
         async def make(name: str) -> None:
             async with turns.turn():

@@ -5,24 +5,24 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.weights import shares, weighted_mean
+from elastic_train.diloco.weights import averaging_weights, weighted_mean
 
 MEMBERS = st.lists(st.tuples(st.integers(0, 10**12), st.booleans()), max_size=8)
 WEIGHTINGS = st.sampled_from(["tokens", "uniform"])
 
 
 def test_by_tokens() -> None:
-    assert shares([100, 300, 0, 400], [True, True, True, False]) == [0.25, 0.75, 0.0, 0.0]
+    assert averaging_weights([100, 300, 0, 400], [True, True, True, False]) == [0.25, 0.75, 0.0, 0.0]
 
 
 def test_uniform_leaves_out_who_trained_nothing() -> None:
-    assert shares([100, 300, 0, 400], [True, True, True, False], "uniform") == [0.5, 0.5, 0.0, 0.0]
+    assert averaging_weights([100, 300, 0, 400], [True, True, True, False], "uniform") == [0.5, 0.5, 0.0, 0.0]
 
 
 @pytest.mark.parametrize("weighting", ["tokens", "uniform"])
 def test_nobody_with_tokens(weighting: Literal["tokens", "uniform"]) -> None:
-    assert shares([0, 0, 5], [True, True, False], weighting) == [0.0, 0.0, 0.0]
-    assert shares([], [], weighting) == []
+    assert averaging_weights([0, 0, 5], [True, True, False], weighting) == [0.0, 0.0, 0.0]
+    assert averaging_weights([], [], weighting) == []
 
 
 @given(MEMBERS, WEIGHTINGS)
@@ -31,7 +31,7 @@ def test_shares_sum_to_one_and_leave_out_who_does_not_count(
 ) -> None:
     tokens, counted = [n for n, _ in members], [counts for _, counts in members]
 
-    found = shares(tokens, counted, weighting)
+    found = averaging_weights(tokens, counted, weighting)
 
     assert [share > 0 for share in found] == [counts and n > 0 for n, counts in members]
     assert sum(found) == (pytest.approx(1.0) if any(found) else 0.0)
@@ -39,7 +39,7 @@ def test_shares_sum_to_one_and_leave_out_who_does_not_count(
 
 @given(MEMBERS)
 def test_shares_are_proportional_to_tokens(members: list[tuple[int, bool]]) -> None:
-    found = shares([n for n, _ in members], [counts for _, counts in members])
+    found = averaging_weights([n for n, _ in members], [counts for _, counts in members])
 
     total = sum(n for n, counts in members if counts)
     assert [share * total for share in found] == pytest.approx([n if counts else 0 for n, counts in members])
@@ -47,9 +47,9 @@ def test_shares_are_proportional_to_tokens(members: list[tuple[int, bool]]) -> N
 
 def test_wrong_tokens() -> None:
     with pytest.raises(ValueError, match=r"negative tokens: \[3, -1\]"):
-        shares([3, -1], [True, True])
+        averaging_weights([3, -1], [True, True])
     with pytest.raises(ValueError, match="shorter"):
-        shares([3, 1], [True])
+        averaging_weights([3, 1], [True])
 
 
 def test_a_mean_by_tokens() -> None:

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.metrics import RunFold
-from elastic_train.observe.words import victim
-from elastic_train.replica.rank import Incarnation, beacon_path
+from elastic_train.metrics import RunState
+from elastic_train.observe.words import failure_message
+from elastic_train.replica.rank import Incarnation, heartbeat_path
 from elastic_train.replica.watch import witness as module
-from elastic_train.replica.watch.beacon import Beacon, Phase
+from elastic_train.replica.watch.beacon import Heartbeat, Phase
 from elastic_train.replica.watch.failure import ReplicaFailure
-from elastic_train.replica.watch.witness import Witness
+from elastic_train.replica.watch.witness import FailureDetector
 
 TIMEOUT_S = 60.0
 
@@ -52,14 +52,14 @@ def incarnation(tmp_path: Path) -> Incarnation:
 def found(
     incarnation: Incarnation,
     *processes: Process,
-    tell: Callable[[Witness], None] = lambda witness: None,
+    tell: Callable[[FailureDetector], None] = lambda witness: None,
     errors: dict[int, Exception] | None = None,
 ) -> ReplicaFailure:
     """The cause, when the calls of these ranks have failed with ``errors`` and the others' have not ended."""
 
     async def scene() -> ReplicaFailure:
-        witness = Witness(incarnation)
-        witness.attend(processes)  # type: ignore[arg-type]
+        witness = FailureDetector(incarnation)
+        witness.watch(processes)  # type: ignore[arg-type]
         tell(witness)
         first = asyncio.ensure_future(witness.first_failure())
         await asyncio.sleep(0)
@@ -107,7 +107,7 @@ def test_supervision_tells_how_a_process_ended_where_the_kernel_does_not(incarna
         incarnation,
         Process(),
         Process(ended=True),
-        tell=lambda witness: witness.supervised("crashed_ranks=[1]: Killed(sig=9)"),
+        tell=lambda witness: witness.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
     )
     assert (failure.rank, failure.signal) == (3, "SIGKILL")
 
@@ -117,7 +117,7 @@ def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarn
         incarnation,
         Process(),
         Process(),
-        tell=lambda witness: witness.supervised("crashed_ranks=[1]: Killed(sig=9)"),
+        tell=lambda witness: witness.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
         errors={2: RuntimeError("the mesh is gone")},
     )
     assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "RuntimeError: the mesh is gone")
@@ -146,13 +146,13 @@ def test_an_end_without_an_exit_status_is_one_all_the_same(
 
 def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
     """Its beacon is the one that a process has left which was stopped long ago."""
-    beacon = Beacon(beacon_path(incarnation.run_dir, 1, 0, 2))
-    beacon.moved(Phase.STEP, 7)
+    beacon = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, 2))
+    beacon.record_progress(Phase.STEP, 7)
     beacon.close()
     impatient = replace(incarnation.config, recovery=replace(incarnation.config.recovery, silence_timeout_s=0.05))
 
     async def scene() -> tuple[ReplicaFailure, int, float]:
-        witness = Witness(replace(incarnation, config=impatient))
+        witness = FailureDetector(replace(incarnation, config=impatient))
         failure = await asyncio.wait_for(witness.first_failure(), TIMEOUT_S)
         return failure, witness.last_step(), witness.silence_s(2)
 
@@ -164,17 +164,17 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
 
 def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(incarnation: Incarnation) -> None:
     for rank, record in ((2, ""), (3, "a.jsonl, record 17")):
-        beacon = Beacon(beacon_path(incarnation.run_dir, 1, 0, rank))
+        beacon = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, rank))
         beacon.reading(record)
         beacon.close()
-    witness = Witness(incarnation)
+    witness = FailureDetector(incarnation)
     assert [witness.record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
 
 
 def test_what_an_earlier_run_has_left_is_forgotten(incarnation: Incarnation) -> None:
-    path = beacon_path(incarnation.run_dir, 1, 0, 3)
-    Beacon(path).close()
-    witness = Witness(incarnation)
+    path = heartbeat_path(incarnation.run_dir, 1, 0, 3)
+    Heartbeat(path).close()
+    witness = FailureDetector(incarnation)
     witness.forget()
     assert not path.exists()
     assert (witness.last_step(), witness.silence_s(None)) == (0, 0.0)
@@ -202,6 +202,6 @@ def test_a_kill_for_want_of_memory_is_told_as_that(
 ) -> None:
     monkeypatch.setattr(module.OomWatch, "look", lambda watch: counted)
     failure = found(incarnation, Process(), Process(status))
-    fold = RunFold.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
-    assert victim(fold.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
+    fold = RunState.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
+    assert failure_message(fold.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
     assert failure.error == f"killed by {words}"

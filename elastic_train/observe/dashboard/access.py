@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from socket import getfqdn, gethostname
 
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 FILE = "dashboard.json"
 """In the run folder: the address of the page, with the secret; readable by the owner alone."""
@@ -77,4 +77,4 @@ def _token_of(run_dir: Path) -> str:
 
 
 def _write(path: Path, content: object) -> None:
-    write_whole(path, json.dumps(content).encode(), mode=0o600)
+    write_atomically(path, json.dumps(content).encode(), mode=0o600)

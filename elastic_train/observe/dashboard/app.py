@@ -16,8 +16,8 @@ from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.faults import KINDS, POINTS
 from elastic_train.observe.dashboard.access import Access
-from elastic_train.observe.dashboard.audience import Audience, next_message
-from elastic_train.observe.dashboard.board import Board
+from elastic_train.observe.dashboard.audience import Subscribers, next_message
+from elastic_train.observe.dashboard.board import PageState
 from elastic_train.observe.dashboard.exposition import registry_of
 
 logger = logging.getLogger(__name__)
@@ -57,9 +57,9 @@ class Dashboard:
         self._run_dir = run_dir
         self._access = access
         self._ask = ask
-        self._board = Board(run_dir, clock)
+        self._board = PageState(run_dir, clock)
         self._board.read()
-        self._audience = Audience(self._board)
+        self._audience = Subscribers(self._board)
         self._registry = registry_of(self._board)
 
     def app(self) -> web.Application:

@@ -6,7 +6,7 @@ import asyncio
 import json
 import logging
 
-from elastic_train.observe.dashboard.board import Board, Message
+from elastic_train.observe.dashboard.board import Message, PageState
 
 logger = logging.getLogger(__name__)
 
@@ -19,10 +19,10 @@ Messages = asyncio.Queue[bytes | None]
 """What is still to be sent to one browser; None is the last one."""
 
 
-class Audience:
+class Subscribers:
     """Those who look on at one run."""
 
-    def __init__(self, board: Board) -> None:
+    def __init__(self, board: PageState) -> None:
         self._board = board
         self._queues: set[Messages] = set()
         self._told = 0

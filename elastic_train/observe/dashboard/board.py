@@ -32,7 +32,7 @@ SHOWN = 300
 """Failures, faults and happenings that a page gets at once; the latest ones."""
 
 
-class Board:
+class PageState:
     """A run folder as a page sees it. Times of messages are seconds from the start of the run."""
 
     def __init__(self, run_dir: Path, clock: Clock) -> None:

@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.metrics import ReplicaView
-from elastic_train.observe.dashboard.board import Board
+from elastic_train.observe.dashboard.board import PageState
 
 _SYNC_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
@@ -31,7 +31,7 @@ _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
 """Of each replica."""
 
 
-def registry_of(board: Board) -> CollectorRegistry:
+def registry_of(board: PageState) -> CollectorRegistry:
     """With the metrics of that run and no other."""
     registry = CollectorRegistry()
     registry.register(RunCollector(board))
@@ -41,7 +41,7 @@ def registry_of(board: Board) -> CollectorRegistry:
 class RunCollector(Collector):
     """Names begin with elastic_train_; docs/dashboard.md has them all."""
 
-    def __init__(self, board: Board) -> None:
+    def __init__(self, board: PageState) -> None:
         self._board = board
 
     def describe(self) -> Iterable[Metric]:

@@ -16,7 +16,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
 from elastic_train.observe.report import page, pictures
 from elastic_train.observe.report.run import Run, told_apart
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 FOLDER = "report"
 
@@ -51,8 +51,8 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
     try:
         folder.mkdir(exist_ok=True)
         for name, picture in drawn.items():
-            write_whole(folder / f"{name}.png", picture.png)
-        write_whole(folder / "index.html", page.render(runs, drawn, clock.now()).encode())
+            write_atomically(folder / f"{name}.png", picture.png)
+        write_atomically(folder / "index.html", page.render(runs, drawn, clock.now()).encode())
     except OSError as error:
         raise EnvironmentProblem(f"{folder}: the report cannot be written: {error.strerror}") from error
     return Written(page=folder / "index.html", pictures=[folder / f"{name}.png" for name in drawn], runs=runs)

@@ -60,7 +60,7 @@ def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
     back = recovery.recovered_s
     return {
         "at": words.seconds(recovery.t_origin - run.start),
-        "what": words.victim(recovery),
+        "what": words.failure_message(recovery),
         "fault": recovery.fault,
         "state": "" if recovery.t_healed is None else words.origin(recovery.source, recovery.donors),
         "back": "not back" if back is None else words.seconds(back),

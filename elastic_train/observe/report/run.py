@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.metrics import RunFold
+from elastic_train.metrics import RunState
 from elastic_train.observe import words
 from elastic_train.observe.history import RunHistory
 from elastic_train.observe.report.figures import Figures, figures_of
@@ -87,7 +87,7 @@ def told_apart(runs: Sequence[Run]) -> list[Run]:
     return told
 
 
-def _standing(fold: RunFold, controller: Controller | None, now: float | None) -> str:
+def _standing(fold: RunState, controller: Controller | None, now: float | None) -> str:
     steps = f"{fold.inner_step}{'' if fold.steps is None else f' of {fold.steps}'} inner steps"
     text = f"{fold.status}, {steps}, {fold.outer_step} outer steps, {words.seconds(fold.wall_s(now))}"
     if fold.cause:

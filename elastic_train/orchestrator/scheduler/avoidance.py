@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 
-class Avoidance:
+class FailedHosts:
     """Times are seconds of one clock."""
 
     def __init__(self, cool_down_s: float) -> None:

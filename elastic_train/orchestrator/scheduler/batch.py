@@ -19,7 +19,7 @@ from monarch.job import JobState, JobTrait
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.scheduler.attempts import attempts
-from elastic_train.orchestrator.scheduler.avoidance import Avoidance
+from elastic_train.orchestrator.scheduler.avoidance import FailedHosts
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, HostFailed, Scheduler
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
@@ -29,7 +29,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
-from elastic_train.orchestrator.scheduler.reception import Caller, Party, Reception, reached_at
+from elastic_train.orchestrator.scheduler.reception import ConnectedWorker, JobWorkers, WorkerRendezvous, reached_at
 from elastic_train.orchestrator.scheduler.worker_command import job_request
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
 from elastic_train.orchestrator.scheduler.worker_mesh import mesh_at
@@ -82,7 +82,7 @@ class BatchJob(JobTrait):
         self.request = request
         self.number = ""
         """The job's name in the batch system's words, once it was submitted."""
-        self.callers: list[Caller] = []
+        self.callers: list[ConnectedWorker] = []
         """The workers on its hosts, once they have called."""
         self.ports: list[int] = []
         """Where they listen."""
@@ -129,9 +129,9 @@ class BatchScheduler(Scheduler):
         self._settings = config.scheduler
         self._queue = queue
         self._note = note
-        self._reception = Reception()
+        self._reception = WorkerRendezvous()
         self._opening = asyncio.Lock()
-        self._avoidance = Avoidance(config.scheduler.cool_down_s)
+        self._avoidance = FailedHosts(config.scheduler.cool_down_s)
         self._mark = secrets.token_hex(_MARK_BYTES)
         """Sets the jobs of this run apart from those of others."""
         self._asked = 0
@@ -240,7 +240,7 @@ class BatchScheduler(Scheduler):
             raise
         logger.info("job %s is %s", job.request.name, job.number)
 
-    async def _arrived(self, name: str, job: BatchJob, party: Party) -> BatchAllocation:
+    async def _arrived(self, name: str, job: BatchJob, party: JobWorkers) -> BatchAllocation:
         callers = await self._all_called(name, job, party)
         job.callers = callers
         listening = [asyncio.ensure_future(caller.link.port()) for caller in callers]
@@ -269,7 +269,7 @@ class BatchScheduler(Scheduler):
         self._held.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
 
-    async def _all_called(self, name: str, job: BatchJob, party: Party) -> list[Caller]:
+    async def _all_called(self, name: str, job: BatchJob, party: JobWorkers) -> list[ConnectedWorker]:
         """Wait for the hosts, however long the job is pending.
 
         Raises:
@@ -317,7 +317,7 @@ class BatchScheduler(Scheduler):
             return ""
         return f"{self._settings.kind}: {look.reason}" if look.reason else ""
 
-    async def _look(self, job: BatchJob, complete: asyncio.Future[list[Caller]]) -> JobLook | None:
+    async def _look(self, job: BatchJob, complete: asyncio.Future[list[ConnectedWorker]]) -> JobLook | None:
         """How a job stands; None: there was no answer, or not before all its hosts have called."""
         looking = asyncio.ensure_future(self._apart(job.look))
         either: set[asyncio.Future[Any]] = {looking, complete}
@@ -331,7 +331,7 @@ class BatchScheduler(Scheduler):
             looking.cancel()
 
     def _give_up(
-        self, job: BatchJob, callers: Sequence[Caller] = (), submitting: asyncio.Future[None] | None = None
+        self, job: BatchJob, callers: Sequence[ConnectedWorker] = (), submitting: asyncio.Future[None] | None = None
     ) -> asyncio.Task[None]:
         """See to it that a job ends, and what has come of it, whoever waits for that."""
         self._held.discard(job)
@@ -341,7 +341,9 @@ class BatchScheduler(Scheduler):
         ending.add_done_callback(lambda _: self._ending.pop(job))
         return ending
 
-    async def _end(self, job: BatchJob, callers: Sequence[Caller], submitting: asyncio.Future[None] | None) -> None:
+    async def _end(
+        self, job: BatchJob, callers: Sequence[ConnectedWorker], submitting: asyncio.Future[None] | None
+    ) -> None:
         await asyncio.gather(*(caller.link.end() for caller in callers))
         if submitting is not None:
             await asyncio.wait({submitting})

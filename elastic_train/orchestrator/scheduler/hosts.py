@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class HostShare:
     """A part of a host that one replica has."""
 
     host: str
@@ -27,7 +27,7 @@ class Hosts:
         self._free: dict[str, list[int]] = {host: list(range(replicas_per_host)) for host in hosts}
         self._failed_at: dict[str, float] = {}
 
-    def take(self, now: float, count: int = 1) -> tuple[Place, ...]:
+    def take(self, now: float, count: int = 1) -> tuple[HostShare, ...]:
         """Parts of so many hosts, those that have the most left; empty: there are not as many.
 
         Of those that have failed lately, the ones whose failure is the longest ago.
@@ -41,16 +41,16 @@ class Hosts:
             return ()
         return tuple(self._take(host) for host in best)
 
-    def give_back(self, place: Place, *, failed: bool, now: float) -> None:
+    def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
         """Let others have it."""
         self._free[place.host].append(place.position)
         if failed:
             self._failed_at[place.host] = now
 
-    def _take(self, host: str) -> Place:
+    def _take(self, host: str) -> HostShare:
         position = min(self._free[host])
         self._free[host].remove(position)
-        return Place(host=host, position=position)
+        return HostShare(host=host, position=position)
 
     def _rooms(self, count: int, without: Collection[str] = ()) -> int:
         """How many more times ``count`` different hosts can be taken, after a part of each of ``without`` is."""

@@ -26,7 +26,7 @@ _TOKEN_BYTES = 16
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Caller:
+class ConnectedWorker:
     """A worker that has called."""
 
     host: str
@@ -36,20 +36,20 @@ class Caller:
     link: WorkerLink
 
 
-class Party:
+class JobWorkers:
     """The workers of one job, as they come."""
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._callers: dict[int, Caller] = {}
+        self._callers: dict[int, ConnectedWorker] = {}
         self._complete = asyncio.Event()
 
     @property
-    def callers(self) -> list[Caller]:
+    def callers(self) -> list[ConnectedWorker]:
         """Those that have called, by their part."""
         return [self._callers[part] for part in sorted(self._callers)]
 
-    async def complete(self) -> list[Caller]:
+    async def complete(self) -> list[ConnectedWorker]:
         """All of them, by their part, once the last has called."""
         await self._complete.wait()
         return self.callers
@@ -58,21 +58,21 @@ class Party:
         """Whether that one is still to come."""
         return 0 <= part < self._size and part not in self._callers
 
-    def add(self, part: int, caller: Caller) -> None:
+    def add(self, part: int, caller: ConnectedWorker) -> None:
         """It has come."""
         self._callers[part] = caller
         if len(self._callers) == self._size:
             self._complete.set()
 
 
-class Reception:
+class WorkerRendezvous:
     """Listens for the workers of all jobs of a run."""
 
     def __init__(self) -> None:
         self.token = secrets.token_hex(_TOKEN_BYTES)
         """What a worker has to show."""
         self.port = 0
-        self._parties: dict[str, Party] = {}
+        self._parties: dict[str, JobWorkers] = {}
         self._server: asyncio.Server | None = None
 
     async def open(self, address: str, port: int) -> None:
@@ -92,9 +92,9 @@ class Reception:
             self._server = await asyncio.start_server(self._receive, everywhere, port, limit=_HELLO_BYTES)
         self.port = int(self._server.sockets[0].getsockname()[1])
 
-    def expect(self, job: str, size: int) -> Party:
+    def expect(self, job: str, size: int) -> JobWorkers:
         """The workers of a job are going to call."""
-        party = self._parties[job] = Party(size)
+        party = self._parties[job] = JobWorkers(size)
         return party
 
     def forget(self, job: str) -> None:
@@ -119,7 +119,9 @@ class Reception:
                 party = self._parties.get(job)
                 if hmac.compare_digest(token.encode(), self.token.encode()) and party and party.wants(int(part)):
                     logger.info("%s (%s) calls for %s", host, address, job)
-                    party.add(int(part), Caller(host=host, address=address, link=WorkerLink(host, reader, writer)))
+                    party.add(
+                        int(part), ConnectedWorker(host=host, address=address, link=WorkerLink(host, reader, writer))
+                    )
                     return
         logger.warning("a caller from %s was turned away: it is not expected, or does not know the run's secret", peer)
         writer.close()

@@ -57,7 +57,7 @@ _MEANINGS = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class SqueueReply:
     """What was said of one job."""
 
     phase: JobPhase
@@ -67,7 +67,7 @@ class Answer:
     """Its nodes, as SLURM writes lists; "" if it has none."""
 
 
-def find(text: str, job: str) -> Answer | None:
+def find(text: str, job: str) -> SqueueReply | None:
     """What an answer says of a job; None: it does not list it.
 
     Raises:
@@ -84,7 +84,7 @@ def find(text: str, job: str) -> Answer | None:
         raise QueueUnreachable(f"squeue printed {said}, which is no answer") from error
     if found is None and troubles:
         raise QueueUnreachable(f"squeue says: {'; '.join(troubles)}")
-    return None if found is None else _answer(found)
+    return None if found is None else _reply_of(found)
 
 
 def is_end(state: str) -> bool:
@@ -92,7 +92,7 @@ def is_end(state: str) -> bool:
     return state in _ENDED
 
 
-def _answer(entry: Mapping[str, Any]) -> Answer:
+def _reply_of(entry: Mapping[str, Any]) -> SqueueReply:
     states = _states(entry.get("job_state"))
     # One that is cleaned up to be queued again is not over.
     ended = states & (_ENDED - {"COMPLETING"} if states & _AGAIN else _ENDED)
@@ -102,11 +102,11 @@ def _answer(entry: Mapping[str, Any]) -> Answer:
         # What one waited for that was cancelled is no reason for its end.
         why = "" if "CANCELLED" in ended else _reason(entry)
         reason = " ".join(filter(None, (how, why, _exit(entry.get("exit_code")))))
-        return Answer(phase=JobPhase.ENDED, reason=reason, nodes="")
+        return SqueueReply(phase=JobPhase.ENDED, reason=reason, nodes="")
     if states & _PENDING:
-        return Answer(phase=JobPhase.PENDING, reason=_waits_for(states, entry), nodes="")
+        return SqueueReply(phase=JobPhase.PENDING, reason=_waits_for(states, entry), nodes="")
     if states & _RUNNING:
-        return Answer(phase=JobPhase.RUNNING, reason="", nodes=_nodes(entry))
+        return SqueueReply(phase=JobPhase.RUNNING, reason="", nodes=_nodes(entry))
     raise QueueUnreachable(f"the state {_spoken(states) or 'that squeue does not name'} is not known")
 
 

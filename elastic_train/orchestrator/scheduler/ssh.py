@@ -12,7 +12,7 @@ from pathlib import Path
 
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator.addresses import address_of
-from elastic_train.orchestrator.scheduler.hosts import Hosts, Place
+from elastic_train.orchestrator.scheduler.hosts import Hosts, HostShare
 from elastic_train.orchestrator.scheduler.interface import HostFailed
 from elastic_train.orchestrator.scheduler.worker_command import remote_words
 from elastic_train.orchestrator.scheduler.worker_scheduler import WorkerScheduler
@@ -31,24 +31,24 @@ class SshScheduler(WorkerScheduler):
         )
         self._returned = asyncio.Condition()
 
-    async def _take(self) -> tuple[Place, ...]:
+    async def _take(self) -> tuple[HostShare, ...]:
         async with self._returned:
             while not (parts := self._hosts.take(_now(), self._config.orchestrator.hosts_per_replica)):
                 await self._returned.wait()
             return parts
 
-    async def _give_back(self, part: Place, *, failed: bool) -> None:
+    async def _give_back(self, part: HostShare, *, failed: bool) -> None:
         async with self._returned:
             self._hosts.give_back(part, failed=failed, now=_now())
             self._returned.notify_all()
 
-    async def _address(self, part: Place) -> str:
+    async def _address(self, part: HostShare) -> str:
         try:
             return await asyncio.to_thread(address_of, part.host)
         except OSError as error:
             raise HostFailed(f"its address is not known ({error.strerror}): name it by its address") from error
 
-    def _command(self, part: Place, address: str) -> list[str]:
+    def _command(self, part: HostShare, address: str) -> list[str]:
         return remote_words(self._config, part.host, address, position=part.position)
 
 

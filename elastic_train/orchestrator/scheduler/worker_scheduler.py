@@ -11,7 +11,7 @@ from pathlib import Path
 
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator.scheduler.attempts import attempts
-from elastic_train.orchestrator.scheduler.hosts import Place
+from elastic_train.orchestrator.scheduler.hosts import HostShare
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, HostFailed, Scheduler
 from elastic_train.orchestrator.scheduler.remote_worker import RemoteWorker
 from elastic_train.orchestrator.scheduler.worker_mesh import mesh_at
@@ -24,7 +24,7 @@ _MARK_BYTES = 4
 class WorkerHost(Host):
     """A part of a host, and what runs there."""
 
-    part: Place
+    part: HostShare
     worker: RemoteWorker
 
     async def lost(self) -> str:
@@ -54,15 +54,15 @@ class WorkerScheduler(Scheduler):
         """Sets what this run leaves on a host apart from what others have."""
 
     @abstractmethod
-    async def _take(self) -> tuple[Place, ...]:
+    async def _take(self) -> tuple[HostShare, ...]:
         """Parts of different hosts, for one replica; waits until there are."""
 
     @abstractmethod
-    async def _give_back(self, part: Place, *, failed: bool) -> None:
+    async def _give_back(self, part: HostShare, *, failed: bool) -> None:
         """Let others have it; after a failure, others are better for a while."""
 
     @abstractmethod
-    async def _address(self, part: Place) -> str:
+    async def _address(self, part: HostShare) -> str:
         """At which other hosts reach it.
 
         Raises:
@@ -70,7 +70,7 @@ class WorkerScheduler(Scheduler):
         """
 
     @abstractmethod
-    def _command(self, part: Place, address: str) -> list[str]:
+    def _command(self, part: HostShare, address: str) -> list[str]:
         """The program that reaches the host, with its arguments."""
 
     @property
@@ -110,8 +110,8 @@ class WorkerScheduler(Scheduler):
             raise
 
     async def _give_up(
-        self, parts: Sequence[Place], starts: Sequence[asyncio.Future[WorkerHost]]
-    ) -> list[tuple[Place, HostFailed]]:
+        self, parts: Sequence[HostShare], starts: Sequence[asyncio.Future[WorkerHost]]
+    ) -> list[tuple[HostShare, HostFailed]]:
         """Give hosts back of which not all could be started; those that could not, and why."""
         for start in starts:
             start.cancel()
@@ -124,7 +124,7 @@ class WorkerScheduler(Scheduler):
             await self._give_back(part, failed=isinstance(started, HostFailed))
         return failed
 
-    async def _start(self, part: Place) -> WorkerHost:
+    async def _start(self, part: HostShare) -> WorkerHost:
         address = await self._address(part)
         self._given += 1
         mesh_name, place = f"host_{self._given}", f"{part.host}.{self._given}-{self._mark}"

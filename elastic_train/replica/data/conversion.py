@@ -33,7 +33,7 @@ _HALF = re.compile("[\ud800-\udfff]")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class ConversionPart:
     """What is converted at once: some files, or some lines of a large one."""
 
     kind: str
@@ -57,7 +57,7 @@ class Converted:
     """Characters, or in Parquet texts, that no UTF-8 can hold and that were replaced."""
 
 
-def convert(part: Part, target: Path) -> Converted:
+def convert(part: ConversionPart, target: Path) -> Converted:
     """Write the documents of a part to an Arrow stream.
 
     Raises:
@@ -74,7 +74,7 @@ def convert(part: Part, target: Path) -> Converted:
     return Converted(documents=documents, mended=mended)
 
 
-def _text_batches(part: Part) -> Iterator[tuple[pa.RecordBatch, int]]:
+def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Put the documents of many small files into one batch: each costs time again whenever the dataset is opened."""
     for group in _grouped(_documents(part)):
         files, numbers, texts = zip(*group, strict=True)
@@ -95,7 +95,7 @@ def _text_batches(part: Part) -> Iterator[tuple[pa.RecordBatch, int]]:
         )
 
 
-def _documents(part: Part) -> Iterator[tuple[int, int, str]]:
+def _documents(part: ConversionPart) -> Iterator[tuple[int, int, str]]:
     """Yield file, record and text of each document."""
     for file, path in enumerate(map(Path, part.paths), start=part.first):
         if part.kind == "text":
@@ -122,7 +122,7 @@ def _grouped(documents: Iterable[tuple[int, int, str]]) -> Iterator[list[tuple[i
         yield held
 
 
-def _parquet_batches(part: Part) -> Iterator[tuple[pa.RecordBatch, int]]:
+def _parquet_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
     for file, path in enumerate(map(Path, part.paths), start=part.first):
         record = 1
         for texts, mended in _parquet_texts(path):
@@ -185,7 +185,7 @@ def answer(line: str) -> dict[str, Any]:
     """Convert what a line asks for, and return what came of it."""
     asked = json.loads(line)
     try:
-        return asdict(convert(Part(**asked["part"]), Path(asked["target"])))
+        return asdict(convert(ConversionPart(**asked["part"]), Path(asked["target"])))
     except EnvironmentProblem as problem:
         return {"problem": str(problem)}
     except OSError as error:

@@ -14,7 +14,7 @@ from typing import Any
 
 from torchtitan.components.loss import IGNORE_INDEX
 
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.replica.data.loader import Batch, ElasticDataLoader
 from elastic_train.replica.data.position import PositionTable, ShardPosition
 
@@ -31,7 +31,7 @@ class HeldOutData:
     def __init__(
         self,
         config: ElasticDataLoader.Config,
-        control: ControlGroup,
+        control: ReplicaGroup,
         obstacle: Callable[[], str] = lambda: "",
         *,
         microbatches: int = 1,

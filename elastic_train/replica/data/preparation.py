@@ -30,10 +30,10 @@ from elastic_train.replica.data.folders import sampled, size_text
 from elastic_train.replica.data.run_data import RunData, settled
 from elastic_train.replica.data.sources import Source, find_source
 from elastic_train.replica.weights.tokenizer import Tokenizer, copy_tokenizer
-from elastic_train.whole_file import write_whole
+from elastic_train.whole_file import write_atomically
 
 if TYPE_CHECKING:
-    from elastic_train.replica.data.conversion import Part
+    from elastic_train.replica.data.conversion import ConversionPart
 
 # Part of the folders' names: raise it when what is written below changes.
 FORMAT_VERSION = 1
@@ -162,7 +162,7 @@ class _Preparation:
         conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts})
         with contextlib.closing(conversion):
             for number, result in conversion:
-                write_whole(self._target(number).with_suffix(".json"), json.dumps(result).encode())
+                write_atomically(self._target(number).with_suffix(".json"), json.dumps(result).encode())
                 results[number] = result
                 done += parts[number].size
                 self._progress.tell(
@@ -180,35 +180,35 @@ class _Preparation:
             "documents": documents,
             "mended": sum(result["mended"] for result in told),
         }
-        write_whole(self._work / _INDEX, json.dumps(index).encode())
+        write_atomically(self._work / _INDEX, json.dumps(index).encode())
         flush(self._work / _INDEX)
         self._work.rename(self._home)
         for file in self._home.glob("*.json"):
             if file.name != _INDEX:
                 file.unlink()
 
-    def _plan(self) -> list[Part]:
+    def _plan(self) -> list[ConversionPart]:
         """Divide the files; a plan that was begun is kept, as looking for lines takes time too."""
-        from elastic_train.replica.data.conversion import Part
+        from elastic_train.replica.data.conversion import ConversionPart
 
         stored = self._work / "plan.json"
         if not stored.exists():
-            write_whole(stored, json.dumps([asdict(part) for part in self._parts()]).encode())
+            write_atomically(stored, json.dumps([asdict(part) for part in self._parts()]).encode())
             flush(stored)
         # The data may have moved since, with its times.
         paths = [file.place(self._source.path) for file in self._source.files]
-        plan = [Part(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
+        plan = [ConversionPart(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
         return [replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)])) for part in plan]
 
-    def _parts(self) -> Iterator[Part]:
-        from elastic_train.replica.data.conversion import Part
+    def _parts(self) -> Iterator[ConversionPart]:
+        from elastic_train.replica.data.conversion import ConversionPart
 
         kind, small, first, size = self._source.kind, list[str](), 0, 0
         for number, file in enumerate(self._source.files):
             path = file.place(self._source.path)
             is_divided = kind == "json" and file.size > self._part_size and not opens_like_array(Path(path))
             if small and (is_divided or size + file.size > self._part_size):
-                yield Part(kind=kind, first=first, paths=tuple(small), size=size)
+                yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
                 small, size = [], 0
             if is_divided:
                 yield from self._lines_of(number, Path(path), file.size)
@@ -218,10 +218,10 @@ class _Preparation:
             small.append(path)
             size += file.size
         if small:
-            yield Part(kind=kind, first=first, paths=tuple(small), size=size)
+            yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
 
-    def _lines_of(self, number: int, path: Path, size: int) -> Iterator[Part]:
-        from elastic_train.replica.data.conversion import Part
+    def _lines_of(self, number: int, path: Path, size: int) -> Iterator[ConversionPart]:
+        from elastic_train.replica.data.conversion import ConversionPart
 
         with path.open("rb") as file:
             start = lines = 0
@@ -237,7 +237,7 @@ class _Preparation:
                 if stop == start:
                     # The file has become shorter, which the next look at all files tells.
                     return
-                yield Part(
+                yield ConversionPart(
                     kind=self._source.kind,
                     first=number,
                     paths=(str(path),),
@@ -293,7 +293,7 @@ class _Pace:
             self._progress(text)
 
 
-def _converted(parts: dict[int, tuple[Part, Path]]) -> Generator[tuple[int, dict[str, Any]]]:
+def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple[int, dict[str, Any]]]:
     """Convert parts on all cores, in processes of their own; yields what came of each, in the order in which they end.
 
     Raises:
@@ -333,7 +333,7 @@ class _Workers:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def convert(self, part: Part, target: Path) -> dict[str, Any]:
+    def convert(self, part: ConversionPart, target: Path) -> dict[str, Any]:
         """Let this thread's process convert a part."""
         process = getattr(self._local, "process", None)
         if process is None:

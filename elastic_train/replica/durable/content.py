@@ -24,7 +24,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 
 from elastic_train.config import ConfigError
 from elastic_train.replica.data.position import MORE_POSITIONS, PositionTable
-from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.replica.durable.folder import Checkpoint
 from elastic_train.replica.durable.outer import by_parameter, like_parameters
 from elastic_train.replica.titan.lr import set_lr_step
 
@@ -86,7 +86,7 @@ def host_copy(state: Any) -> Any:
 
 
 @torch.no_grad()
-def read(trainer: ElasticTrainer, snapshot: DurableSnapshot) -> OuterContent:
+def read(trainer: ElasticTrainer, snapshot: Checkpoint) -> OuterContent:
     """Take over a snapshot: parameters, moments, LR, step and data positions. Each rank reads its part by itself.
 
     Learning rates, weight decay and the like are those of this run's config.

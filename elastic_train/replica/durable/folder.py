@@ -26,12 +26,12 @@ _PIECE = 1 << 24
 _READERS = 4
 
 
-class Damaged(ValueError):
+class CorruptCheckpoint(ValueError):
     """A snapshot is not as it was written; the message names the file."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Facts:
+class CheckpointInfo:
     """What can be said of a snapshot without reading its tensors."""
 
     step: int
@@ -46,11 +46,11 @@ class Facts:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DurableSnapshot:
+class Checkpoint:
     """A snapshot in its place."""
 
     path: Path
-    facts: Facts
+    facts: CheckpointInfo
 
 
 def staging_folder(folder: Path, slot: int, incarnation: int) -> Path:
@@ -69,7 +69,7 @@ def clear_stagings(folder: Path, slot: int) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def finish(staging: Path, facts: Facts, *, keep: int) -> DurableSnapshot:
+def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
     """List what lies in ``staging``, and put it in its place beside it. One of the same step that is there stays, if
     it is sound.
 
@@ -101,14 +101,14 @@ def finish(staging: Path, facts: Facts, *, keep: int) -> DurableSnapshot:
     _sync(target.parent)
     if keep:
         _prune(target.parent, keep)
-    return DurableSnapshot(path=target, facts=facts)
+    return Checkpoint(path=target, facts=facts)
 
 
-def check(path: Path) -> DurableSnapshot:
+def check(path: Path) -> Checkpoint:
     """Read every byte of a snapshot, and say what it is.
 
     Raises:
-        Damaged: something of it is missing or differs from what was written.
+        CorruptCheckpoint: something of it is missing or differs from what was written.
     """
     facts, files = _manifest(path)
     for name, wanted in files.items():
@@ -116,26 +116,26 @@ def check(path: Path) -> DurableSnapshot:
             # Far sooner seen than a wrong checksum.
             size = (path / name).stat().st_size
         except OSError as error:
-            raise Damaged(f"{path / name} cannot be read: {error.strerror}") from error
+            raise CorruptCheckpoint(f"{path / name} cannot be read: {error.strerror}") from error
         if size != wanted["size"]:
-            raise Damaged(f"{path / name} has {size} bytes, not {wanted['size']}")
+            raise CorruptCheckpoint(f"{path / name} has {size} bytes, not {wanted['size']}")
     try:
         found = _measured(path, files)
     except OSError as error:
-        raise Damaged(f"{error.filename or path} cannot be read: {error.strerror}") from error
+        raise CorruptCheckpoint(f"{error.filename or path} cannot be read: {error.strerror}") from error
     for name, wanted in files.items():
         if found[name] != wanted:
-            raise Damaged(f"{path / name} is not as it was written")
-    return DurableSnapshot(path=path, facts=facts)
+            raise CorruptCheckpoint(f"{path / name} is not as it was written")
+    return Checkpoint(path=path, facts=facts)
 
 
-def newest_sound(folder: Path) -> tuple[DurableSnapshot | None, list[str]]:
+def newest_sound(folder: Path) -> tuple[Checkpoint | None, list[str]]:
     """The newest snapshot below ``folder`` that a run can go on from, and why newer ones were passed over."""
     passed: list[str] = []
-    return next(sound(folder, passed), None), passed
+    return next(valid_checkpoints(folder, passed), None), passed
 
 
-def sound(folder: Path, passed: list[str], *, whole: bool = True) -> Iterator[DurableSnapshot]:
+def valid_checkpoints(folder: Path, passed: list[str], *, whole: bool = True) -> Iterator[Checkpoint]:
     """The sound snapshots below ``folder``, the newest first; each is read when its turn comes.
 
     Args:
@@ -145,7 +145,7 @@ def sound(folder: Path, passed: list[str], *, whole: bool = True) -> Iterator[Du
     for path in _snapshots(folder):
         try:
             found = check(path)
-        except Damaged as damaged:
+        except CorruptCheckpoint as damaged:
             passed.append(f"the snapshot {path.name} was passed over: {damaged}")
             continue
         if found.facts.whole or not whole:
@@ -172,7 +172,7 @@ def _prune(folder: Path, keep: int) -> None:
 def _is_sound(path: Path) -> bool:
     try:
         check(path)
-    except Damaged:
+    except CorruptCheckpoint:
         return False
     return True
 
@@ -180,25 +180,25 @@ def _is_sound(path: Path) -> bool:
 def _is_whole(path: Path) -> bool:
     try:
         return _manifest(path)[0].whole
-    except Damaged:
+    except CorruptCheckpoint:
         return False
 
 
-def _manifest(path: Path) -> tuple[Facts, dict[str, dict[str, Any]]]:
+def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
     """What a snapshot says of itself, and of its files.
 
     Raises:
-        Damaged: it does not, or not as it was written.
+        CorruptCheckpoint: it does not, or not as it was written.
     """
     try:
         content = json.loads((path / MANIFEST).read_text())
         if content.pop("checksum") != _checksum_of(content):
-            raise Damaged(f"{path / MANIFEST} is not as it was written")
-        return Facts(**content["facts"]), content["files"]
+            raise CorruptCheckpoint(f"{path / MANIFEST} is not as it was written")
+        return CheckpointInfo(**content["facts"]), content["files"]
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        if isinstance(error, Damaged):
+        if isinstance(error, CorruptCheckpoint):
             raise
-        raise Damaged(f"{path / MANIFEST} cannot be read: {error}") from error
+        raise CorruptCheckpoint(f"{path / MANIFEST} cannot be read: {error}") from error
 
 
 def _snapshots(folder: Path) -> list[Path]:

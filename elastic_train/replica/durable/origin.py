@@ -20,7 +20,7 @@ _KEYS = (
 )
 
 
-def origin_of(config: RunConfig) -> dict[str, Any]:
+def training_identity(config: RunConfig) -> dict[str, Any]:
     """The keys that a run which goes on from a snapshot must have in common with the one that wrote it."""
     return {key: value_of(config, key) for key in _KEYS}
 
@@ -33,6 +33,6 @@ def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: boo
     """
     return [
         f"{key} was {origin.get(key)!r} and is {value!r}"
-        for key, value in origin_of(config).items()
+        for key, value in training_identity(config).items()
         if (key not in origin or origin[key] != value) and not (by_content and key in _PATHS)
     ]

@@ -21,9 +21,9 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 from elastic_train.device import side_stream
-from elastic_train.diloco.control import ControlGroup
+from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.replica.durable.content import what_failed
-from elastic_train.replica.durable.folder import DurableSnapshot, Facts, clear_stagings, finish, staging_folder
+from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo, clear_stagings, finish, staging_folder
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class NotWritten(RuntimeError):
     """A snapshot could not be written; the message says why."""
 
 
-class SnapshotWriter:
+class CheckpointWriter:
     """Writes for one replica. Every rank has one, and calls each method together with the others."""
 
     def __init__(
@@ -47,8 +47,8 @@ class SnapshotWriter:
         incarnation: int,
         keep: int,
         device: torch.device,
-        control: ControlGroup,
-        on_saved: Callable[[DurableSnapshot, float], None],
+        control: ReplicaGroup,
+        on_saved: Callable[[Checkpoint, float], None],
         on_failed: Callable[[str], None],
         enclosed: Sequence[Path] = (),
     ) -> None:
@@ -83,7 +83,7 @@ class SnapshotWriter:
         """Whether any rank still writes the last snapshot."""
         return self._control.any(self._thread is not None and self._thread.is_alive())
 
-    def start(self, state: Mapping[str, Any], facts: Facts) -> None:
+    def start(self, state: Mapping[str, Any], facts: CheckpointInfo) -> None:
         """Write ``state``, host tensors that nobody changes any more; waits for the last snapshot, if need be."""
         self.join()
         if self._control.any(self._error is not None):
@@ -114,7 +114,7 @@ class SnapshotWriter:
         if self._thread is not None:
             self._thread.join(_CLOSE_S)
 
-    def _write(self, state: Mapping[str, Any], facts: Facts) -> None:
+    def _write(self, state: Mapping[str, Any], facts: CheckpointInfo) -> None:
         began, leads = time.monotonic(), self._control.rank == 0
         try:
             with side_stream(self._device):
@@ -134,7 +134,7 @@ class SnapshotWriter:
                 shutil.rmtree(self._staging, ignore_errors=True)
                 self._on_failed(f"the snapshot of step {facts.step} could not be written: {what_failed(error)}")
 
-    def _finished(self, facts: Facts) -> DurableSnapshot:
+    def _finished(self, facts: CheckpointInfo) -> Checkpoint:
         for file in self._enclosed:
             if file.is_file():
                 shutil.copyfile(file, self._staging / file.name)

@@ -20,11 +20,11 @@ from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.flat import FlatFragment, flatten
 from elastic_train.diloco.fragments import split
 from elastic_train.diloco.peers import Transfers
-from elastic_train.diloco.presence import Identity
-from elastic_train.diloco.quorum import QuorumSeat
+from elastic_train.diloco.presence import EngineSettings
+from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.rendezvous import await_members
-from elastic_train.peer_ckpt.directory import Directory
-from elastic_train.peer_ckpt.outage import Outage
+from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.peer_ckpt.outage import OutageLogger
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.tls import tls_of
@@ -32,7 +32,13 @@ from elastic_train.replica.accelerator import rounding_of
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.durable.content import OuterContent
 from elastic_train.replica.durable.outer import into_flat
-from elastic_train.replica.membership import RegistryHeartbeat, Seat, ended_among, introduce, make_manager
+from elastic_train.replica.membership import (
+    ManagerAddress,
+    RegistryHeartbeat,
+    ended_among,
+    make_manager,
+    send_heartbeat,
+)
 from elastic_train.replica.state import counters, load_counters, load_moments, moments
 from elastic_train.replica.titan import fixes
 from elastic_train.replica.watch.beacon import Phase
@@ -44,8 +50,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class ElasticTrainee:
-    """A rank's trainer as the engine sees it (``diloco.trainee.Trainee``)."""
+class ElasticAdapter:
+    """A rank's trainer as the engine sees it (``diloco.trainee.TrainerHooks``)."""
 
     def __init__(self, trainer: ElasticTrainer) -> None:
         self._trainer = trainer
@@ -57,11 +63,11 @@ class ElasticTrainee:
     def alive(self) -> None:
         if threading.current_thread() is self._thread:
             trainer = self._trainer
-            trainer.beacon.moved(Phase.SYNC if trainer.has_state else Phase.BUILD)
+            trainer.beacon.record_progress(Phase.SYNC if trainer.has_state else Phase.BUILD)
 
     def waiting(self) -> None:
-        self._trainer.beacon.moved(Phase.QUORUM)
-        self._trainer.leave_if_told()
+        self._trainer.beacon.record_progress(Phase.QUORUM)
+        self._trainer.check_drain()
 
     def progress(self) -> torch.Tensor:
         return self._trainer.progress()
@@ -102,10 +108,10 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
         _fill(fragments, trainer, trainer.restored)
     rounding = rounding_of(config.diloco, fixes.DEVICE)
     logger.info("all replicas must have the same device and versions; this one has %s", rounding)
-    trainee = ElasticTrainee(trainer)
+    trainee = ElasticAdapter(trainer)
 
     return ElasticEngine(
-        Identity(
+        EngineSettings(
             slot=incarnation.slot,
             incarnation=incarnation.number,
             host=incarnation.host,
@@ -136,19 +142,19 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
     )
 
 
-def _make_seat(trainer: ElasticTrainer, trainee: ElasticTrainee, group: Group, store: dist.TCPStore) -> QuorumSeat:
+def _make_seat(trainer: ElasticTrainer, trainee: ElasticAdapter, group: Group, store: dist.TCPStore) -> QuorumRequest:
     """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
     incarnation, config = trainer.incarnation, trainer.run_config
-    seat = Seat.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
+    seat = ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
     if seat.rank == 0:
         # A replica that was late at the start had a Manager before, which its other ranks must not find.
         store.delete_key(MANAGER_ADDR_KEY)
     _await_lighthouse(trainer, trainee, seat)
-    directory = Directory(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+    directory = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
     heartbeat = RegistryHeartbeat(directory, seat, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
     if seat.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
         heartbeat.start()
-    return QuorumSeat(
+    return QuorumRequest(
         make_manager(seat, config=config.diloco, min_replicas=config.lighthouse.min_replicas, store=store, group=group),
         partial(
             await_members,
@@ -160,15 +166,15 @@ def _make_seat(trainer: ElasticTrainer, trainee: ElasticTrainee, group: Group, s
     )
 
 
-def _await_lighthouse(trainer: ElasticTrainer, trainee: ElasticTrainee, seat: Seat) -> None:
+def _await_lighthouse(trainer: ElasticTrainer, trainee: ElasticAdapter, seat: ManagerAddress) -> None:
     """Returns when the Lighthouse has heard of this replica: it may be away for a while, and no Manager can be made
     without it."""
     diloco = trainer.run_config.diloco
-    end, outage = time.monotonic() + diloco.quorum_timeout_s, Outage("the Lighthouse", logger)
+    end, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
     trainer.journal.waits("the Lighthouse", lambda: f"{seat.lighthouse} does not answer")
     while True:
-        heard = trainer.rank == 0 and introduce(seat, diloco)
-        if trainer.control.word([int(heard)]).heard()[0]:
+        heard = trainer.rank == 0 and send_heartbeat(seat, diloco)
+        if trainer.control.broadcast([int(heard)]).wait()[0]:
             outage.is_over()
             trainer.journal.wait_ended()
             return

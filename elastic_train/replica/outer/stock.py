@@ -10,7 +10,13 @@ from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState
 from elastic_train.diloco.fragments import split
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
 from elastic_train.peer_ckpt.http import MeteredHTTPTransport
-from elastic_train.replica.membership import Healing, Quorum, ReplicaManager, Seat, make_stock_manager
+from elastic_train.replica.membership import (
+    HealingHooks,
+    ManagerAddress,
+    ManagerQuorum,
+    ReplicaManager,
+    make_stock_manager,
+)
 from elastic_train.replica.state import export_state, load_state
 from elastic_train.replica.titan import fixes
 from elastic_train.replica.watch.beacon import Phase
@@ -20,7 +26,7 @@ if TYPE_CHECKING:
     from elastic_train.replica.trainer import ElasticTrainer
 
 
-class StockTrainee:
+class TorchftAdapter:
     """Gives and takes states for one rank, and passes on what torchft says."""
 
     def __init__(self, trainer: ElasticTrainer) -> None:
@@ -43,14 +49,14 @@ class StockTrainee:
         )
 
     @property
-    def _quorum(self) -> Quorum:
+    def _quorum(self) -> ManagerQuorum:
         assert self.manager is not None
         quorum = self.manager.quorum
         assert quorum is not None, "a member has entered a quorum"
         return quorum
 
-    def on_quorum(self, quorum: Quorum) -> None:
-        self._trainer.beacon.moved(Phase.SYNC)
+    def on_quorum(self, quorum: ManagerQuorum) -> None:
+        self._trainer.beacon.record_progress(Phase.SYNC)
         if self._export_error is not None:
             raise self._export_error
         self._trainer.journal.quorum(quorum.quorum_id, quorum.participants)
@@ -92,17 +98,17 @@ class StockTrainee:
         trainer.journal.joined(trainer.outer_step, trainer.step)
 
 
-def make_stock_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
+def make_torchft_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
     """The engine of ``diloco.engine = "torchft"``; a member of the Lighthouse's replicas from here on."""
     incarnation, config = trainer.incarnation, trainer.run_config
-    trainee = StockTrainee(trainer)
+    trainee = TorchftAdapter(trainer)
     trainee.manager = make_stock_manager(
-        Seat.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks),
+        ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks),
         config=config.diloco,
         min_replicas=config.lighthouse.min_replicas,
         store=store,
         group=group,
-        healing=Healing(
+        healing=HealingHooks(
             transport=trainee.transport,
             transfer_timeout_s=config.peer_ckpt.timeout_s,
             export_state=trainee.give_state,

@@ -59,7 +59,7 @@ class Phase(IntEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sample:
+class HeartbeatSample:
     """One reading of a beacon. Times are seconds of CLOCK_MONOTONIC."""
 
     phase: Phase
@@ -71,7 +71,7 @@ class Sample:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Budgets:
+class PhaseTimeouts:
     """Seconds that a rank may spend without moving on."""
 
     build_s: float
@@ -86,7 +86,7 @@ class Budgets:
     """Without running any Python code at all."""
 
     @classmethod
-    def of(cls, config: RunConfig) -> Budgets:
+    def of(cls, config: RunConfig) -> PhaseTimeouts:
         """What a config allows."""
         recovery, diloco = config.recovery, config.diloco
         quorum_s = recovery.hang_timeout_s
@@ -130,7 +130,7 @@ class Budgets:
         return self.silence_s * (_START_PATIENCE if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.DATA) else 1)
 
 
-def hang(sample: Sample, now: float, budgets: Budgets) -> str | None:
+def hang_reason(sample: HeartbeatSample, now: float, budgets: PhaseTimeouts) -> str | None:
     """Why this rank counts as hung, in words; None while it does not."""
     silent, stuck = now - sample.alive_at, now - sample.progress_at
     where = f"in phase {sample.phase.name.lower()} at step {sample.step}"
@@ -142,7 +142,7 @@ def hang(sample: Sample, now: float, budgets: Budgets) -> str | None:
     return None
 
 
-class Beacon:
+class Heartbeat:
     """The writing side, in the rank itself. ``phase`` and ``step`` are the main thread's."""
 
     def __init__(self, path: Path) -> None:
@@ -160,7 +160,7 @@ class Beacon:
         self._pulse = threading.Thread(target=self._beat, name="beacon", daemon=True)
         self._pulse.start()
 
-    def moved(self, phase: Phase, step: int | None = None) -> None:
+    def record_progress(self, phase: Phase, step: int | None = None) -> None:
         """The main thread has moved on, to ``phase``."""
         with self._lock:
             self._phase = phase
@@ -172,11 +172,11 @@ class Beacon:
     def during(self, phase: Phase) -> Iterator[None]:
         """``phase`` inside, the phase before it again afterwards."""
         before = self._phase
-        self.moved(phase)
+        self.record_progress(phase)
         try:
             yield
         finally:
-            self.moved(before)
+            self.record_progress(before)
 
     def reading(self, record: str) -> None:
         """The main thread reads this data record; empty: none. Called for each record, so it does little."""
@@ -207,15 +207,15 @@ class BeaconReader:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._last: Sample | None = None
+        self._last: HeartbeatSample | None = None
 
-    def read(self) -> Sample | None:
+    def read(self) -> HeartbeatSample | None:
         """The beacon's last whole sample; None while there is no beacon yet."""
         data = self._bytes(0, _SAMPLE_BYTES)
         body, checksum = data[: _LAYOUT.size], data[_LAYOUT.size :]
         if len(data) == _SAMPLE_BYTES and _CHECKSUM.pack(zlib.crc32(body)) == checksum:
             phase, step, progress_at, alive_at = _LAYOUT.unpack(body)
-            self._last = Sample(phase=Phase(phase), step=step, progress_at=progress_at, alive_at=alive_at)
+            self._last = HeartbeatSample(phase=Phase(phase), step=step, progress_at=progress_at, alive_at=alive_at)
         return self._last
 
     def record(self) -> str:

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.diloco.control import ReplicaBroken
-from elastic_train.diloco.engine import Diverged, ForeignReplica, NonFinite, NoPeerState, SyncFailed
+from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, SyncFailed
 from elastic_train.peer_ckpt.directory import RegistryUnreachable
 from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.accelerator import AcceleratorMissing
@@ -37,7 +37,7 @@ def of_exception(error: BaseException, *, proven: bool = False) -> str:
         return "heal_failed"
     if isinstance(error, SyncFailed | ReplicaBroken | RegistryUnreachable | dist.DistError):
         return "comm_error"
-    if isinstance(error, Diverged | ForeignReplica):
+    if isinstance(error, Diverged | IncompatibleReplica):
         return "diverged"
     if isinstance(error, NonFinite):
         return "non_finite"

@@ -8,14 +8,14 @@ from contextlib import contextmanager
 from elastic_train.clock import Clock
 from elastic_train.events import EventWriter
 from elastic_train.replica.data.monitor import ReadMonitor
-from elastic_train.replica.watch.beacon import Beacon, Phase
+from elastic_train.replica.watch.beacon import Heartbeat, Phase
 from elastic_train.replica.watch.wait_log import WaitLog
 
 
 class RankMonitor(ReadMonitor):
     """Of one rank of one incarnation. The thread that trains calls it."""
 
-    def __init__(self, beacon: Beacon, events: EventWriter, clock: Clock, skipped: frozenset[str]) -> None:
+    def __init__(self, beacon: Heartbeat, events: EventWriter, clock: Clock, skipped: frozenset[str]) -> None:
         self.skipped = skipped
         self._beacon = beacon
         self._events = events

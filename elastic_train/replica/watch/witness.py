@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_train.clock import SystemClock
-from elastic_train.replica.rank import Incarnation, beacon_path
-from elastic_train.replica.watch.beacon import BeaconReader, Budgets, hang
+from elastic_train.replica.rank import Incarnation, heartbeat_path
+from elastic_train.replica.watch.beacon import BeaconReader, PhaseTimeouts, hang_reason
 from elastic_train.replica.watch.failure import ReplicaFailure
 from elastic_train.replica.watch.out_of_memory import OomWatch
 from elastic_train.replica.watch.process_end import TOLD_S, ProcessEnd, crashed_ranks, of_process, of_status
@@ -22,14 +22,14 @@ _SETTLE_S = 1.5
 _ENDED_UNSEEN = "its process ended with an unknown exit status"
 
 
-class Witness:
+class FailureDetector:
     """Of one incarnation's ranks on this host: their beacons, how their processes end, and what they report."""
 
     def __init__(self, incarnation: Incarnation) -> None:
         self._ranks = incarnation.ranks
-        self._budgets = Budgets.of(incarnation.config)
+        self._budgets = PhaseTimeouts.of(incarnation.config)
         self._beacons = {
-            rank: BeaconReader(beacon_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+            rank: BeaconReader(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
             for rank in incarnation.ranks
         }
         self._processes: Sequence[ProcessWatch] = ()
@@ -39,7 +39,7 @@ class Witness:
         self.reported = asyncio.Event()
         """That a rank has said that it fails."""
 
-    def attend(self, processes: Sequence[ProcessWatch]) -> None:
+    def watch(self, processes: Sequence[ProcessWatch]) -> None:
         """The ranks run in these processes, in their order."""
         self._processes = processes
 
@@ -52,7 +52,7 @@ class Witness:
         )
         self.reported.set()
 
-    def supervised(self, report: str) -> None:
+    def on_supervision_report(self, report: str) -> None:
         """Monarch's supervision has said how a process ended; that it has is found out elsewhere, and sooner."""
         if end := of_process(report):
             for place in crashed_ranks(report):
@@ -69,7 +69,7 @@ class Witness:
             now = time.monotonic()
             for rank, beacon in self._beacons.items():
                 sample = beacon.read()
-                if sample is not None and (words := hang(sample, now, self._budgets)):
+                if sample is not None and (words := hang_reason(sample, now, self._budgets)):
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=words)
                 if sample is None and now - began > self._budgets.build_s:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process does not even begin")

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.durable.folder import MANIFEST, Damaged, check
-from elastic_train.replica.weights.hf_folder import CONFIG, WEIGHTS, Unfit, check_folder
+from elastic_train.replica.durable.folder import MANIFEST, CorruptCheckpoint, check
+from elastic_train.replica.weights.hf_folder import CONFIG, WEIGHTS, IncompatibleWeights, check_folder
 
 _TOKENIZER = "tokenizer.json"
 _TORCH_INDEX = ".metadata"
@@ -34,7 +34,7 @@ def find_beginning(config: RunConfig) -> tuple[RunConfig, list[str]]:
     folder = Path(named).expanduser().resolve()
     try:
         remarks = _check(folder, config.model.flavor, in_hf=checkpoint.initial_load_in_hf)
-    except (Unfit, Damaged) as problem:
+    except (IncompatibleWeights, CorruptCheckpoint) as problem:
         raise EnvironmentProblem(f"the run cannot begin from checkpoint.initial_load_path: {problem}") from problem
     begins = dataclasses.replace(checkpoint, initial_load_path=str(folder))
     notes = [f"the run begins from the weights in {folder}"]
@@ -59,19 +59,21 @@ def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
 def _check(folder: Path, flavor: str, *, in_hf: bool) -> list[str]:
     """
     Raises:
-        Unfit: it does not hold the weights of this flavor.
-        Damaged: it does not hold them any more.
+        IncompatibleWeights: it does not hold the weights of this flavor.
+        CorruptCheckpoint: it does not hold them any more.
     """
     if not folder.is_dir():
-        raise Unfit(f"there is no folder {folder}")
+        raise IncompatibleWeights(f"there is no folder {folder}")
     if in_hf:
         return check_folder(folder, flavor)
     if not (folder / _TORCH_INDEX).is_file():
         if (folder / CONFIG).is_file() or any(folder.glob(WEIGHTS)):
-            raise Unfit(f"{folder} is in Hugging Face's format: set checkpoint.initial_load_in_hf = true")
-        raise Unfit(f"{folder} is no snapshot: name one of a run, such as outputs/latest/checkpoint/step-500")
+            raise IncompatibleWeights(f"{folder} is in Hugging Face's format: set checkpoint.initial_load_in_hf = true")
+        raise IncompatibleWeights(
+            f"{folder} is no snapshot: name one of a run, such as outputs/latest/checkpoint/step-500"
+        )
     if (folder / MANIFEST).is_file():
         was = check(folder).facts.origin.get("model.flavor")
         if was != flavor:
-            raise Unfit(f"{folder} is of the model {was}, and model.flavor is {flavor}")
+            raise IncompatibleWeights(f"{folder} is of the model {was}, and model.flavor is {flavor}")
     return []

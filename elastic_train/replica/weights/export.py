@@ -22,7 +22,7 @@ from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.flavors import SHAPES
-from elastic_train.replica.durable.folder import Damaged, DurableSnapshot, check, place_of, sound
+from elastic_train.replica.durable.folder import Checkpoint, CorruptCheckpoint, check, place_of, valid_checkpoints
 from elastic_train.replica.weights.hf_folder import CONFIG, INDEX
 from elastic_train.replica.weights.llama import config_of
 from elastic_train.replica.weights.tokenizer import FOLDER, copy_tokenizer
@@ -32,7 +32,7 @@ from elastic_train.replica.weights.tokenizer import FOLDER, copy_tokenizer
 class Exported:
     """What was written."""
 
-    snapshot: DurableSnapshot
+    snapshot: Checkpoint
     dtype: str
     size: int
     """Bytes of all weights."""
@@ -69,7 +69,7 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
     return Exported(snapshot=snapshot, dtype=name, size=size, passed=tuple(passed))
 
 
-def find_model(run_dir: Path, step: int | None = None) -> tuple[DurableSnapshot, list[str]]:
+def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list[str]]:
     """The newest sound snapshot of a run, or that of a step, and why newer ones were passed over. Reads all of it.
 
     Raises:
@@ -84,10 +84,12 @@ def find_model(run_dir: Path, step: int | None = None) -> tuple[DurableSnapshot,
     if step is not None:
         try:
             return check(place_of(folder, step)), passed
-        except Damaged as damaged:
-            there = ", ".join(str(found.facts.step) for found in sound(folder, passed, whole=False)) or "none"
+        except CorruptCheckpoint as damaged:
+            there = (
+                ", ".join(str(found.facts.step) for found in valid_checkpoints(folder, passed, whole=False)) or "none"
+            )
             raise EnvironmentProblem(f"no sound snapshot of step {step}: {damaged}; steps that are: {there}") from None
-    found = next(sound(folder, passed, whole=False), None)
+    found = next(valid_checkpoints(folder, passed, whole=False), None)
     if found is None:
         why = f" ({'; '.join(passed)})" if passed else ""
         raise EnvironmentProblem(

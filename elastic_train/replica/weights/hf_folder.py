@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config.flavors import SHAPES
-from elastic_train.replica.weights.llama import contradictions, nuances, tensors_of
+from elastic_train.replica.weights.llama import contradictions, minor_differences, tensors_of
 
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"
@@ -20,7 +20,7 @@ WEIGHTS = "*.safetensors"
 _TYPES = ("F32", "BF16", "F16")
 
 
-class Unfit(ValueError):
+class IncompatibleWeights(ValueError):
     """A folder does not hold the weights that are wanted; the message says why."""
 
 
@@ -31,11 +31,11 @@ def check_folder(folder: Path, flavor: str) -> list[str]:
         What is slightly different with the model that they were made for.
 
     Raises:
-        Unfit: they are not.
+        IncompatibleWeights: they are not.
     """
     files = sorted(folder.glob(WEIGHTS))
     if not files:
-        raise Unfit(f"{folder} has no {WEIGHTS} file")
+        raise IncompatibleWeights(f"{folder} has no {WEIGHTS} file")
     shape = SHAPES[flavor]
     config = _read_json(folder / CONFIG)
     _refuse(contradictions(config, shape), f"{folder} is of another model than {flavor}")
@@ -54,34 +54,34 @@ def check_folder(folder: Path, flavor: str) -> list[str]:
         (f"{name} is {there[name][1]}" for name in wanted if there[name][1] not in _TYPES),
         f"{folder} is quantized, and only {', '.join(_TYPES)} can be read",
     )
-    return list(nuances(config, shape)) if config else []
+    return list(minor_differences(config, shape)) if config else []
 
 
 def _refuse(reasons: Iterable[str], meaning: str) -> None:
     """
     Raises:
-        Unfit: there is a reason; the first one is told.
+        IncompatibleWeights: there is a reason; the first one is told.
     """
     found = sorted(reasons)
     if found:
         more = f", and {len(found) - 1} more" if len(found) > 1 else ""
-        raise Unfit(f"{meaning}: {found[0]}{more}")
+        raise IncompatibleWeights(f"{meaning}: {found[0]}{more}")
 
 
 def _read_json(path: Path) -> dict[str, Any]:
     """Nothing, if the file is not there: weights can do without.
 
     Raises:
-        Unfit: it cannot be read.
+        IncompatibleWeights: it cannot be read.
     """
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        raise Unfit(f"{path} cannot be read: {error}") from error
+        raise IncompatibleWeights(f"{path} cannot be read: {error}") from error
     if not isinstance(content, dict) or not isinstance(content.get("weight_map", {}), dict):
-        raise Unfit(f"{path} is not what Hugging Face's tools write")
+        raise IncompatibleWeights(f"{path} is not what Hugging Face's tools write")
     return content
 
 
@@ -89,7 +89,7 @@ def _tensors_in(file: Path) -> dict[str, tuple[tuple[int, ...], str]]:
     """Shape and type of each tensor.
 
     Raises:
-        Unfit: the file is none of this format, or is cut short.
+        IncompatibleWeights: the file is none of this format, or is cut short.
     """
     from safetensors import SafetensorError, safe_open
 
@@ -98,4 +98,4 @@ def _tensors_in(file: Path) -> dict[str, tuple[tuple[int, ...], str]]:
             slices = {name: opened.get_slice(name) for name in opened.keys()}  # noqa: SIM118 - it is no mapping
             return {name: (tuple(part.get_shape()), part.get_dtype()) for name, part in slices.items()}
     except (OSError, SafetensorError) as error:
-        raise Unfit(f"{file} is damaged, or was not downloaded whole ({error})") from error
+        raise IncompatibleWeights(f"{file} is damaged, or was not downloaded whole ({error})") from error

@@ -74,7 +74,7 @@ def contradictions(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
             yield f"{key} is {config[key]!r} and not {value!r}"
 
 
-def nuances(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
+def minor_differences(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
     """What it says of a model that this one can take the weights of, and computes slightly differently with."""
     # Its newer form has everything about positions in one place.
     told = {**config, **(config.get("rope_parameters") or {})}

@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from elastic_train.replica.durable.content import OUTER_ANCHOR, fill, holds
-from elastic_train.replica.durable.folder import DurableSnapshot
+from elastic_train.replica.durable.folder import Checkpoint
 from elastic_train.replica.titan.flavors import model_spec
 
 Tensors = Mapping[str, torch.Tensor]
@@ -26,7 +26,7 @@ Tensors = Mapping[str, torch.Tensor]
 class SnapshotModel:
     """The model of a snapshot: what all replicas had in common at its outer step."""
 
-    def __init__(self, snapshot: DurableSnapshot, dtype: torch.dtype | None = None) -> None:
+    def __init__(self, snapshot: Checkpoint, dtype: torch.dtype | None = None) -> None:
         """
         Args:
             dtype: of the tensors that come out; None: as they are in the snapshot.
