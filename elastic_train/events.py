@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.clock import Clock
-from elastic_train.vocabulary import EVENTS
+from elastic_train.event_types import EVENTS
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def plain(value: Any) -> Any:
 
 def _make_record(event: str, t: float, context: Mapping[str, Any], fields: Mapping[str, Any]) -> Record:
     if event not in EVENTS:
-        raise ValueError(f"unknown event {event!r}: add it to elastic_train.vocabulary")
+        raise ValueError(f"unknown event {event!r}: add it to elastic_train.event_types")
     if taken := _RESERVED & (context.keys() | fields.keys()):
         raise ValueError(f"event {event!r}: the field {min(taken)!r} is set by the log itself")
     record: Record = {"t": round(t, 6), "event": event}

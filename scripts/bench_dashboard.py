@@ -17,10 +17,10 @@ from typing import Any
 import click
 from playwright.sync_api import CDPSession, Page
 
-from scripts.chromium import chromium
-from scripts.command_line import CONTEXT, JSON, PASSED, main
-from scripts.long_log import written
 from scripts.screenshot import dashboard
+from scripts.testbed.chromium import chromium
+from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
+from scripts.testbed.long_log import written
 
 _PATIENCE_MS = 300_000
 _LOOK_MS = 250

@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from scripts.command_line import CONTEXT, JSON, PASSED, main
+from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
 # Imports come first, as a standby has them done.
 _PREPARE = r"""

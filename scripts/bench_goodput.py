@@ -14,8 +14,7 @@ import click
 import psutil
 from rich.table import Table
 
-from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
-from scripts.goodput_arms import (
+from scripts.benchmarks.goodput_methods import (
     CHECKPOINT_STEPS,
     ELASTIC,
     STOCK_TORCHFT,
@@ -23,9 +22,10 @@ from scripts.goodput_arms import (
     Arm,
     started,
 )
-from scripts.goodput_arms import FLAGS as ARM_FLAGS
-from scripts.kill_schedule import Kill, schedule
-from scripts.struck_run import Target, make_target
+from scripts.benchmarks.goodput_methods import FLAGS as ARM_FLAGS
+from scripts.benchmarks.kill_schedule import Kill, schedule
+from scripts.faults.faulted_run import Target, make_target
+from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
 
 ARMS = (ELASTIC, STOCK_TORCHFT, TORCHRUN_CHECKPOINT)
 RUN_IN_S = 10.0

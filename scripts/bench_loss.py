@@ -14,9 +14,9 @@ from rich.table import Table
 
 from elastic_train.config import FaultSpec, RunConfig
 from elastic_train.events import Record, read_all
-from scripts.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
-from scripts.fault_plan import FaultPlan
-from scripts.struck_run import make_target, run_under
+from scripts.faults.fault_plan import FaultPlan
+from scripts.faults.faulted_run import make_target, run_under
+from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
 
 PLAIN = "none"
 KILLS = "kills"
@@ -115,7 +115,7 @@ def bench_loss(
 
 def _held_out(config: RunConfig, run_dir: Path) -> float | None:
     """Loss of the last state of a run; None if it left none."""
-    from scripts.held_out import held_out_loss
+    from scripts.benchmarks.held_out import held_out_loss
 
     states = sorted(run_dir.glob(f"{config.checkpoint.folder}/step-*"), key=lambda path: int(path.name[5:]))
     return round(held_out_loss(config, states[-1]), 5) if states else None

@@ -14,9 +14,9 @@ from typing import Any
 import click
 from rich.table import Table
 
-from scripts.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
-from scripts.overhead_replica import ELASTIC, PLAIN, STOCK, Places, replicas
-from scripts.struck_run import make_target
+from scripts.benchmarks.overhead_replica import ELASTIC, PLAIN, STOCK, Places, replicas
+from scripts.faults.faulted_run import make_target
+from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
 
 ARMS = (PLAIN, ELASTIC, STOCK)
 _REPLICAS = 2

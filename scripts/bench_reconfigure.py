@@ -14,8 +14,8 @@ from typing import Any
 import click
 import psutil
 
-from scripts import children
-from scripts.command_line import CONTEXT, FAILED, JSON, PASSED, main
+from scripts.testbed import children
+from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main
 
 _HOST = "127.0.0.1"
 _WARM = 50

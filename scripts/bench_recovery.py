@@ -15,12 +15,12 @@ import click
 from rich.table import Table
 
 from elastic_train.events import read_all
-from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
-from scripts.fault_plan import EARLIEST_STEP, draw_plan
-from scripts.figures import recovery_figures
-from scripts.join_figures import join_figures, joins
-from scripts.namespaces import NoNamespaces, enter, loopback
-from scripts.struck_run import make_target, run_under
+from scripts.benchmarks.join_figures import join_figures, joins
+from scripts.benchmarks.recovery_figures import recovery_figures
+from scripts.faults.fault_plan import EARLIEST_STEP, draw_plan
+from scripts.faults.faulted_run import make_target, run_under
+from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
+from scripts.testbed.namespaces import NoNamespaces, enter, loopback
 
 
 @click.command(context_settings=CONTEXT)

@@ -22,11 +22,10 @@ import datasets
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.data.pieces import PIECE_CHARS
 from elastic_train.replica.data.position import ShardPosition
-from elastic_train.replica.data.stream import ShardStream
+from elastic_train.replica.data.stream import PIECE_CHARS, ShardStream
 from elastic_train.replica.data.virtual_shards import Documents
-from scripts.command_line import CONTEXT, JSON, PASSED, main
+from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
 _WORDS = "a text of some words that returns, "
 _DOCUMENTS = 10_000

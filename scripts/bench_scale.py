@@ -21,13 +21,13 @@ import psutil
 from elastic_train.config import DilocoConfig
 from elastic_train.events import Record, read_all
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica.memory_files import MemoryFiles
-from scripts import children
-from scripts.command_line import CONTEXT, JSON, PASSED, main
-from scripts.scale_replica import LOG, Scale, run_replica
-from scripts.sync_world.lighthouse import Lighthouse
-from scripts.sync_world.spec import HOST, Place, WorldSpec
+from scripts.benchmarks.scale_replica import LOG, Scale, run_replica
+from scripts.faults.sync.lighthouse import Lighthouse
+from scripts.faults.sync.spec import HOST, Place, WorldSpec
+from scripts.testbed import children
+from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
 _STATE_BYTES, _HELD_BYTES = 16, 40
 """For each parameter: of the state, and of all that a replica holds here."""
@@ -135,7 +135,7 @@ class _Pair:
     def __init__(self, scale: Scale, stack: ExitStack) -> None:
         self._scale = scale
         self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(["scripts.scale_replica", "torch._dynamo"])
+        self._context.set_forkserver_preload(["scripts.benchmarks.scale_replica", "torch._dynamo"])
         self._token = secrets.token_hex()
         self._registry = stack.enter_context(closing(RegistryServer(HOST, 0, self._token)))
         self._lighthouse = Lighthouse(self._context, scale.folder / "lighthouse.log", 2000)

@@ -18,10 +18,9 @@ import click
 
 from elastic_train.events import Record
 from elastic_train.observe.report.figures import spread
-from elastic_train.replica.watch.process_watch import kill_process
-from scripts.command_line import PASSED, main
-from scripts.launched_run import ROOT, LaunchedRun
-from scripts.process_of_rank import process_of_rank
+from elastic_train.replica.health.process_watch import kill_process
+from scripts.testbed.command_line import PASSED, main
+from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
 
 _WAIT_S = 300.0
 _ENDLESS = ("--training.steps", "1000000", "--faults.at", "[]")

@@ -13,12 +13,11 @@ import click
 import psutil
 from rich.table import Table
 
-from elastic_train.planning.durations import Rates, sync_seconds
-from elastic_train.planning.traffic import sent_bytes
-from scripts.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
+from elastic_train.tools.planning.traffic import Rates, sent_bytes, sync_seconds
+from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 if TYPE_CHECKING:
-    from scripts.sync_replica import Replicas, TimedSync
+    from scripts.benchmarks.sync_replica import Replicas, TimedSync
 
 MIB = 1 << 20
 
@@ -102,7 +101,7 @@ def bench_sync(
     """
     if 0 < long_syncs <= _LONG_FIRST or (only_long and not long_syncs):
         raise click.UsageError(f"--long_syncs must be more than {_LONG_FIRST}")
-    from scripts.sync_replica import ReplicaFailed
+    from scripts.benchmarks.sync_replica import ReplicaFailed
 
     figures: dict[str, Any] = {
         "cases": [],
@@ -151,7 +150,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
         ReplicaFailed: a replica failed.
         MemoryError: the machine has not enough left.
     """
-    from scripts.sync_replica import METHODS
+    from scripts.benchmarks.sync_replica import METHODS
 
     with _replicas(count, numel, bucket_bytes) as replicas:
         errors = {method: replicas.check(method) for method in METHODS}
@@ -172,7 +171,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
 
 def measure_rates(numel: int, rounds: int, bucket_bytes: int) -> Rates:
     """Time each stage of a sync of two replicas by itself."""
-    from scripts.sync_replica import METHODS
+    from scripts.benchmarks.sync_replica import METHODS
 
     with _replicas(2, numel, bucket_bytes) as replicas:
         # A compression, so that error feedback has its memory.
@@ -215,7 +214,7 @@ def endure(count: int, syncs: int) -> dict[str, Any]:
         ReplicaFailed: a replica failed.
         MemoryError: the machine has not enough left.
     """
-    from scripts.sync_replica import METHODS
+    from scripts.benchmarks.sync_replica import METHODS
 
     with _replicas(count, _LONG_NUMEL, _LONG_BUCKET_BYTES) as replicas:
         held = [[s.rss for s in replicas.sync(METHODS[turn % len(METHODS)])] for turn in range(syncs)]
@@ -277,7 +276,7 @@ def grown(name: str, growth_mib: float, bucket_bytes: int) -> list[str]:
 
 
 def _replicas(count: int, numel: int, bucket_bytes: int) -> Replicas:
-    from scripts.sync_replica import Replicas, needed_bytes
+    from scripts.benchmarks.sync_replica import Replicas, needed_bytes
 
     needed, free = needed_bytes(numel, count, bucket_bytes), psutil.virtual_memory().available
     if needed + _MARGIN_BYTES > free:

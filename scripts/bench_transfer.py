@@ -14,10 +14,10 @@ import psutil
 from rich.table import Table
 
 from elastic_train.observe.report.figures import spread
-from scripts.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
+from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 if TYPE_CHECKING:
-    from scripts.transfer_peers import TimedTransfer
+    from scripts.benchmarks.transfer_peers import TimedTransfer
 
 MIB = 1 << 20
 
@@ -92,7 +92,7 @@ def bench_transfer(mib: int, rounds: int, streams: int, link_mib: int, link_mbit
 
     Exit code 0: measured; 1: a transfer failed; 2: wrong use; 130: interrupted.
     """
-    from scripts.transfer_peers import PeerFailed
+    from scripts.benchmarks.transfer_peers import PeerFailed
 
     figures: dict[str, Any] = {
         **wire_figures({}),
@@ -130,7 +130,7 @@ def measure_wires(size: int, rounds: int, streams: int) -> dict[str, list[TimedT
         PeerFailed: one failed.
         MemoryError: the machine has not enough left.
     """
-    from scripts.transfer_peers import Peers, Place, Way
+    from scripts.benchmarks.transfer_peers import Peers, Place, Way
 
     ways = {name: Way(wire=name.removeprefix("warm_"), warm=name in WARM) for name in (*COLD, *WARM)}
     _need(size, 1)
@@ -153,8 +153,8 @@ def measure_donors(size: int, rounds: int, streams: int, mbit: int) -> dict[str,
         PeerFailed: a transfer failed.
         MemoryError: the machine has not enough left.
     """
-    from scripts.namespaces import star
-    from scripts.transfer_peers import OURS, Peers, Place, Way
+    from scripts.benchmarks.transfer_peers import OURS, Peers, Place, Way
+    from scripts.testbed.namespaces import star
 
     counts = {ONE_DONOR: 1, TWO_DONORS: 2}
     _need(size, 2)
@@ -224,8 +224,8 @@ def durations(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, dic
 
 
 def _add_donors(figures: dict[str, Any], rounds: int, streams: int) -> None:
-    from scripts.namespaces import NoNamespaces
-    from scripts.transfer_peers import PeerFailed
+    from scripts.benchmarks.transfer_peers import PeerFailed
+    from scripts.testbed.namespaces import NoNamespaces
 
     if not figures["link_mib"]:
         figures["donors_note"] = "left out"
@@ -242,7 +242,7 @@ def _add_donors(figures: dict[str, Any], rounds: int, streams: int) -> None:
 
 
 def _need(size: int, donors: int) -> None:
-    from scripts.transfer_peers import needed_bytes
+    from scripts.benchmarks.transfer_peers import needed_bytes
 
     needed, free = needed_bytes(size, donors), psutil.virtual_memory().available
     if needed + _MARGIN_BYTES > free:

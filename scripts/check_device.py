@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from rich.table import Table
 
-from scripts.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
+from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 if TYPE_CHECKING:
     import torch
@@ -75,7 +75,7 @@ def check_device(mib: int, only: tuple[str, ...], hold_s: float | None, as_json:
     import torch
 
     from elastic_train.device import detect
-    from scripts import device_checks
+    from scripts.benchmarks import device_checks
 
     device = detect()
     place = torch.device("cpu") if device.kind == "cpu" else torch.device(device.type, 0)
@@ -110,7 +110,7 @@ def check_device(mib: int, only: tuple[str, ...], hold_s: float | None, as_json:
 
 
 def _survival(device: Device, hold_s: float) -> dict[str, Any]:
-    from scripts.device_survival import check_survival
+    from scripts.benchmarks.device_survival import check_survival
 
     folder = Path(tempfile.mkdtemp(prefix="check_device-"))
     click.echo(f"training three replicas in {folder}", err=True)

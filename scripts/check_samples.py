@@ -16,7 +16,7 @@ import click
 from elastic_train.config import ConfigError, load_config
 from elastic_train.events import Record, read_all
 from elastic_train.replica.data.sample_log import sample_files
-from scripts.command_line import CONTEXT, FAILED, PASSED, main
+from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 
 _FIELDS = {"replica": int, "incarnation": int, "reader": int, "shard": int, "index": int, "hash": str}
 
@@ -161,7 +161,7 @@ def read_run(run_dir: Path) -> SampledRun:
     Raises:
         ConfigError: it was not told to leave what is needed, or what is there cannot be read.
     """
-    from elastic_train.replica.durable.folder import newest_sound
+    from elastic_train.replica.checkpoint.storage import newest_sound
 
     config = load_config(run_dir / "config.toml", {}, {}).config
     shards = config.training.dataloader.virtual_shards

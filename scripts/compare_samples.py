@@ -13,12 +13,12 @@ from typing import Any
 
 import click
 
-from elastic_train.config import digest
+from elastic_train.config import derived
 from scripts.check_samples import SampledRun, differences, faults, figures, read_run
-from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, INTERRUPTED, JSON, PASSED, main
-from scripts.fault_plan import FaultPlan, draw_plan
-from scripts.stress_results import OtherSettings, Result, Results
-from scripts.struck_run import Target, make_target, run_under
+from scripts.faults.fault_plan import FaultPlan, draw_plan
+from scripts.faults.faulted_run import Target, make_target, run_under
+from scripts.faults.results import OtherSettings, Result, Results
+from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, INTERRUPTED, JSON, PASSED, main
 
 STRUCK, CALM = "struck", "calm"
 # What the check needs a run to leave.
@@ -85,7 +85,7 @@ def compare_samples(
     folder = out or Path("outputs") / time.strftime("compare_samples-%Y%m%d-%H%M%S")
     settings = {
         "config": Path(config).name,
-        "config_digest": digest(target.resolved),
+        "config_digest": derived(target.resolved),
         "flags": list(flags),
         "kills": kills,
         "gap_steps": gap_steps,

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from scripts.command_line import CONTEXT, FAILED, PASSED, main
+from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 
 ROOT = Path(__file__).parents[1]
 SETTINGS = ROOT / "zensical.toml"

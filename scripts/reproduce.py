@@ -16,14 +16,13 @@ from matplotlib.figure import Figure
 from elastic_train.clock import SystemClock
 from elastic_train.events import read_all
 from elastic_train.observe.invariants import violations
-from elastic_train.observe.report.canvas import panels, picture
-from elastic_train.observe.report.curves import step_losses
 from elastic_train.observe.report.figures import participation
-from elastic_train.observe.report.pictures import draw_losses, draw_participants
-from elastic_train.observe.report.run import Run, told_apart
-from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main
-from scripts.launched_run import LaunchedRun
-from scripts.struck_run import Target, make_target
+from elastic_train.observe.report.pictures import draw_losses, draw_participants, step_losses
+from elastic_train.observe.report.reported_run import Run, told_apart
+from elastic_train.observe.report.style import panels, picture
+from scripts.faults.faulted_run import Target, make_target
+from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main
+from scripts.testbed.launched_run import LaunchedRun
 
 _PER_STEP_S = 5.0
 _START_S = 300.0

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import click
 
-from scripts.chromium import chromium
-from scripts.command_line import CONTEXT, PASSED, main
+from scripts.testbed.chromium import chromium
+from scripts.testbed.command_line import CONTEXT, PASSED, main
 
 
 @dataclass(frozen=True)

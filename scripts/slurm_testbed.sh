@@ -8,4 +8,4 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 directory=$(cd "$OLDPWD" && realpath -m "${2:-/tmp/elastic-train-slurm}")
-exec "${PYTHON:-python3}" -m scripts.slurm_testbed "${1:-}" "$directory"
+exec "${PYTHON:-python3}" -m scripts.testbed.slurm "${1:-}" "$directory"

@@ -18,16 +18,16 @@ from rich.table import Table
 
 from elastic_train.config import ConfigError
 from elastic_train.events import read_all
-from elastic_train.metrics import RunState
 from elastic_train.observe.invariants import violations
 from elastic_train.observe.report.figures import spread
+from elastic_train.run_state import RunState
+from scripts.benchmarks.goodput import Goodput, goodput
 from scripts.check_samples import faults as sample_faults
 from scripts.check_samples import read_run
-from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
-from scripts.fault_weather import FaultEvent, draw_faults, inject_fault
-from scripts.goodput import Goodput, goodput
-from scripts.launched_run import LaunchedRun
-from scripts.struck_run import Target, make_target
+from scripts.faults.faulted_run import Target, make_target
+from scripts.faults.random_faults import FaultEvent, draw_faults, inject_fault
+from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
+from scripts.testbed.launched_run import LaunchedRun
 
 _OURS = (
     *("--training.steps", "100000000"),

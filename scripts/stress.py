@@ -13,17 +13,28 @@ from typing import Any
 import click
 from rich.table import Table
 
-from elastic_train.config import ConfigError, digest
-from elastic_train.config.faults import check_kind
-from scripts.command_line import CONFIG, CONTEXT, FAILED, FLAGS, INTERRUPTED, JSON, PASSED, main, seconds, show_table
-from scripts.durable_plan import TROUBLES as DURABLE_TROUBLES
-from scripts.fault_plan import draw_plan
-from scripts.stress_results import OtherSettings, Result, Results, summarize
-from scripts.struck_run import Target, make_target, run_under
-from scripts.sync_world.families import FAMILIES
-from scripts.transfer_plan import TROUBLES
-from scripts.trials import Trial, repeat, sum_up
-from scripts.verdict import CAUSE_OF_KIND
+from elastic_train.config import ConfigError, derived
+from elastic_train.config.fault_spec import check_kind
+from scripts.faults.check_run import CAUSE_OF_KIND
+from scripts.faults.checkpoint.scenario import TROUBLES as DURABLE_TROUBLES
+from scripts.faults.fault_plan import draw_plan
+from scripts.faults.faulted_run import Target, make_target, run_under
+from scripts.faults.results import OtherSettings, Result, Results, summarize
+from scripts.faults.sync.families import FAMILIES
+from scripts.faults.transfer.scenario import TROUBLES
+from scripts.faults.trials import Trial, repeat, sum_up
+from scripts.testbed.command_line import (
+    CONFIG,
+    CONTEXT,
+    FAILED,
+    FLAGS,
+    INTERRUPTED,
+    JSON,
+    PASSED,
+    main,
+    seconds,
+    show_table,
+)
 
 RESULTS = "results.jsonl"
 ALL = "all"
@@ -219,7 +230,7 @@ def stress(
         raise click.UsageError("with a single replica nobody has a peer to come back from: use --replicas")
     settings = {
         "config": Path(config).name,
-        "config_digest": digest(target.resolved),
+        "config_digest": derived(target.resolved),
         "replicas": target.replicas,
         "flags": list(target.flags),
         "kinds": list(kinds),
@@ -269,7 +280,7 @@ def _stress_worlds(
     families: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, nccl_like: bool, as_json: bool
 ) -> int:
     # They load torch, which nobody needs who asks for help.
-    from scripts.sync_world import trials as worlds
+    from scripts.faults.sync import trials as worlds
 
     def make(family: str, seed: int) -> Trial:
         return worlds.make(family, seed, folder, keep=keep, nccl_like=nccl_like)
@@ -280,19 +291,19 @@ def _stress_worlds(
 
 
 def _stress_transfers(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, as_json: bool) -> int:
-    from scripts import transfer_trials as transfers
+    from scripts.faults.transfer import harness as transfers
 
     trials, interrupted = repeat(troubles, seeds, folder / transfers.RESULTS, make=transfers.make, tell=_tell_trial)
     return _conclude(trials, "troubles", "trials", folder, interrupted=interrupted, as_json=as_json)
 
 
 def _stress_durable(troubles: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, as_json: bool) -> int:
-    from scripts import durable_trials
+    from scripts.faults.checkpoint import harness
 
     def make(trouble: str, seed: int) -> Trial:
-        return durable_trials.make(trouble, seed, folder, keep=keep)
+        return harness.make(trouble, seed, folder, keep=keep)
 
-    trials, interrupted = repeat(troubles, seeds, folder / durable_trials.RESULTS, make=make, tell=_tell_trial)
+    trials, interrupted = repeat(troubles, seeds, folder / harness.RESULTS, make=make, tell=_tell_trial)
     return _conclude(trials, "troubles", "trials", folder, interrupted=interrupted, as_json=as_json)
 
 

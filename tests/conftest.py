@@ -11,8 +11,8 @@ import hypothesis
 import psutil
 import pytest
 
-from elastic_train.name_service import limit_dns_timeout
-from scripts.namespaces import HostNetwork, NoNamespaces, host_network
+from elastic_train.process_setup import limit_dns_timeout
+from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
 
 TESTS = Path(__file__).parent
 

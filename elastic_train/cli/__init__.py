@@ -15,11 +15,11 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from elastic_train import __version__
-from elastic_train.cli import planning, runs, training, weights
+from elastic_train.cli import model_commands, plan_commands, run_commands, train_commands
 from elastic_train.cli.config_flags import PROGRAM
-from elastic_train.cli.training import INTERRUPTED
+from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.config.nearest import nearest
+from elastic_train.config.errors import nearest
 
 WRONG_CONFIG = 2
 
@@ -32,7 +32,7 @@ _CONTEXT: dict[str, Any] = {
 
 @click.group(
     context_settings=_CONTEXT,
-    commands=[*training.COMMANDS, *planning.COMMANDS, *runs.COMMANDS, *weights.COMMANDS],
+    commands=[*train_commands.COMMANDS, *plan_commands.COMMANDS, *run_commands.COMMANDS, *model_commands.COMMANDS],
 )
 @click.version_option(__version__, prog_name=PROGRAM)
 def cli() -> None:

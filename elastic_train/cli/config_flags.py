@@ -10,10 +10,9 @@ from pathlib import Path
 import click
 
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
-from elastic_train.config.keys import Key, keys, sections
-from elastic_train.config.support import notes_on_cpu, remark
-from elastic_train.config.titan_names import answer
-from elastic_train.config.toml_text import value_text
+from elastic_train.config.key_conditions import notes_on_cpu, remark
+from elastic_train.config.keys import Key, keys, sections, value_text
+from elastic_train.config.torchtitan_names import answer
 
 PROGRAM = "elastic-train"
 FOLDER = click.Path(path_type=Path)
@@ -82,9 +81,9 @@ def load(config: Path, flags: Mapping[str, str | None]) -> Loaded:
 
 def _on_cpu(config: RunConfig) -> bool:
     """Whether the run is known to train on a CPU; other hosts see to their own devices."""
-    from elastic_train.orchestrator import accelerators
+    from elastic_train.orchestrator import visible_devices
 
-    return config.scheduler.kind in ("local", "process") and not accelerators.find(os.environ).ids
+    return config.scheduler.kind in ("local", "process") and not visible_devices.find(os.environ).ids
 
 
 def given(flags: Mapping[str, str | None]) -> dict[str, str]:

@@ -4,9 +4,10 @@ anything starts.
 Nothing here imports torch, so that a wrong config is answered at once.
 """
 
-from elastic_train.config.digest import digest
+from elastic_train.config.derived import digest
 from elastic_train.config.errors import ConfigError, EnvironmentProblem
-from elastic_train.config.faults import FaultSpec
+from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.config.keys import to_toml
 from elastic_train.config.load import Loaded, load_config
 from elastic_train.config.schema import (
     DashboardConfig,
@@ -19,7 +20,7 @@ from elastic_train.config.schema import (
     RunConfig,
     SchedulerConfig,
 )
-from elastic_train.config.titan_schema import (
+from elastic_train.config.torchtitan_schema import (
     ActivationCheckpointConfig,
     CheckpointConfig,
     CommConfig,
@@ -40,7 +41,6 @@ from elastic_train.config.titan_schema import (
     TrainingConfig,
     ValidationConfig,
 )
-from elastic_train.config.toml_text import to_toml
 
 __all__ = [
     "ActivationCheckpointConfig",

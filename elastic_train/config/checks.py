@@ -10,16 +10,14 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from elastic_train.config.errors import ConfigError
-from elastic_train.config.faults import FaultSpec, check_kind
+from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.flavors import SHAPES
-from elastic_train.config.keys import value_of
-from elastic_train.config.parallelism_checks import compiles_model, parallelism
-from elastic_train.config.problem import Problem, said_of
+from elastic_train.config.key_conditions import misplaced, unsupported
+from elastic_train.config.keys import Problem, said_of, value_of, value_text
+from elastic_train.config.parallelism import compiles_model, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.support import misplaced, unsupported
 from elastic_train.config.timeouts import timeouts
-from elastic_train.config.toml_text import value_text
 
 # What torchft's DiLoCo does whatever it is told, and how.
 _STOCK: tuple[tuple[str, str, str], ...] = (

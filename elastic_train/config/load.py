@@ -1,27 +1,319 @@
-"""From a file, flags and the environment to one checked config, or to one line that says what is wrong."""
+"""From a file, flags and the environment to one checked config, or to one line that says what is wrong.
+
+Where settings come from: a file, flags and the environment, each read into a layer that remembers its
+source.
+
+A layer maps a key's dotted name to what was given for it. Layers are read whole, so that everything that is
+wrong with them is said at once; whether a value fits its key is found out when the config is built.
+
+On which line of a TOML file each key stands.
+
+The TOML parser of the standard library does not tell, and an error that names the line saves a search. This
+reads only as much of TOML as that needs; a key that it does not find is reported without a line.
+
+torchft's environment variables: the one place that reads them.
+
+torchft lets them override what its constructors are told. Taken into the config instead, they are checked
+with it, are recorded with the run, and hold in every process of it.
+
+Other names for keys: torchtitan's fault-tolerance settings, and what its other releases call a key.
+
+Within one source, another name and the key may both be given only if they agree; between sources the usual order
+holds, so a flag overrides another name in the file. What was taken over is removed, so that the resolved config
+says it once.
+"""
 
 from __future__ import annotations
 
+import codecs
+import re
+import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
-from elastic_train.config import aliases
 from elastic_train.config.checks import check
-from elastic_train.config.environment import read_environment
-from elastic_train.config.errors import ConfigError
-from elastic_train.config.keys import keys, sections
-from elastic_train.config.layers import Layer, Setting, described, read_file, read_flags
-from elastic_train.config.problem import Problem
+from elastic_train.config.errors import ConfigError, nearest
+from elastic_train.config.key_conditions import UNSUPPORTED
+from elastic_train.config.key_conditions import notes as notes_on_keys
+from elastic_train.config.keys import Problem, keys, sections, value_text
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.support import notes as notes_on_keys
 from elastic_train.config.timeouts import Adapted, adapted
-from elastic_train.config.toml_text import value_text
+from elastic_train.config.torchtitan_names import (
+    ANY,
+    FAULT_TOLERANCE_MODULE,
+    REMOVED,
+    RENAMED,
+    SECTIONS,
+    Renamed,
+    answer,
+)
+
+_NAME = r"(?:[A-Za-z0-9_-]+|\"[^\"]*\"|'[^']*')"
+_DOTTED = rf"{_NAME}(?:\s*\.\s*{_NAME})*"
+_TABLE = re.compile(rf"\s*\[\[?\s*({_DOTTED})\s*\]")
+_KEY = re.compile(rf"\s*({_DOTTED})\s*=\s*(.*)")
+_LONG_STRING = re.compile(r'"""|\'\'\'')
+_STRING_OR_COMMENT = re.compile(r"\"(?:\\.|[^\"\\])*\"|'[^']*'|#.*")
+
+_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+"""Byte-order marks, with which editors on Windows begin a file."""
+_PYTHON = ".py"
+_AT = re.compile(r" \(at line (\d+), column (\d+)\)$")
+
+
+VARIABLES: dict[str, str] = {
+    "TORCHFT_LIGHTHOUSE": "lighthouse.address",
+    "TORCHFT_TIMEOUT_SEC": "diloco.timeout_s",
+    "TORCHFT_QUORUM_TIMEOUT_SEC": "diloco.quorum_timeout_s",
+    "TORCHFT_CONNECT_TIMEOUT_SEC": "diloco.connect_timeout_s",
+    "TORCHFT_QUORUM_RETRIES": "diloco.quorum_retries",
+    "TORCHFT_MANAGER_PORT": "diloco.manager_port",
+}
+_TEXT = frozenset({"TORCHFT_LIGHTHOUSE"})
+
+SWITCH = "fault_tolerance.enable"
 
 _SYNC_EVERY = "diloco.sync_every"
+
+
+def lines_of_keys(text: str) -> dict[str, int]:
+    """Dotted names of keys and tables, each with the number of the line on which it first stands."""
+    lines: dict[str, int] = {}
+    table, quotes, brackets = "", "", 0
+    for number, line in enumerate(text.split("\n"), start=1):
+        if quotes:
+            quotes = "" if quotes in line else quotes
+        elif brackets:
+            brackets += _opened(line)
+        elif header := _TABLE.match(line):
+            table = f"{_plain(header[1])}."
+            lines.setdefault(table[:-1], number)
+        elif entry := _KEY.match(line):
+            path = table + _plain(entry[1])
+            while path:
+                lines.setdefault(path, number)
+                path = path.rpartition(".")[0]
+            long = _LONG_STRING.match(entry[2])
+            if long and entry[2].count(long[0]) == 1:
+                quotes = long[0]
+            elif not long:
+                brackets = _opened(entry[2])
+    return lines
+
+
+def _opened(line: str) -> int:
+    """Arrays that are open at the end of a line, less those that were before it."""
+    bare = _STRING_OR_COMMENT.sub("", line)
+    return bare.count("[") - bare.count("]")
+
+
+def _plain(dotted: str) -> str:
+    return ".".join(part.strip().strip("\"'") for part in dotted.split("."))
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A value and who gave it."""
+
+    value: Any
+    name: str
+    """What the source calls it: a key, a flag or a variable."""
+    where: str = ""
+    """File and line, where there is one."""
+
+    def __str__(self) -> str:
+        return f"{self.where}: {self.name}" if self.where else self.name
+
+
+@dataclass(frozen=True)
+class Layer:
+    """What one source gives, and what is wrong with it."""
+
+    given: dict[str, Setting] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+
+
+def read_file(path: Path) -> Layer:
+    """The settings of a TOML file. One that cannot be read or is no TOML raises a ConfigError."""
+    if path.suffix == _PYTHON:
+        raise ConfigError(
+            f"{path}: this is a Python file, as torchtitan 0.3 and later have for a config: write what it sets into a "
+            "TOML file, with the names of docs/configuration.md; configs/llama3_8b.toml is one to begin from"
+        )
+    try:
+        content = path.read_bytes()
+        text = content.decode(next((name for mark, name in _MARKS.items() if content.startswith(mark)), "utf-8"))
+        tables = tomllib.loads(text)
+    except FileNotFoundError:
+        raise ConfigError(
+            f"{path}: there is no such file; name a TOML config, such as configs/llama3_debug.toml"
+        ) from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path}: this is no text in UTF-8; name a TOML config") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: it cannot be read: {error.strerror}") from None
+    except tomllib.TOMLDecodeError as error:
+        at = _AT.search(str(error))
+        place = f"{path}:{at[1]}:{at[2]}" if at else str(path)
+        raise ConfigError(f"{place}: this is no valid TOML: {_AT.sub('', str(error))}") from None
+    layer, lines = Layer(), lines_of_keys(text)
+    for key, value in _flatten(tables, ""):
+        line = lines.get(key)
+        where = f"{path}:{line}" if line else str(path)
+        if key in keys() or key in RENAMED or key in REMOVED:
+            layer.given[key] = Setting(value, key, where)
+        elif key in sections():
+            layer.problems.append(f"{where}: {key} is a section, so write [{key}]")
+        else:
+            layer.problems.append(f"{where}: {unknown(key, is_section=isinstance(value, dict))}")
+    return layer
+
+
+def read_flags(flags: Mapping[str, str]) -> Layer:
+    """The settings of the command line: `-` is as good as `_`, and a value is TOML or a bare word."""
+    layer = Layer()
+    for flag, text in flags.items():
+        key = flag.replace("-", "_")
+        if key in keys():
+            layer.given[key] = Setting(_flag_value(text, keys()[key].is_string), f"--{key}")
+        else:
+            layer.problems.append(f"--{flag}: {unknown(key)}")
+    return layer
+
+
+def unknown(key: str, *, is_section: bool = False) -> str:
+    """Return what to say of a name that does not exist."""
+    if is_section:
+        found = nearest(key, sections())
+        return f"[{key}] is no known section" + (f", did you mean [{found}]?" if found else "")
+    if known := answer(key):
+        return known
+    # A key that must stay off is no help, whatever its name is like.
+    found = nearest(key, [name for name in keys() if name not in UNSUPPORTED])
+    return f"{key} is no known key" + (f", did you mean {found}?" if found else "")
+
+
+def _flatten(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
+    """The leaves of a file. A table is entered where the schema has one, and is a leaf in any other place."""
+    for name, value in table.items():
+        path = f"{prefix}{name}"
+        if isinstance(value, dict) and (path in sections() or path in SECTIONS):
+            yield from _flatten(value, f"{path}.")
+        else:
+            yield path, value
+
+
+def _flag_value(text: str, is_string: bool) -> Any:
+    try:
+        read = tomllib.loads(f"value = {text}")
+    except tomllib.TOMLDecodeError:
+        return text
+    value = read["value"]
+    # Text that breaks the line can add keys of its own. A flag like 2 means "2" where only a string will do.
+    return text if len(read) > 1 or (is_string and not isinstance(value, str)) else value
+
+
+def described(value: Any) -> str:
+    """A value in a message: short, on one line, with its type."""
+    text = value_text(value)
+    kinds = {bool: "boolean", int: "integer", float: "float", str: "string", list: "array", dict: "table"}
+    return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kinds.get(type(value), type(value).__name__)})"
+
+
+def read_environment(environ: Mapping[str, str]) -> Layer:
+    """The settings that torchft's variables give. torchft reads only whole numbers, so does this."""
+    layer = Layer()
+    for variable, key in VARIABLES.items():
+        text = environ.get(variable)
+        if text is None or (variable in _TEXT and not text):
+            continue
+        if variable in _TEXT:
+            layer.given[key] = Setting(text, variable)
+        elif text.strip().isdecimal():
+            layer.given[key] = Setting(int(text), variable)
+        else:
+            layer.problems.append(f"{variable} in the environment wants a whole number, got {described(text)}")
+    return layer
+
+
+def _seconds(value: Any) -> Any:
+    return value / 1000 if isinstance(value, int) and not isinstance(value, bool) else value
+
+
+def _compression(value: Any) -> Any:
+    return {True: "int8", False: "none"}[value] if isinstance(value, bool) else value
+
+
+# Under the switch, these stand for our keys.
+_FAULT_TOLERANCE: dict[str, Renamed] = {
+    "fault_tolerance.process_group": Renamed("diloco.backend"),
+    "fault_tolerance.process_group_timeout_ms": Renamed("diloco.timeout_s", _seconds),
+    "fault_tolerance.group_size": Renamed("orchestrator.replicas"),
+    "fault_tolerance.min_replica_size": Renamed("lighthouse.min_replicas"),
+    "fault_tolerance.sync_steps": Renamed("diloco.sync_every"),
+    "fault_tolerance.num_fragments": Renamed("diloco.fragments"),
+    "fault_tolerance.fragment_sync_delay": Renamed("diloco.overlap_steps"),
+    "fault_tolerance.fragment_update_alpha": Renamed("diloco.merge_alpha"),
+    "fault_tolerance.should_quantize": Renamed("diloco.compression", _compression),
+}
+_ALWAYS: dict[str, Renamed] = {"model.tokenizer_path": Renamed("model.hf_assets_path"), **RENAMED}
+_GROUP_SIZE = "fault_tolerance.group_size"
+_SHOULD_QUANTIZE = "fault_tolerance.should_quantize"
+_MODULE = "job.custom_config_module"
+
+
+def names(*, fault_tolerance: bool) -> dict[str, Renamed]:
+    """Return the other names of keys, and the keys.
+
+    Args:
+        fault_tolerance: whether those of [fault_tolerance] are in force.
+    """
+    return _ALWAYS | (_FAULT_TOLERANCE if fault_tolerance else {})
+
+
+def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
+    """Return the layer with other names replaced by the keys, and notes about it."""
+    given, problems, notes = dict(layer.given), list(layer.problems), list[str]()
+    old: list[str] = []
+    for alias, (key, convert) in names(fault_tolerance=fault_tolerance).items():
+        if alias not in given or (alias == _SHOULD_QUANTIZE and not isinstance(given[alias].value, bool)):
+            # Neither true nor false is refused under its own name: "int8" is a value of our key alone.
+            continue
+        source = given.pop(alias)
+        if alias == _GROUP_SIZE and source.value == 0 and source.value is not False:
+            continue
+        meant = Setting(convert(source.value), source.name, source.where)
+        ours = given.setdefault(key, meant)
+        if ours.value != meant.value:
+            problems.append(
+                f"{source}: {alias} = {value_text(source.value)} is another name of {key}, which is given as "
+                f"{value_text(ours.value)}; keep one of them"
+            )
+        if alias in RENAMED:
+            old.append(f"{alias} as {key}")
+        else:
+            notes.append(f"{alias} = {value_text(source.value)} is taken as {key} = {value_text(meant.value)}")
+    if old:
+        notes.append(f"names of another torchtitan release are taken as those of today: {', '.join(old)}")
+    problems += _without_removed(given)
+    if _MODULE in given and given[_MODULE].value == FAULT_TOLERANCE_MODULE:
+        # It makes [fault_tolerance] known to torchtitan, and that section is known here.
+        del given[_MODULE]
+    return Layer(given, problems), notes
+
+
+def _without_removed(given: dict[str, Setting]) -> list[str]:
+    """Take out the keys that torchtitan no longer has; return what is wrong with them."""
+    problems = []
+    for name in [name for name in REMOVED if name in given]:
+        source, (off, remedy) = given.pop(name), REMOVED[name]
+        if off is not ANY and source.value != off:
+            problems.append(f"{source} = {value_text(source.value)} is gone: {remedy}")
+    return problems
 
 
 @dataclass(frozen=True)
@@ -40,10 +332,10 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     found.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
-    switch = flags.given.get(aliases.SWITCH) or file.given.get(aliases.SWITCH)
+    switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
     fault_tolerance = switch is not None and switch.value is True
-    file, notes = aliases.resolve(file, fault_tolerance=fault_tolerance)
-    flags, flag_notes = aliases.resolve(flags, fault_tolerance=fault_tolerance)
+    file, notes = resolve(file, fault_tolerance=fault_tolerance)
+    flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
     told = file.given | flags.given
     given = told | environment.given
     config, problems = _build(given)

@@ -12,12 +12,11 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-from elastic_train.config.environment import VARIABLES
-from elastic_train.config.keys import Key, Section, sections
-from elastic_train.config.support import remark
-from elastic_train.config.titan_names import REMOVED, RENAMED
-from elastic_train.config.toml_text import value_text
-from elastic_train.vocabulary import GROUPS, table
+from elastic_train.config.key_conditions import remark
+from elastic_train.config.keys import Key, Section, sections, value_text
+from elastic_train.config.load import VARIABLES
+from elastic_train.config.torchtitan_names import REMOVED, RENAMED
+from elastic_train.event_types import GROUPS, table
 
 ROOT = Path(__file__).parents[2]
 _WIDTH = 100

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.cluster_schema import KubernetesConfig, SkypilotConfig, SlurmConfig
+from elastic_train.config.scheduler_schema import KubernetesConfig, SkypilotConfig, SlurmConfig
 from elastic_train.config.section import (
     Count,
     Decay,
@@ -17,7 +17,7 @@ from elastic_train.config.section import (
     Strings,
     section,
 )
-from elastic_train.config.titan_schema import (
+from elastic_train.config.torchtitan_schema import (
     ActivationCheckpointConfig,
     CheckpointConfig,
     CommConfig,
@@ -486,7 +486,7 @@ class RunConfig:
 
     @property
     def known_death_ms(self) -> int:
-        """How long a quorum still waits for a replica whose processes were seen to end (``lighthouse/relay.py``)."""
+        """How long a quorum still waits for a replica whose processes were seen to end (``lighthouse/actor.py``)."""
         timeout_ms = self.lighthouse.heartbeat_timeout_ms
         is_relayed = self.diloco.engine == "elastic" and not self.lighthouse.address
         return min(timeout_ms, _KNOWN_DEATH_MS) if is_relayed else timeout_ms

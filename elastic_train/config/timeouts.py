@@ -7,8 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from elastic_train.config.keys import keys, value_of
-from elastic_train.config.problem import Problem, said_of
+from elastic_train.config.keys import Problem, keys, said_of, value_of
 from elastic_train.config.schema import RunConfig
 
 # The first must run out before the second, or the second decides what the first is there to decide.

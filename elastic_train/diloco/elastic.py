@@ -17,23 +17,7 @@ import torch
 import xxhash
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.adoption import Healer
-from elastic_train.diloco.agreement import CommitOutcome, CommitProtocol, CommitResult
-from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.control import ReplicaBroken, ReplicaGroup
-from elastic_train.diloco.doubt import AttemptLog
-from elastic_train.diloco.engine import (
-    Diverged,
-    NonFinite,
-    NoPeerState,
-    OuterSync,
-    Sync,
-    SyncFailed,
-    SyncKind,
-    Trained,
-)
-from elastic_train.diloco.flat import FlatFragment
-from elastic_train.diloco.flight import (
+from elastic_train.diloco.attempt import (
     AttemptResult,
     AttemptRunner,
     BackgroundAttempt,
@@ -42,25 +26,42 @@ from elastic_train.diloco.flight import (
     NonFiniteMean,
     StoredGradient,
 )
-from elastic_train.diloco.interval import Interval
-from elastic_train.diloco.ledger import CommittedState
-from elastic_train.diloco.lookout import FAST_POLL_S, SLOW_POLL_S, QuorumWaiter
-from elastic_train.diloco.metadata import MemberReport, MemberStatus, float_bits, float_of
-from elastic_train.diloco.outer import OuterOptimizer
-from elastic_train.diloco.pace import steps_until_sync
-from elastic_train.diloco.peers import DonorOffer, Peers, PeerState
-from elastic_train.diloco.presence import EngineSettings, PeerEndpoint
-from elastic_train.diloco.publication import SnapshotPublisher
-from elastic_train.diloco.quorum import QuorumRequest
-from elastic_train.diloco.reduce import Feedback, Reducer
+from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, CommittedState
+from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.consensus import (
+    MemberReport,
+    MemberStatus,
+    float_bits,
+    float_of,
+    steps_until_sync,
+    weighted_mean,
+)
+from elastic_train.diloco.engine import (
+    Diverged,
+    Interval,
+    NonFinite,
+    NoPeerState,
+    OuterSync,
+    Sync,
+    SyncFailed,
+    SyncKind,
+    SyncListener,
+    Trained,
+    TrainerHooks,
+)
+from elastic_train.diloco.healing import Healer
+from elastic_train.diloco.in_doubt import AttemptLog
+from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
+from elastic_train.diloco.peers import DonorOffer, EngineSettings, PeerEndpoint, Peers, PeerState
+from elastic_train.diloco.publisher import SnapshotPublisher
+from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
+from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.diloco.trainee import SyncListener, TrainerHooks
-from elastic_train.diloco.weights import weighted_mean
-from elastic_train.diloco.wire import PeerGroup
 from elastic_train.exchange.group import Group
+from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.client import PeerClient
-from elastic_train.peer_ckpt.directory import RegistryClient, RegistryUnreachable
-from elastic_train.peer_ckpt.roll import Member
 from elastic_train.peer_ckpt.shards import combine, hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 

@@ -1,13 +1,25 @@
-"""What a trainer sees of the outer sync, whichever engine carries it out."""
+"""What a trainer sees of the outer sync, whichever engine carries it out.
+
+What the elastic engine asks of the trainer that it works for, and whom it tells what happens.
+
+Where a replica is between two outer steps: inner steps done and to do, and what it has trained since.
+
+Pure bookkeeping. A replica may do more or fewer inner steps than the nominal length of an interval: because it is
+faster or slower than its peers, or because it joined in the middle.
+"""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
+from typing import Any, Protocol
 
 import torch
+
+from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.peer_ckpt.snapshot import Snapshot
 
 FaultHook = Callable[[str], None]
 """Called with the name of a point of the sync (quorum, reduce, vote, commit) when it is reached."""
@@ -200,3 +212,198 @@ class OuterSync(ABC):
     @abstractmethod
     def close(self) -> None:
         """Leave the quorum and end what runs in the background."""
+
+
+class StateSource(StrEnum):
+    """Where a whole state came from."""
+
+    PEERS = "peers"
+    MEMORY = "memory"
+    """This rank's own of an earlier incarnation, left on the same host."""
+
+
+class TrainerHooks(Protocol):
+    """The trainer of one rank."""
+
+    def at_point(self, point: str) -> None:
+        """A named point of the sync (quorum, reduce, vote, commit, snapshot) is reached; may end the process."""
+
+    def alive(self) -> None:
+        """The sync gets somewhere. May be called from another thread than the trainer's."""
+
+    def waiting(self) -> None:
+        """A quorum is still being waited for, in the trainer's thread."""
+
+    def progress(self) -> torch.Tensor:
+        """int64 ``[virtual_shards, 7]``: what the replica read since the last commit (``PositionTable.delta``),
+        the same on all ranks."""
+
+    def moments(self) -> Mapping[str, torch.Tensor]:
+        """Live tensors of the inner optimizer, this rank's shards, by name; they change with the next inner step."""
+
+    def counters(self) -> dict[str, Any]:
+        """Everything else that a joiner takes over, as JSON has it: step, LR, tokens, RNG, data positions."""
+
+    def take(self, snapshot: Snapshot) -> None:
+        """Take over the moments and counters of a peer, and go back to its data positions; from now on those of the
+        slots that are retired in its header are read by the others.
+
+        Raises:
+            StateMismatch: they do not fit this rank.
+        """
+
+    def follow(self, snapshot: Snapshot, *, included: bool) -> None:
+        """A peer was ahead: take over its committed data positions, and what it knows of retired slots.
+
+        Args:
+            included: what this replica read since its last commit is in them; else it goes on counting it.
+        """
+
+
+class SyncListener(Protocol):
+    """Whom the engine tells. Every rank calls each in the same order; rank 0 writes."""
+
+    def quorum(self, number: int, participants: Sequence[int]) -> None:
+        """A quorum and its members (slots) are known."""
+
+    def waits(self, what: str, explain: Callable[[], str]) -> None:
+        """The replica waits for ``what``, or still does. ``explain`` finds out why, in any thread."""
+
+    def wait_ended(self) -> None:
+        """It does not wait any more, if it did. Called from any thread."""
+
+    def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
+        """An attempt at ``outer_step`` failed, and is made again."""
+
+    def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
+        """The replica had voted yes and did not see the vote pass; it asked its peers."""
+
+    def fenced(self, cause: str, outer_step: int) -> None:
+        """This replica is kept out of the average (cause: non_finite, diverged) and takes a peer's state."""
+
+    def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
+        """A state is being fetched from those slots."""
+
+    def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
+        """So many bytes of it have come to this rank, and so many from each slot. Each rank speaks for itself."""
+
+    def heal_finished(
+        self,
+        primary: int,
+        donors: Mapping[int, int],
+        outer_step: int,
+        duration_s: float,
+        rank_hash: int,
+        source: StateSource = StateSource.PEERS,
+    ) -> None:
+        """It is in place. ``donors`` gave this rank so many bytes each, ``primary`` among them what no other has;
+        ``rank_hash`` is of what this rank now holds. From memory they gave none, and confirmed it. Every rank calls."""
+
+    def heal_failed(self, cause: str, error: str) -> None:
+        """This replica was kept out of the average for that cause, and got no state; ``error`` is one line."""
+
+    def served(self, outer_step: int, state_hash: int) -> None:
+        """A joiner took this rank's state, of that hash. Each rank speaks for itself, from any thread."""
+
+    def joined(self, outer_step: int, step: int) -> None:
+        """The replica is in its first quorum since it took a peer's state."""
+
+    def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
+        """It took the outer state of a peer that was ahead; ``tokens`` of its own are already in it."""
+
+
+class Interval:
+    """One replica's way through its intervals."""
+
+    def __init__(self, schedule: OuterSchedule) -> None:
+        self.schedule = schedule
+        self.outer_step = schedule.first
+        self.done = 0
+        """Inner steps since the last outer step."""
+        self.quota = schedule.quota(schedule.first)
+        """Inner steps after which this interval ends at the latest."""
+        self.tokens = 0
+        """Trained by this replica in this incarnation."""
+        self._settled = 0
+        self._settled_by_fragment = [0] * schedule.fragments
+        self._seconds = 0.0
+        self._timed = 0
+        self._losses: list[tuple[torch.Tensor, int]] = []
+        self._grad_norm: float | None = None
+
+    @property
+    def next_step(self) -> int:
+        """Nominal number of the next inner step."""
+        return self.schedule.number(self.outer_step, self.done + 1, self.quota)
+
+    @property
+    def full(self) -> bool:
+        return self.done >= self.quota
+
+    @property
+    def fragment(self) -> int:
+        """Index of the fragment that syncs at the end of this interval."""
+        return self.outer_step % self.schedule.fragments
+
+    @property
+    def step_s(self) -> float:
+        """Mean seconds of an inner step since the last outer step; 0 before the first."""
+        return self._seconds / self._timed if self._timed else 0.0
+
+    @property
+    def loss(self) -> float | None:
+        """Mean loss since the last outer step, by tokens. Waits for an accelerator."""
+        tokens = sum(count for _, count in self._losses)
+        return sum(loss.item() * count for loss, count in self._losses) / tokens if tokens else None
+
+    @property
+    def grad_norm(self) -> float | None:
+        """The last gradient norm that is known since the last outer step."""
+        return self._grad_norm
+
+    @property
+    def unsettled(self) -> int:
+        """Tokens that no sync of any fragment has taken in."""
+        return self.tokens - self._settled
+
+    def unsettled_of(self, fragment: int) -> int:
+        """Tokens trained since that fragment's last sync."""
+        return self.tokens - self._settled_by_fragment[fragment]
+
+    def add(self, trained: Trained) -> None:
+        """One more inner step."""
+        self.done += 1
+        self.tokens += trained.tokens
+        self._seconds += trained.seconds
+        self._timed += 1
+        if trained.loss is not None:
+            self._losses.append((trained.loss, trained.tokens))
+        if trained.grad_norm is not None:
+            self._grad_norm = trained.grad_norm
+
+    def end_after(self, steps: int) -> None:
+        """End this interval ``steps`` inner steps from now."""
+        self.quota = self.done + steps
+
+    def leave_out(self, steps: int, at_least: int = 1) -> None:
+        """Make this interval so many inner steps shorter, but not shorter than ``at_least``."""
+        self.quota = max(self.quota - steps, min(self.quota, at_least))
+
+    def begin(self, outer_step: int, quota: int | None = None) -> None:
+        """Begin the interval after ``outer_step``, of ``quota`` inner steps or of its nominal length."""
+        nominal = self.schedule.quota(outer_step)
+        self.outer_step = outer_step
+        self.quota = nominal if quota is None or nominal == 0 else quota
+        self.done = 0
+        self._seconds, self._timed = 0.0, 0
+        self._losses.clear()
+        self._grad_norm = None
+
+    def settle(self, fragment: int, tokens: int) -> None:
+        """What was trained up to ``tokens`` is in the anchor, as far as that fragment goes."""
+        self._settled = self._settled_by_fragment[fragment] = tokens
+
+    def settle_all(self) -> None:
+        """Nothing that was trained so far will ever be contributed: it is in the anchor, or gone."""
+        self._settled = self.tokens
+        self._settled_by_fragment = [self.tokens] * self.schedule.fragments

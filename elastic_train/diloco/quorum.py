@@ -2,24 +2,50 @@
 
 torchft's Manager asks and configures the group. What it lacks is added here: ids that stay unique when the
 Lighthouse is started again and counts anew, the members of the answer, and a request that can be looked at.
+
+Waiting for a quorum with the eyes open: a peer that got ahead meanwhile will not come to it.
+
+Waits until all members of a quorum are there, before they set up their process group.
+
+A set-up without a member that died after its request would hold a thread until its timeout, and name no member.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
 import hashlib
+import logging
 import secrets
+import socket
+import threading
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
+from torch.distributed import TCPStore
 from torchft.manager import Manager
 
-from elastic_train.diloco.engine import COLD_START_STEP
+from elastic_train.diloco.engine import COLD_START_STEP, SyncFailed
+from elastic_train.diloco.peers import NO_PEER, PeerState
+from elastic_train.diloco.replica_group import ReplicaGroup
+
+logger = logging.getLogger(__name__)
 
 _STEP_BITS = 24
 _STAMP_BITS = 38
 """Both together are torchft's signed 64-bit step."""
+
+SLOW_POLL_S = 1.0
+FAST_POLL_S = 0.2
+"""After a failed attempt, in which a peer may have got ahead."""
+_LOOK_S = 0.1
+_WAIT, _GO, _CATCH_UP, _GIVE_UP = range(4)
+
+
+_FIRST_PAUSE_S = 0.002
+_LONGEST_PAUSE_S = 0.05
 
 
 class QuorumFailed(RuntimeError):
@@ -196,3 +222,124 @@ class QuorumNumbering:
     def follow(self, values: Sequence[int]) -> None:
         """Take over a peer's ``to_list``."""
         self.base, self._last, self._key = values
+
+
+class QuorumWaiter:
+    """Rank 0 of a replica looks, and the others hear its word."""
+
+    def __init__(
+        self,
+        control: ReplicaGroup,
+        look: Callable[[], PeerState | None],
+        waiting: Callable[[], None] = lambda: None,
+    ) -> None:
+        """
+        Args:
+            look: finds a peer that is ahead; it may take a while, and is called in a thread.
+            waiting: called several times a second while this rank waits.
+        """
+        self._control = control
+        self._look = look
+        self._waiting = waiting
+        self._watch: PeerPoller | None = None
+
+    def start(self, period_s: float) -> None:
+        """Look every ``period_s`` from now on; what was found before is forgotten."""
+        self.stop()
+        if self._control.rank == 0:
+            self._watch = PeerPoller(self._look, period_s)
+
+    def stop(self) -> None:
+        if self._watch is not None:
+            self._watch.stop()
+            self._watch = None
+
+    def poll(self, seat: QuorumRequest, outer_step: int) -> tuple[bool, PeerState | None]:
+        """Rank 0's word, without waiting: whether the quorum is there, and a peer that is ahead."""
+        found = self._found(outer_step)
+        fired, *source = self._control.broadcast([int(seat.fired), *(found or NO_PEER).to_ints()]).wait()
+        ahead = PeerState.from_ints(source)
+        return bool(fired), ahead if ahead.outer_step > outer_step else None
+
+    def wait(self, seat: QuorumRequest, outer_step: int, end: float) -> PeerState | None:
+        """Wait for rank 0's word: None if the quorum is there, else a peer that is ahead.
+
+        Raises:
+            SyncFailed: neither came before ``end`` (seconds of the monotonic clock).
+        """
+        while True:
+            row = [_WAIT, *NO_PEER.to_ints()]
+            if self._control.rank == 0:
+                found = self._found(outer_step)
+                if seat.wait(_LOOK_S):
+                    row[0] = _GO
+                elif found is not None:
+                    row = [_CATCH_UP, *found.to_ints()]
+                elif time.monotonic() > end:
+                    row[0] = _GIVE_UP
+            word, *source = self._control.broadcast(row).wait()
+            if word == _GIVE_UP:
+                raise SyncFailed("no quorum within diloco.quorum_timeout_s")
+            if word != _WAIT:
+                return None if word == _GO else PeerState.from_ints(source)
+            self._waiting()
+
+    def _found(self, outer_step: int) -> PeerState | None:
+        found = self._watch.found if self._watch is not None else None
+        return found if found is not None and found.outer_step > outer_step else None
+
+
+class PeerPoller:
+    """Looks again and again, beside whatever the main thread does."""
+
+    def __init__(self, look: Callable[[], PeerState | None], period_s: float) -> None:
+        self._look = look
+        self._period_s = period_s
+        self._stop = threading.Event()
+        self.found: PeerState | None = None
+        self._thread = threading.Thread(target=self._run, name="lookout", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the watch; it does not wait for a look that is under way."""
+        self._stop.set()
+
+    def _run(self) -> None:
+        while not self._stop.wait(self._period_s):
+            try:
+                self.found = self._look() or self.found
+            except Exception:
+                logger.exception("looking for a peer that is ahead failed")
+
+
+def await_members(
+    formed: Quorum, store_address: str, *, rank: int, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
+) -> None:
+    """Return once the same rank of every member has called.
+
+    Args:
+        store_address: ``host:port`` of the store in which the group will be set up. A member hosts it.
+        rank: of the caller, within its replica.
+        ended: returns those of some replica ids whose processes are known to have ended.
+
+    Raises:
+        QuorumFailed: a member has ended, or did not call in time.
+        OSError, DistError: the store is gone.
+    """
+    deadline = time.monotonic() + timeout_s
+    host, _, port = store_address.rpartition(":")
+    # torch would retry a refused connection until the timeout.
+    socket.create_connection((host, int(port)), timeout_s).close()
+    store = TCPStore(host, int(port), is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout_s))
+    keys = {member: f"present/{formed.key}/{rank}/{member}" for member in formed.replica_ids}
+    store.set(keys[formed.replica_ids[formed.rank]], "")
+    pause, pause_s = threading.Event(), _FIRST_PAUSE_S
+    while not store.check(list(keys.values())):
+        # Members usually come within milliseconds, and then the registry is not asked.
+        if pause_s == _LONGEST_PAUSE_S and (dead := ended(formed.replica_ids)):
+            raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
+        if time.monotonic() > deadline:
+            missing = [member for member, key in keys.items() if not store.check([key])]
+            raise QuorumFailed(f"{', '.join(missing)} did not come within diloco.connect_timeout_s = {timeout_s:g}")
+        pause.wait(pause_s)
+        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)

@@ -23,6 +23,7 @@ from elastic_train.config import DilocoConfig
 from elastic_train.diloco.engine import (
     COLD_START_STEP,
     FaultHook,
+    Interval,
     NoPeerState,
     OuterSync,
     Sync,
@@ -30,13 +31,12 @@ from elastic_train.diloco.engine import (
     SyncKind,
     Trained,
 )
-from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.peer_ckpt.hashing import hash_tensors
 from elastic_train.peer_ckpt.shards import (
     combine_hashes,
     export_optimizer,
     export_tensors,
+    hash_tensors,
     load_optimizer,
     load_tensors,
 )

@@ -23,8 +23,15 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.device import side_stream
-from elastic_train.exchange.communicator import Collective, Communicator, ExchangeError, Library, Operation, Setup
-from elastic_train.exchange.gloo import GlooCommunicator
+from elastic_train.exchange.communicator import (
+    Collective,
+    Communicator,
+    ExchangeError,
+    GlooCommunicator,
+    Library,
+    Operation,
+    Setup,
+)
 
 _HOST = torch.device("cpu")
 _LOOK_S = 0.1

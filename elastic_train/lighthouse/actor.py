@@ -1,23 +1,98 @@
-"""Owns what replicas find each other by: torchft's Lighthouse, and the registry beside it."""
+"""Owns what replicas find each other by: torchft's Lighthouse, and the registry beside it.
+
+torchft's compiled part by itself.
+
+The Lighthouse needs nothing else of torchft, whose Python part imports torch: seconds that replicas would wait for
+whenever the Lighthouse is started again, and hundreds of megabytes.
+
+Lets the Lighthouse drop a replica as soon as its end is known, and not before ``heartbeat_timeout_ms`` otherwise.
+
+torchft's Lighthouse cannot be told of a death: it only sees heartbeats stop. So it runs with a short timeout, and this
+relay beside it sends heartbeats for each replica that the registry counts as alive.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import importlib.util
+import logging
 import os
+import sys
+import threading
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from datetime import timedelta
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import psutil
 from monarch.actor import Actor, concurrent_endpoint
 
 from elastic_train.config import RunConfig
-from elastic_train.lighthouse.native import load_native
+from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
-from elastic_train.lighthouse.relay import HeartbeatRelay
-from elastic_train.peer_ckpt.roll import Membership
 from elastic_train.peer_ckpt.tls import Tls
-from elastic_train.process_log import redirect_output
+from elastic_train.process_setup import redirect_output
+
+logger = logging.getLogger(__name__)
+
+_NAME = "torchft._torchft"
+
+_PERIOD_S = 0.05
+_CALL = timedelta(seconds=5)
+
+
+def load_native() -> ModuleType:
+    """The module ``torchft._torchft``, as ``torchft/_torchft.pyi`` describes it.
+
+    Raises:
+        ImportError: torchft is not installed, or is built in another way.
+    """
+    if _NAME in sys.modules:
+        return sys.modules[_NAME]
+    package = importlib.util.find_spec("torchft")
+    folders = (package.submodule_search_locations or []) if package is not None else []
+    for path in (Path(folder) / f"_torchft{suffix}" for folder in folders for suffix in EXTENSION_SUFFIXES):
+        if path.exists():
+            loader = ExtensionFileLoader(_NAME, str(path))
+            spec = importlib.util.spec_from_file_location(_NAME, path, loader=loader)
+            assert spec is not None, "a loader was given"
+            module = importlib.util.module_from_spec(spec)
+            loader.exec_module(module)
+            sys.modules[_NAME] = module
+            return module
+    raise ImportError("torchft has no compiled part: install the version of constraints.txt", name=_NAME)
+
+
+class HeartbeatRelay:
+    """Sends from a thread of its own until it is closed."""
+
+    def __init__(self, lighthouse: str, alive: Callable[[], Iterable[str]]) -> None:
+        """
+        Args:
+            lighthouse: its address, ``http://host:port``.
+            alive: returns torchft's ids of the replicas that count as alive now.
+        """
+        self._client = load_native().LighthouseClient(lighthouse, connect_timeout=_CALL)
+        self._alive = alive
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._send, name="heartbeat relay", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop sending."""
+        self._closed.set()
+        self._thread.join()
+
+    def _send(self) -> None:
+        while not self._closed.wait(_PERIOD_S):
+            try:
+                for replica_id in self._alive():
+                    self._client.heartbeat(replica_id, _CALL)
+            except (RuntimeError, TimeoutError) as error:
+                logger.warning("a heartbeat did not reach the Lighthouse: %s", error)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,10 +15,9 @@ from http import HTTPStatus
 from typing import Any
 
 from elastic_train.clock import Clock, SystemClock
-from elastic_train.lighthouse.donors import DonorRequest, HeldState, Holder, Leases, choose
-from elastic_train.peer_ckpt.donor_list import DonorList, ListedDonor
-from elastic_train.peer_ckpt.roll import Member, Membership, PeerEntry
-from elastic_train.peer_ckpt.service import BadRequest, HttpRequest, TokenServer
+from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
+from elastic_train.lighthouse.members import DonorList, ListedDonor, Member, Membership, PeerEntry
+from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.tls import Tls
 
 _HELD = 2

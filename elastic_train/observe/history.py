@@ -1,22 +1,66 @@
 """How a run went over time: what a picture of it is drawn from.
 
-The fold (`elastic_train.metrics`) says how a run stands; this keeps the way there as well: what each replica did when,
+The fold (`elastic_train.run_state`) says how a run stands; this keeps the way there as well: what each replica did when,
 its logged steps, and what each outer step was. It costs memory as long as the run goes on, so only those who draw keep
 one.
+
+The logged steps of a replica, kept small: a run of days has millions of them.
 """
 
 from __future__ import annotations
 
+import math
+from array import array
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self, overload
 
 from elastic_train.events import Record
-from elastic_train.metrics import RunState
-from elastic_train.observe import words
+from elastic_train.observe import messages
 from elastic_train.observe.run_log import RunLog
-from elastic_train.observe.steps import LoggedStep, LoggedSteps
+from elastic_train.run_state import RunState
+
+
+class LoggedStep(NamedTuple):
+    """One inner step, as metrics.jsonl has it; None for what it does not say or JSON could not hold."""
+
+    t: float
+    step: int
+    loss: float | None
+    tps: float | None
+
+
+_WIDTH = len(LoggedStep._fields)
+
+
+class LoggedSteps(Sequence[LoggedStep]):
+    """In the order in which they were logged; steps come again after a failure."""
+
+    def __init__(self) -> None:
+        self._figures = array("d")
+        """One step after the other; NaN for None."""
+
+    def append(self, step: LoggedStep) -> None:
+        """Raises TypeError or ValueError, and keeps nothing, if it is not made of numbers."""
+        if not all(math.isfinite(figure) for figure in (step.t, step.step)):
+            raise ValueError(f"no step is at {step.step}, and none at the time {step.t}")
+        self._figures.extend(array("d", [math.nan if figure is None else figure for figure in step]))
+
+    def __len__(self) -> int:
+        return len(self._figures) // _WIDTH
+
+    @overload
+    def __getitem__(self, place: int) -> LoggedStep: ...
+    @overload
+    def __getitem__(self, place: slice) -> list[LoggedStep]: ...
+    def __getitem__(self, place: int | slice) -> LoggedStep | list[LoggedStep]:
+        if isinstance(place, slice):
+            return [self[each] for each in range(*place.indices(len(self)))]
+        first = range(len(self))[place] * _WIDTH
+        t, step, loss, tps = self._figures[first : first + _WIDTH]
+        return LoggedStep(t, int(step), None if math.isnan(loss) else loss, None if math.isnan(tps) else tps)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -102,7 +146,7 @@ class RunHistory:
             self._commits = {k: commit for k, commit in self._commits.items() if k <= event["outer_step"]}
         if self.fold.is_echo:
             return
-        told = words.event_message(event, self.fold)
+        told = messages.event_message(event, self.fold)
         if told is not None:
             self.happenings.append(EventMessage(event["t"], event.get("seq", 0), name, told))
 

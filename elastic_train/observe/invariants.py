@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from elastic_train.event_types import CAUSES
 from elastic_train.events import Record
-from elastic_train.vocabulary import CAUSES
 
 Life = tuple[int, int]
 """A replica and its incarnation."""

@@ -1,6 +1,8 @@
 """The console of a living run: a view that stands still on a terminal, plain lines anywhere else.
 
 It only looks. Whatever goes wrong in here is logged once and never reaches the run.
+
+A run from another terminal, as the terminal that started it shows it.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import TracebackType
 
 from rich.console import Console, Group, RenderableType
@@ -20,8 +23,11 @@ from rich.text import Text
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.metrics import RunState
-from elastic_train.observe import table, words
+from elastic_train.observe import messages, table
+from elastic_train.observe.run_log import RunLog
+from elastic_train.observe.status import find_run, read_controller, whether_alive
+from elastic_train.observe.summary import summary_lines
+from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +38,8 @@ _PROGRESS_S = 5.0
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 # What the view shows beside the rows of the replicas: heading, bar, header of the table, blank lines.
 _OTHER_LINES = _HAPPENINGS_SHOWN + 8
+
+_LOOK_S = 0.25
 
 
 class LiveView:
@@ -133,7 +141,7 @@ class LiveView:
             self.fold.apply(event)
             if self.fold.is_echo:
                 return
-            told = words.event_message(event, self.fold)
+            told = messages.event_message(event, self.fold)
             line = None if told is None else f"{event['t'] - (self.fold.started_t or 0.0):7.1f} s  {told}"
             if line is not None:
                 self._happenings.append(line)
@@ -192,8 +200,38 @@ def step_line(record: Record) -> str:
 def sync_line(event: Record) -> str:
     """What one replica had of an outer step."""
     line = f"replica {event['replica']}  outer step: {event['outer_step']:2}"
-    line += f"  with {words.slots(event['participants'])}"
+    line += f"  with {messages.slots(event['participants'])}"
     for name, verb in (("wait_s", "waited"), ("reduce_s", "reduced")):
         if name in event:
             line += f"  {verb}: {event[name]:.2f} s"
     return line
+
+
+def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None = None) -> bool:
+    """Shows the run in `run_dir` until it ends, and then its summary; False if its controller was killed.
+
+    `run_dir` may also be a folder of runs, whose `latest` is taken then. Raises EnvironmentProblem where there is no
+    run.
+    """
+    folder = find_run(run_dir)
+    view = LiveView(console=console, clock=clock)
+    log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics)
+    # What has been is told at once, and does not run past on the screen.
+    log.read()
+    with view:
+        gone = _follow(folder, view, log)
+    for line in [gone] if gone else summary_lines(view.fold):
+        view.console.print(Text(line), soft_wrap=True)
+    return not gone
+
+
+def _follow(folder: Path, view: LiveView, log: RunLog) -> str:
+    """Return when the run has ended or its output has no reader: a sentence if the log has no end, else nothing."""
+    pause = threading.Event()
+    while view.fold.ended_t is None and view.has_reader:
+        # Asked before the last look at the log: its last words may be about its end.
+        controller = read_controller(folder)
+        if not log.read() and controller is not None and controller.is_gone:
+            return whether_alive(controller)
+        pause.wait(_LOOK_S)
+    return ""

@@ -18,10 +18,10 @@ from rich.text import Text
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.metrics import RunState
 from elastic_train.observe import table
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.summary import recovery_lines, summary_lines
+from elastic_train.run_state import RunState
 
 _HINT = "give the folder of a run, for example outputs/latest"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import statistics
 from pathlib import Path
 
-from elastic_train.metrics import Recovery, RunState
-from elastic_train.observe import words
+from elastic_train.observe import messages
+from elastic_train.run_state import Recovery, RunState
 from elastic_train.timeline import BUCKETS
 
 # More than these and the end of a long run would scroll away what it says first.
@@ -15,18 +15,18 @@ _RECOVERIES_TOLD = 10
 
 def summary_lines(fold: RunState) -> list[str]:
     """The run in a few sentences, one a line."""
-    return [*_outcome(fold), *words.waited(fold), *_recoveries(fold), *_retired(fold), *_places(fold)]
+    return [*_outcome(fold), *messages.waited(fold), *_recoveries(fold), *_retired(fold), *_places(fold)]
 
 
 def recovery_lines(recovery: Recovery, fold: RunState) -> list[str]:
     """One failure: what died, which donor gave the state, how long each phase took, what it cost."""
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
-    lines = [f"{words.failure_message(recovery)}{injected}"]
+    lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
         lines.append(f"  where its threads stood: {Path(fold.run_dir) / recovery.stacks}")
     if recovery.t_healed is not None:
-        lines.append(f"  state from {words.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
-    reached = ", ".join(f"{name} {words.seconds(after)}" for name, after in recovery.phases().items())
+        lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
+    reached = ", ".join(f"{name} {messages.seconds(after)}" for name, after in recovery.phases().items())
     how = ", in its standby" if recovery.standby else ""
     lines.append(f"  after its failure{how}: {reached}")
     lines.append(f"  cost: {_cost(recovery, fold)}")
@@ -35,13 +35,13 @@ def recovery_lines(recovery: Recovery, fold: RunState) -> list[str]:
 
 def _outcome(fold: RunState) -> list[str]:
     named = f"run {fold.name}" if fold.name else "run"
-    why = f" ({words.cause(fold.cause)})" if fold.cause else ""
+    why = f" ({messages.cause(fold.cause)})" if fold.cause else ""
     of_steps = "" if fold.steps is None else f" of {fold.steps}"
     lines = [
         f"{named} {fold.status}{why}: {fold.inner_step}{of_steps} steps, {fold.outer_step} outer steps, "
-        f"{words.seconds(fold.wall_s())}"
+        f"{messages.seconds(fold.wall_s())}"
     ]
-    if told := words.tokens_in_model(fold):
+    if told := messages.tokens_in_model(fold):
         lines.append(told)
     if fold.first_loss is not None and fold.last_loss is not None:
         lines.append(f"loss {fold.first_loss:.4f} -> {fold.last_loss:.4f}")
@@ -72,15 +72,15 @@ def _recoveries(fold: RunState) -> list[str]:
         lines += [f"  {line}" for line in recovery_lines(recovery, fold)]
     back = [recovery.recovered_s for recovery in recoveries if recovery.recovered_s is not None]
     if len(back) > 1:
-        median, worst = words.seconds(statistics.median(back)), words.seconds(max(back))
+        median, worst = messages.seconds(statistics.median(back)), messages.seconds(max(back))
         lines.append(f"  from failure to first step: median {median}, worst {worst}")
     return lines
 
 
 def _transfer(recovery: Recovery) -> str:
-    moved = [words.size(recovery.bytes)] if recovery.bytes else []
+    moved = [messages.size(recovery.bytes)] if recovery.bytes else []
     if recovery.heal_s is not None:
-        moved.append(f"in {words.seconds(recovery.heal_s)}")
+        moved.append(f"in {messages.seconds(recovery.heal_s)}")
     return f", {' '.join(moved)}" if moved else ""
 
 
@@ -88,11 +88,11 @@ def _cost(recovery: Recovery, fold: RunState) -> str:
     away_s = _away_until(recovery, fold) - recovery.t_origin
     everybody_s = fold.wall_s() * len(fold.replicas)
     share = away_s / everybody_s if everybody_s > 0 else 0.0
-    parts = [f"replica {recovery.replica} away for {words.seconds(away_s)}, {share:.1%} of the replicas' time"]
+    parts = [f"replica {recovery.replica} away for {messages.seconds(away_s)}, {share:.1%} of the replicas' time"]
     if recovery.outage_wait_s is not None:
-        parts.append(f"others waited at most {words.seconds(recovery.outage_wait_s)} at a sync without it")
+        parts.append(f"others waited at most {messages.seconds(recovery.outage_wait_s)} at a sync without it")
     if recovery.survivor_wait_s is not None:
-        parts.append(f"others waited {words.seconds(recovery.survivor_wait_s)} at the sync in which it joined")
+        parts.append(f"others waited {messages.seconds(recovery.survivor_wait_s)} at the sync in which it joined")
     if recovery.t_failed_again is not None:
         parts.append("it failed again on the way back")
     elif recovery.t_first_step is None:
@@ -116,7 +116,7 @@ def _away_until(recovery: Recovery, fold: RunState) -> float:
 
 def _retired(fold: RunState) -> list[str]:
     retired = sorted(fold.retired.items())
-    return [f"replica {slot} was given up: {words.cause(name)}" for slot, name in retired]
+    return [f"replica {slot} was given up: {messages.cause(name)}" for slot, name in retired]
 
 
 def _places(fold: RunState) -> list[str]:

@@ -10,8 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.metrics import ReplicaView, RunState
-from elastic_train.observe import words
+from elastic_train.observe import messages
+from elastic_train.run_state import ReplicaView, RunState
 
 _STYLES = {
     ReplicaState.PENDING: "dim",
@@ -46,7 +46,7 @@ _COLUMNS = {
 
 def heading(fold: RunState, now: float | None) -> Text:
     """The run in one line."""
-    parts = [f"{fold.name or 'run'} {fold.status}", words.seconds(fold.wall_s(now))]
+    parts = [f"{fold.name or 'run'} {fold.status}", messages.seconds(fold.wall_s(now))]
     efficiency = fold.efficiency(now)
     if efficiency is not None:
         parts.append(f"efficiency {efficiency:.0%}")
@@ -55,7 +55,7 @@ def heading(fold: RunState, now: float | None) -> Text:
     if fold.validation is not None:
         parts.append(f"validation loss {fold.validation.loss:.4f}")
     if fold.quorum is not None:
-        parts.append(f"quorum {fold.quorum.quorum_id} of {words.slots(fold.quorum.participants)}")
+        parts.append(f"quorum {fold.quorum.quorum_id} of {messages.slots(fold.quorum.participants)}")
     return Text("  ".join(parts), style="bold", no_wrap=True, overflow="ellipsis")
 
 
@@ -64,8 +64,8 @@ def progress(fold: RunState, now: float | None) -> RenderableType:
     count = Text(f"step {fold.inner_step}/{fold.steps or '?'}  outer step {fold.outer_step}", no_wrap=True)
     left_s = fold.time_left_s(now)
     if left_s is not None:
-        count.append(f"  about {words.approximate(left_s)} left")
-    tokens = Text(words.tokens_in_model(fold), no_wrap=True)
+        count.append(f"  about {messages.approximate(left_s)} left")
+    tokens = Text(messages.tokens_in_model(fold), no_wrap=True)
     if not fold.steps:
         return Group(count, tokens)
     row = Table.grid(padding=(0, 2))
@@ -77,7 +77,7 @@ def replicas(fold: RunState, now: float | None, limit: int | None = None) -> Ren
     """A row for each replica, then what they wait for; where only `limit` lines have room, those that do not run come
     first.
     """
-    waits = [Text(line, style="yellow") for line in words.waits(fold, now)]
+    waits = [Text(line, style="yellow") for line in messages.waits(fold, now)]
     if limit is not None:
         for line in waits:
             line.no_wrap, line.overflow = True, "ellipsis"
@@ -111,6 +111,6 @@ def _cells(view: ReplicaView, fold: RunState, now: float | None) -> Sequence[str
         "-" if view.tps is None else f"{view.tps:,.0f}",
         "-" if quorum is None else str(quorum.quorum_id),
         str(view.outer_step or "-"),
-        "-" if sync is None else words.seconds(sync.wait_s),
-        "-" if sync is None or now is None else f"{words.seconds(max(0.0, now - sync.t))} ago",
+        "-" if sync is None else messages.seconds(sync.wait_s),
+        "-" if sync is None or now is None else f"{messages.seconds(max(0.0, now - sync.t))} ago",
     )

@@ -25,11 +25,11 @@ _TRIES = 3
 _GONE_S = 10.0
 OF_RANKS = (
     "elastic_train.replica.trainer",
-    "elastic_train.replica.meeting",
-    "elastic_train.replica.watch.causes",
-    "elastic_train.replica.watch.rank_monitor",
-    "elastic_train.replica.watch.stacks",
-    "elastic_train.store",
+    "elastic_train.replica.trainer_actor",
+    "elastic_train.replica.health.causes",
+    "elastic_train.replica.health.wait_log",
+    "elastic_train.replica.health.stacks",
+    "elastic_train.exchange.store",
 )
 """What every rank imports."""
 

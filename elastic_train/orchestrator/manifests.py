@@ -14,8 +14,8 @@ from elastic_train.config import RunConfig, to_toml
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.kubernetes_forms import label
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
-from elastic_train.orchestrator.scheduler.kubernetes_queue import POD_NAME_VARIABLE, POD_UID_VARIABLE
-from elastic_train.orchestrator.scheduler.kubernetes_text import to_yaml
+from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE
+from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
 
 Object = dict[str, Any]
 

@@ -12,7 +12,7 @@ import os
 import re
 from collections.abc import MutableMapping
 
-from elastic_train.name_service import limit_dns_timeout
+from elastic_train.process_setup import limit_dns_timeout
 
 POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
 RARELY = "25s"

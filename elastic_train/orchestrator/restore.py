@@ -14,13 +14,12 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.barrier import StartBarrier
-from elastic_train.orchestrator.end import RunResult
-from elastic_train.orchestrator.generation import RestoreRequest, RunAttempt
-from elastic_train.orchestrator.policy import RunFailure, Stop, decide_restore
+from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import find_snapshot
+from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot, RunContext
-from elastic_train.replica.durable.folder import Checkpoint, CorruptCheckpoint, check
+from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check
 
 logger = logging.getLogger(__name__)
 

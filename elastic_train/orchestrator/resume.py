@@ -7,10 +7,9 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.replica.data.folders import DataFile
+from elastic_train.replica.checkpoint.storage import Checkpoint, differences, valid_checkpoints
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, data_of, with_files
-from elastic_train.replica.durable.folder import Checkpoint, valid_checkpoints
-from elastic_train.replica.durable.origin import differences
+from elastic_train.replica.data.sources import DataFile
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 
 _NAMED = 3

@@ -14,26 +14,24 @@ from typing import Protocol
 
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.parallelism_checks import lacking
+from elastic_train.config.parallelism import lacking
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
-from elastic_train.orchestrator import accelerators, monarch_env, runfolder
-from elastic_train.orchestrator.addresses import bracketed, with_addresses
-from elastic_train.orchestrator.end import RunResult
+from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
+from elastic_train.orchestrator.addresses import ReservedPort, bracketed, with_addresses
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
-from elastic_train.orchestrator.held_port import ReservedPort
-from elastic_train.orchestrator.interruption import ShutdownSignals
 from elastic_train.orchestrator.resume import continued, find_snapshot
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
-from elastic_train.process_log import stderr_to
+from elastic_train.process_setup import stderr_to
+from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.preparation import mended_notes, prepare
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.replica.data.sources import check_dataset, check_tokenizer
-from elastic_train.replica.durable.folder import Checkpoint
 from elastic_train.replica.rank_proxy import server_socket
-from elastic_train.replica.weights.beginning import find_beginning
+from elastic_train.replica.weights.initial import find_beginning
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 from elastic_train.replica.weights.tokenizer import copy_tokenizer
 
@@ -91,15 +89,15 @@ def run(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no snapshot is written but the last state"
         )
-    reserved = runfolder.reserve(config, name, run_dir)
-    with _fork_server(config, runfolder.RunFolder(reserved), view):
+    reserved = run_folder.reserve(config, name, run_dir)
+    with _fork_server(config, run_folder.RunFolder(reserved), view):
         try:
             data, data_notes = _ready_data(config, snapshot, view.progress)
         except BaseException:
-            runfolder.give_back(reserved)
+            run_folder.give_back(reserved)
             raise
         passed += data_notes
-        folder = runfolder.create(config, name, reserved)
+        folder = run_folder.create(config, name, reserved)
         (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
         copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
         monarch_env.configure(is_local=config.scheduler.kind == "local")
@@ -112,7 +110,7 @@ def run(
 
 
 @contextmanager
-def _fork_server(config: RunConfig, folder: runfolder.RunFolder, view: View) -> Iterator[None]:
+def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) -> Iterator[None]:
     """Import what the ranks on this machine need, beside all else that comes before their start."""
     # A program that starts many runs may have one server for all.
     if config.scheduler.kind != "local" or server_socket() is not None:
@@ -124,7 +122,7 @@ def _fork_server(config: RunConfig, folder: runfolder.RunFolder, view: View) -> 
         cores=os.cpu_count() or 1,
         interface="lo",
     )
-    present = bool(accelerators.find(os.environ).ids)
+    present = bool(visible_devices.find(os.environ).ids)
     with (
         folder.fork_server_log.open("ab") as log,
         ForkSupervisor(environment, accelerators=present, output=log.fileno()),
@@ -158,7 +156,7 @@ async def _run(
     config: RunConfig,
     data: RunData,
     notes: tuple[str, ...],
-    folder: runfolder.RunFolder,
+    folder: run_folder.RunFolder,
     name: str,
     snapshot: Checkpoint | None,
     view: View,
@@ -168,9 +166,8 @@ async def _run(
     # Monarch reads its environment when it is imported.
     import monarch.actor
 
-    from elastic_train.orchestrator.barrier import StartBarrier
-    from elastic_train.orchestrator.generation import RunAttempt
     from elastic_train.orchestrator.manager import OrchestrationManager
+    from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
     from elastic_train.orchestrator.scheduler import make_scheduler
     from elastic_train.orchestrator.slot import RunContext
 
@@ -233,7 +230,7 @@ def _check_accelerators(config: RunConfig) -> None:
     if config.scheduler.kind not in _ON_THIS_MACHINE:
         # Each host sees to its own.
         return
-    found = accelerators.find(os.environ)
+    found = visible_devices.find(os.environ)
     found.check(config.orchestrator.replicas, config.orchestrator.procs_per_replica)
     if config.diloco.backend == "nccl" and not found.ids:
         raise EnvironmentProblem(

@@ -17,13 +17,14 @@ from typing import Any
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
-from elastic_train.config.faults import FaultSpec
+from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
-from elastic_train.orchestrator.accelerators import find
-from elastic_train.orchestrator.generation import RestoreRequest, RunAttempt, RunAttemptEnded
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.orchestrator.actor_group import ReplicaActorGroup
+from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.orchestrator.monarch_env import trainer_environment
-from elastic_train.orchestrator.policy import (
+from elastic_train.orchestrator.restart_policy import (
     Failure,
     Reallocate,
     RequestRestore,
@@ -33,19 +34,17 @@ from elastic_train.orchestrator.policy import (
     decide,
     is_deadly,
 )
-from elastic_train.orchestrator.runfolder import RunFolder
+from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, RunAttemptEnded
+from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Allocation, Host, Scheduler
-from elastic_train.orchestrator.supervisor import ReplicaActorHandle, ReplicaActorLost
-from elastic_train.orchestrator.troupe import ReplicaActorGroup
-from elastic_train.orchestrator.turns import StandbyGate
-from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.orchestrator.standbys import StandbyGate
+from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.ending import TrainResult
-from elastic_train.replica.rank import Incarnation
-from elastic_train.replica.watch.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
-from elastic_train.replica.watch.process_watch import ProcessId, end_all, is_alive
+from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
+from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
+from elastic_train.replica.incarnation import Incarnation, TrainResult
 
 logger = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from elastic_train.device import detect, side_stream
 from elastic_train.exchange.communicator import Collective, Operation
 from elastic_train.exchange.group import Group, Pending
 from elastic_train.exchange.libraries import accelerator_library
-from elastic_train.peer_ckpt.parts import Chunk, views
-from elastic_train.store import open_store
+from elastic_train.exchange.store import open_store
+from elastic_train.peer_ckpt.layout import Chunk, views
 
 DONOR, JOINER = 0, 1
 """Ranks in the group."""

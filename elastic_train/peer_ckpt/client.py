@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import torch
 
-from elastic_train.peer_ckpt.request import Connection, RequestFailed, request_json
+from elastic_train.peer_ckpt.http_client import Connection, RequestFailed, request_json
 from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.peer_ckpt.transfer import (
     Destination,

@@ -3,6 +3,13 @@
 Eight bytes with the length of the header (little-endian), then the header: JSON with type, shape and place of each
 tensor, and what belongs to no tensor under ``__metadata__``. The bytes of the tensors lie one behind the other without
 a gap; each section's are cut into parts.
+
+What a transfer is cut into: ranges of a section's bytes, each of which is fetched, checked and lost by itself.
+
+What a donor says of a snapshot before it sends any of it: the layout, with a checksum behind it.
+
+A part has a checksum behind it as well, which the donor computes while it sends. Without these checksums, layout and
+parts, one behind the other, are a safetensors file.
 """
 
 from __future__ import annotations
@@ -14,9 +21,17 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+import xxhash
 
-from elastic_train.peer_ckpt.parts import PART_BYTES, Chunk, cut
+from elastic_train.peer_ckpt.http_client import HttpResponse
+from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
+
+PART_BYTES = 32 << 20
+"""The most that one part has: what is fetched again when a donor is lost in the middle of it."""
+_LEAST = 1 << 20
+_WANTED = 16
+"""Parts that a state should have, so that several donors can share it out."""
 
 LENGTH_BYTES = 8
 HEADER_LIMIT = 64 << 20
@@ -43,6 +58,66 @@ DTYPES = {
 }
 """Types of tensors by their names in a safetensors file."""
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+
+CHECKSUM_BYTES = 8
+"""xxh3, 64 bit, big-endian."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Chunk:
+    """Some bytes of a section, counted from the section's first."""
+
+    section: str
+    start: int
+    stop: int
+    """The first byte behind it."""
+
+    @property
+    def size(self) -> int:
+        """Bytes."""
+        return self.stop - self.start
+
+
+def part_bytes_of(size: int, most: int = PART_BYTES) -> int:
+    """How large the parts of a state of ``size`` bytes are, ``most`` at the most."""
+    return min(most, max(_LEAST, size // _WANTED))
+
+
+def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Chunk, ...]:
+    """The parts of a section of ``size`` bytes, in order and without a gap, ``limit`` bytes each but for the last.
+
+    Raises:
+        ValueError: there cannot be such a section, or such parts.
+    """
+    if size < 0 or limit < 1:
+        raise ValueError(f"{size} bytes cannot be cut into parts of {limit}")
+    return tuple(Chunk(section=section, start=at, stop=min(at + limit, size)) for at in range(0, size, limit))
+
+
+def spans(sizes: Sequence[int], part: Chunk) -> Iterator[tuple[int, int, int]]:
+    """Where a part lies in tensors of those ``sizes`` (bytes), which make up its section one behind the other.
+
+    Yields:
+        index of a tensor, and the range of its own bytes, which is never empty.
+
+    Raises:
+        ValueError: the section ends before the part.
+    """
+    end = 0
+    for index, size in enumerate(sizes):
+        begin, end = end, end + size
+        start, stop = max(part.start, begin), min(part.stop, end)
+        if start < stop:
+            yield index, start - begin, stop - begin
+        if part.stop <= end:
+            return
+    raise ValueError(f"{part.section} ends at byte {end}, before byte {part.stop}")
+
+
+def views(tensors: Sequence[torch.Tensor], part: Chunk) -> Iterator[memoryview]:
+    """The memory of a part in the host tensors of its section, piece by piece; ValueError as for ``spans``."""
+    for index, start, stop in spans([tensor.nbytes for tensor in tensors], part):
+        yield raw_bytes(tensors[index])[start:stop]
 
 
 class LayoutError(ValueError):
@@ -162,3 +237,26 @@ class Layout:
             raise
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise LayoutError(f"the header cannot be understood: {error!r}") from error
+
+
+def encode_manifest(layout: Layout) -> bytes:
+    """A manifest as it is sent."""
+    head = layout.encode()
+    return head + xxhash.xxh3_64_digest(head)
+
+
+def read_manifest(answer: HttpResponse) -> Layout:
+    """The layout that a donor sends.
+
+    Raises:
+        LayoutError: it is none, or arrived damaged.
+        OSError: it does not arrive.
+    """
+    head = answer.read(LENGTH_BYTES)
+    length = int.from_bytes(head, "little")
+    if length > HEADER_LIMIT or answer.length != length + CHECKSUM_BYTES:
+        raise LayoutError(f"a header of {length} bytes in a manifest of {LENGTH_BYTES + answer.length}")
+    text = answer.read(length)
+    if answer.read(CHECKSUM_BYTES) != xxhash.xxh3_64_digest(head + text):
+        raise LayoutError("its layout arrived damaged")
+    return Layout.decode(text)

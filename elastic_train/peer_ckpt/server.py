@@ -14,10 +14,16 @@ import torch
 import xxhash
 
 from elastic_train.peer_ckpt.channel import CHECKSUMS, Channel, ChannelBroken, Channels, pieces
-from elastic_train.peer_ckpt.layout import Layout
-from elastic_train.peer_ckpt.manifest import CHECKSUM_BYTES, encode_manifest
-from elastic_train.peer_ckpt.parts import PART_BYTES, Chunk, part_bytes_of, spans
-from elastic_train.peer_ckpt.service import BadRequest, HttpRequest, TokenServer
+from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
+from elastic_train.peer_ckpt.layout import (
+    CHECKSUM_BYTES,
+    PART_BYTES,
+    Chunk,
+    Layout,
+    encode_manifest,
+    part_bytes_of,
+    spans,
+)
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Retired, Snapshot

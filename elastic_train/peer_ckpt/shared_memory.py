@@ -5,30 +5,228 @@ rank maps it and lets its tensors lie in it. A part of it can also be sent witho
 
 All incarnations of a rank use the same file, so its pages are made once. Allocations follow each other from its start:
 the same sizes in the same order get the same places.
+
+What a rank's shared memory says of itself: which snapshot in it is whole, and where its tensors lie.
+
+It stands at the head of the file and outlives the process with it. A process can be killed between any two
+instructions, so the order is what makes it true: the index is emptied before memory that it names is written again,
+and written once all of that memory holds what it says. One that was being written is damaged, and says nothing.
+
+What Linux offers for large memory and Python has no name for: pages made ahead, huge, and on a NUMA node.
+
+Each request only makes the memory faster, and leaves its content alone. A kernel may refuse any of them.
 """
 
 from __future__ import annotations
 
+import ctypes
+import json
 import logging
 import math
 import mmap
 import os
+import platform
 import weakref
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import torch
+import xxhash
 
 from elastic_train.device import host_memory, page_lock
-from elastic_train.peer_ckpt.layout import TensorSpec
-from elastic_train.peer_ckpt.memory_index import ALIGN, HEAD_BYTES, Index, clear_index, read_index, write_index
-from elastic_train.peer_ckpt.pages import HUGE_PAGE, address_of, make_huge_pages, map_aligned, prefault, prefer_node
+from elastic_train.peer_ckpt.layout import DTYPE_NAMES, DTYPES, TensorSpec
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
+HEAD_BYTES = 16 << 20
+"""Of the file, for the index: far above what a model needs. What is not written takes no memory."""
+ALIGN = 64
+"""Bytes: every tensor begins at a multiple of it."""
+
+_LENGTH_BYTES = 8
+_CHECKSUM_BYTES = 8
+_PREFIX = _LENGTH_BYTES + _CHECKSUM_BYTES
+
+HUGE_PAGE = 2 << 20
+
+_POPULATE_WRITE = 23
+"""Since Linux 5.14."""
+_COLLAPSE = 25
+"""Since Linux 6.1. It works on shared memory although ``transparent_hugepage/shmem_enabled`` is "never"."""
+_MAP_FIXED = 0x10
+_MBIND = {"x86_64": 237, "aarch64": 235}
+_PREFERRED = 1
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64]
+_libc.mmap.restype = ctypes.c_void_p
+
 _CHUNK = 1 << 20
 """Bytes that small tensors share: pages are taken, and locked, by the piece."""
 _SMALL = _CHUNK // 4
+
+
+class IndexDamaged(ValueError):
+    """The head of the file is no index, or not a whole one."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Index:
+    """One snapshot in a file."""
+
+    header: Mapping[str, Any]
+    """The snapshot's."""
+    sections: Mapping[str, Mapping[str, tuple[TensorSpec, int]]]
+    """By section and name: the tensor, and the byte of the file at which it begins."""
+
+    def encode(self) -> bytes:
+        """As JSON. Raises KeyError for a type that a layout does not know."""
+        described = {
+            section: {
+                name: {"dtype": DTYPE_NAMES[place.dtype], "shape": place.shape, "offset": start}
+                for name, (place, start) in tensors.items()
+            }
+            for section, tensors in self.sections.items()
+        }
+        return json.dumps({"header": dict(self.header), "sections": described}).encode()
+
+    @classmethod
+    def decode(cls, text: bytes, size: int) -> Index:
+        """
+        Args:
+            size: bytes of the file, behind which no tensor can lie.
+
+        Raises:
+            IndexDamaged: it describes no snapshot.
+        """
+        try:
+            described = json.loads(text)
+            header = described["header"]
+            if not isinstance(header, dict):
+                raise IndexDamaged("the snapshot's header is no object")
+            sections = {
+                section: {name: _tensor(section, name, entry, size) for name, entry in tensors.items()}
+                for section, tensors in described["sections"].items()
+            }
+        except IndexDamaged:
+            raise
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+            raise IndexDamaged(f"it cannot be understood: {error!r}") from error
+        return cls(header=header, sections=sections)
+
+
+def write_index(file: int, index: Index) -> None:
+    """Let the file name a snapshot whose tensors hold what they should, and will until ``clear_index``.
+
+    Args:
+        file: descriptor.
+
+    Raises:
+        ValueError: it is too large, or cannot be expressed; the file names none.
+        OSError: it cannot be written; the file names none.
+    """
+    clear_index(file)
+    try:
+        text = index.encode()
+    except KeyError as error:
+        raise ValueError(f"a tensor of the type {error}") from error
+    if _PREFIX + len(text) > HEAD_BYTES:
+        raise ValueError(f"an index of {len(text)} bytes")
+    _write(file, text, _PREFIX)
+    _write(file, len(text).to_bytes(_LENGTH_BYTES, "little") + xxhash.xxh3_64_digest(text), 0)
+
+
+def clear_index(file: int) -> None:
+    """Let the file name no snapshot; once this returns, its memory may be written. Raises OSError."""
+    _write(file, bytes(_PREFIX), 0)
+
+
+def read_index(file: int) -> Index | None:
+    """The snapshot that the file names; None if it names none.
+
+    Raises:
+        IndexDamaged: what stands there cannot be trusted.
+        OSError: it cannot be read.
+    """
+    prefix = os.pread(file, _PREFIX, 0)
+    if not any(prefix):
+        return None
+    length = int.from_bytes(prefix[:_LENGTH_BYTES], "little")
+    if length > HEAD_BYTES - _PREFIX:
+        raise IndexDamaged(f"an index of {length} bytes")
+    text = os.pread(file, length, _PREFIX)
+    if xxhash.xxh3_64_digest(text) != prefix[_LENGTH_BYTES:]:
+        raise IndexDamaged("its checksum is another")
+    return Index.decode(text, os.fstat(file).st_size)
+
+
+def _tensor(section: str, name: str, entry: Mapping[str, Any], size: int) -> tuple[TensorSpec, int]:
+    shape, start = tuple(entry["shape"]), entry["offset"]
+    if not all(type(number) is int and number >= 0 for number in (*shape, start)):
+        raise IndexDamaged(f"{section}/{name} has no place in it")
+    place = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
+    if place.size and (start < HEAD_BYTES or start % ALIGN or start + place.size > size):
+        raise IndexDamaged(f"{section}/{name} cannot lie at byte {start}")
+    return place, start
+
+
+def _write(file: int, content: bytes, start: int) -> None:
+    written = 0
+    while written < len(content):
+        written += os.pwrite(file, content[written:], start + written)
+
+
+def address_of(memory: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+def map_aligned(file: int, size: int) -> memoryview:
+    """Map the first ``size`` bytes of a file at an address that suits huge pages, and grow it as needed.
+
+    Raises:
+        OSError: it cannot be mapped.
+    """
+    os.ftruncate(file, max(size + HUGE_PAGE, os.fstat(file).st_size))
+    # This mapping reserves the addresses, and unmaps them with its last view.
+    reserved = mmap.mmap(file, size + HUGE_PAGE)
+    memory = memoryview(reserved)
+    memory = memory[-address_of(memory) % HUGE_PAGE :][:size]
+    start = address_of(memory)
+    if _libc.mmap(start, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED, file, 0) != start:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    # A dump of the process would make all of it exist.
+    reserved.madvise(mmap.MADV_DONTDUMP)
+    return memory
+
+
+def prefault(target: memoryview) -> bool:
+    """Make the pages of writable memory at once: a fault for each would cost more than the copy into them."""
+    if not target:
+        return False
+    start = address_of(target)
+    first = start - start % mmap.PAGESIZE
+    return bool(_libc.madvise(first, start + len(target) - first, _POPULATE_WRITE) == 0)
+
+
+def make_huge_pages(target: memoryview) -> bool:
+    """Make whole huge pages of memory from ``map_aligned``."""
+    # The kernel collapses only ranges that have a page, and takes the NUMA node from it.
+    for start in range(0, len(target), HUGE_PAGE):
+        prefault(target[start : start + 1])
+    return bool(_libc.madvise(address_of(target), len(target), _COLLAPSE) == 0)
+
+
+def prefer_node(target: memoryview, node: int) -> bool:
+    """Let new pages of a mapping come from a NUMA node as long as that has room."""
+    if (call := _MBIND.get(platform.machine())) is None:
+        return False
+    nodes = (ctypes.c_uint64 * (node // 64 + 1))()
+    nodes[-1] = 1 << node % 64
+    arguments = (call, address_of(target), len(target), _PREFERRED, ctypes.addressof(nodes), 64 * len(nodes) + 1, 0)
+    return bool(_libc.syscall(*map(ctypes.c_long, arguments)) == 0)
 
 
 @dataclass(frozen=True, kw_only=True)

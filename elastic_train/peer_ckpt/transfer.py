@@ -22,12 +22,10 @@ from urllib.parse import urlencode
 
 import torch
 
-from elastic_train.peer_ckpt.layout import Layout, LayoutError, TensorSpec
-from elastic_train.peer_ckpt.manifest import read_manifest
-from elastic_train.peer_ckpt.parts import Chunk
-from elastic_train.peer_ckpt.request import Connection, RequestFailed
+from elastic_train.peer_ckpt.chunk_stream import ChunkStream
+from elastic_train.peer_ckpt.http_client import Connection, RequestFailed
+from elastic_train.peer_ckpt.layout import Chunk, Layout, LayoutError, TensorSpec, read_manifest
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.peer_ckpt.stream import ChunkStream
 
 logger = logging.getLogger(__name__)
 

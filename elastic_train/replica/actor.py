@@ -21,33 +21,32 @@ import psutil
 from monarch.actor import Actor, MeshFailure, Port, concurrent_endpoint
 
 from elastic_train.clock import SystemClock
-from elastic_train.config.faults import FaultSpec
+from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.events import EventWriter, Record, read_all, read_records
 from elastic_train.futures import result
-from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.process_log import redirect_output
+from elastic_train.process_setup import redirect_output
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data_process import DataNotReady, prepare_apart
-from elastic_train.replica.ending import TrainResult
-from elastic_train.replica.isolation import Fence, kill_host_processes
-from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
-from elastic_train.replica.procs import Procs
-from elastic_train.replica.rank import (
+from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
+from elastic_train.replica.health.failure_detector import FailureDetector, one_line
+from elastic_train.replica.health.process_watch import ProcessId, end_all
+from elastic_train.replica.health.stacks import RankProcess, stacks_tell_of, write_stacks
+from elastic_train.replica.health.wait_log import WaitLog
+from elastic_train.replica.incarnation import (
     Incarnation,
     SegmentPaths,
+    TrainResult,
     stack_answer_path,
     stacks_folder,
     supervisor_log_path,
 )
+from elastic_train.replica.lease import Fence, kill_host_processes
+from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
+from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.rank_proxy import is_importing
-from elastic_train.replica.standby import Standby, StandbyState, take_furthest
 from elastic_train.replica.trainer_actor import TrainerActor
-from elastic_train.replica.watch.failure import PREEMPTED, ReplicaFailure
-from elastic_train.replica.watch.process_watch import ProcessId, end_all
-from elastic_train.replica.watch.stacks import RankProcess, stacks_tell_of, write_stacks
-from elastic_train.replica.watch.wait_log import WaitLog
-from elastic_train.replica.watch.witness import FailureDetector, one_line
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from typing import TypeVar
 
 import torch.distributed as dist
 
-from elastic_train.replica.rank import Incarnation
-from elastic_train.replica.watch.beacon import Heartbeat, Phase
+from elastic_train.replica.health.heartbeat import Heartbeat, Phase
+from elastic_train.replica.incarnation import Incarnation
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ import signal
 import sys
 from types import FrameType
 
-from elastic_train.replica import notice
+from elastic_train.replica import drain_request
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, NotForked, run_forked, server_socket
 
 
@@ -33,7 +33,7 @@ def run_here() -> None:
 
     def on_sigterm(number: int, frame: FrameType | None) -> None:
         # Who has lost the controller is told by this signal, too, that it is not wanted any more.
-        if os.getppid() == parent and notice.current_request().warn():
+        if os.getppid() == parent and drain_request.current_request().warn():
             return
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTERM)

@@ -25,40 +25,36 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ConfigError
-from elastic_train.diloco.control import ReplicaGroup
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
-from elastic_train.diloco.outer import outer_lr_hint
+from elastic_train.diloco.outer_state import outer_lr_hint
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter, LineFile
 from elastic_train.exchange.group import Group
-from elastic_train.peer_ckpt.directory import RegistryClient
+from elastic_train.exchange.store import open_store
+from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.replica.accelerator import FREE_WITHIN_S, MemoryNeed, require_accelerator
+from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
+from elastic_train.replica.checkpoint.content import OuterContent, parameters, read, whole_state
+from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, training_identity
+from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.data.loader import DataError
 from elastic_train.replica.data.run_data import DATA_FILE
 from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data_gate import behind_gate
-from elastic_train.replica.durable.content import OuterContent, parameters, read, whole_state
-from elastic_train.replica.durable.folder import Checkpoint, CheckpointInfo
-from elastic_train.replica.durable.origin import training_identity
-from elastic_train.replica.durable.writer import CheckpointWriter, NotWritten
-from elastic_train.replica.ending import TrainResult
+from elastic_train.replica.drain_request import DrainNow, DrainRequest
+from elastic_train.replica.engines import make_elastic_engine, make_torchft_engine
 from elastic_train.replica.evaluation import Evaluation
-from elastic_train.replica.faults import FaultPlan
-from elastic_train.replica.journal import SyncEvents
-from elastic_train.replica.membership import make_group
-from elastic_train.replica.notice import DrainNow, DrainRequest
-from elastic_train.replica.outer.elastic import make_elastic_engine
-from elastic_train.replica.outer.stock import make_torchft_engine
-from elastic_train.replica.rank import Incarnation, rank_log_path
-from elastic_train.replica.titan.lr import lr_step, set_lr_step
+from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.health.heartbeat import Heartbeat, Phase
+from elastic_train.replica.incarnation import Incarnation, TrainResult, rank_log_path
+from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.step_metrics import logging_rank
+from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
-from elastic_train.replica.titan.warm_up import needs_warm_up, throw_away_step
-from elastic_train.replica.watch.beacon import Heartbeat, Phase
+from elastic_train.replica.torchft_manager import make_group
 from elastic_train.replica.weights.loading import load_weights
-from elastic_train.store import open_store
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,13 @@
 """The actors in a trainer process: one that trains, one that answers while the other is busy, one that imports ahead.
 
 Messages to an actor wait for its running endpoint, so what must reach a busy process goes to the second.
+
+Where the ranks of a replica meet: a store that rank 0 opens before torch.distributed asks for one.
+
+Left to itself, torch.distributed opens it at a port that somebody has to guess beforehand, and a port that was free a
+moment ago may be another's by then. So it is told, as by torchrun's agent, that the store is there already.
+
+Work that is in no hurry: it gets the processors that nobody else wants.
 """
 
 from __future__ import annotations
@@ -8,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -18,20 +27,25 @@ import psutil
 from monarch.actor import Actor, concurrent_endpoint, current_rank, endpoint
 
 from elastic_train.clock import SystemClock
-from elastic_train.config.environment import VARIABLES
-from elastic_train.config.faults import FaultSpec
+from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.config.load import VARIABLES
 from elastic_train.events import EventWriter, LineFile
-from elastic_train.process_log import redirect_output
-from elastic_train.replica import faults, notice
-from elastic_train.replica.background import run_at_low_priority
-from elastic_train.replica.data import monitor
-from elastic_train.replica.ending import TrainResult
-from elastic_train.replica.rank import Incarnation, SegmentPaths, heartbeat_path, rank_log_path, stack_answer_path
+from elastic_train.process_setup import redirect_output
+from elastic_train.replica import drain_request, fault_injection
+from elastic_train.replica.data import read_monitor
+from elastic_train.replica.health.heartbeat import Heartbeat
+from elastic_train.replica.health.process_watch import ProcessId
+from elastic_train.replica.health.stacks import answer_in
+from elastic_train.replica.health.wait_log import RankMonitor
+from elastic_train.replica.incarnation import (
+    Incarnation,
+    SegmentPaths,
+    TrainResult,
+    heartbeat_path,
+    rank_log_path,
+    stack_answer_path,
+)
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
-from elastic_train.replica.watch.beacon import Heartbeat
-from elastic_train.replica.watch.process_watch import ProcessId
-from elastic_train.replica.watch.rank_monitor import RankMonitor
-from elastic_train.replica.watch.stacks import answer_in
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
@@ -40,7 +54,25 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_LOWEST = 19
+
 _LOOK_S = 0.2
+
+
+def run_at_low_priority(work: Callable[[], object]) -> None:
+    """Do it in a thread of the lowest priority, and wait for it. Raises what it raises.
+
+    A thread of its own, since without privileges nobody gets back the priority that it has given up. Where priorities
+    belong to whole processes, as elsewhere than on Linux, it has the process's.
+    """
+    with ThreadPoolExecutor(1, thread_name_prefix="background", initializer=_step_back) as executor:
+        executor.submit(work).result()
+
+
+def _step_back() -> None:
+    if sys.platform == "linux":
+        # Of the calling thread.
+        os.setpriority(os.PRIO_PROCESS, 0, _LOWEST)
 
 
 class TrainerActor(Actor):
@@ -71,11 +103,11 @@ class TrainerActor(Actor):
         """Train to the end of the run, or until the replica is to leave."""
         with self._reporting():
             assert self._trainer is not None, "build comes first"
-            notice.current_request().accept_sigterm(True)
+            drain_request.current_request().accept_sigterm(True)
             try:
                 return self._trainer.run(late)
             finally:
-                notice.current_request().accept_sigterm(False)
+                drain_request.current_request().accept_sigterm(False)
 
     @endpoint
     def save(self, whole: bool) -> None:
@@ -101,8 +133,7 @@ class TrainerActor(Actor):
         os.environ.pop("TORCHFT_USE_BUCKETIZATION", None)
 
         import elastic_train.replica.trainer  # noqa: F401
-        from elastic_train.replica.meeting import use_agent_store
-        from elastic_train.store import open_store
+        from elastic_train.exchange.store import open_store
 
         use_agent_store()
         if rank != 0:
@@ -119,17 +150,16 @@ class TrainerActor(Actor):
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
         beacon = Heartbeat(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
-        plan = faults.FaultPlan(
+        plan = fault_injection.FaultPlan(
             (spec for spec in map(FaultSpec.parse, incarnation.config.faults.at) if str(spec) not in incarnation.fired),
             replica=incarnation.slot,
             rank=rank,
             announce=lambda spec: events.emit("fault_injected", kind=spec.kind, point=spec.point, spec=str(spec)),
             supervisor_pid=incarnation.supervisor_pid,
         )
-        faults.install(plan)
-        monitor.install(RankMonitor(beacon, events, SystemClock(), incarnation.skipped))
+        fault_injection.install(plan)
+        read_monitor.install(RankMonitor(beacon, events, SystemClock(), incarnation.skipped))
 
-        from elastic_train.replica.meeting import set_torchrun_env
         from elastic_train.replica.trainer import ElasticTrainer
 
         set_torchrun_env(incarnation, rank, port)
@@ -139,7 +169,7 @@ class TrainerActor(Actor):
             metrics=LineFile(paths.metrics),
             beacon=beacon,
             faults=plan,
-            notice=notice.current_request(),
+            notice=drain_request.current_request(),
         )
 
     @contextmanager
@@ -147,10 +177,10 @@ class TrainerActor(Actor):
         try:
             yield
         except BaseException as error:
-            from elastic_train.replica.watch.causes import is_of_the_system, of_exception
+            from elastic_train.replica.health.causes import is_of_the_system, of_exception
 
             if is_of_the_system(error):
-                monitor.current().reading("")
+                read_monitor.current().reading("")
             text = traceback.format_exc()
             # A config that has trained cannot be what is wrong.
             proven = self._incarnation.joining or self._incarnation.restores > 0
@@ -176,7 +206,7 @@ class ProcessActor(Actor):
     @endpoint
     def arm(self, spec: FaultSpec) -> bool:
         """Let a fault happen at its next passage; False while there is nothing to pass yet."""
-        plan = faults.installed()
+        plan = fault_injection.installed()
         if plan is None:
             return False
         plan.arm(spec)
@@ -192,12 +222,12 @@ class DrainActor(Actor):
     @concurrent_endpoint
     async def leave(self, within_s: float) -> None:
         """Let the replica leave at its next commit, at the latest in so many seconds; its rank 0 is told."""
-        notice.current_request().give(within_s)
+        drain_request.current_request().give(within_s)
 
     @concurrent_endpoint
     async def warned(self) -> None:
         """Returns once this process was told from outside that it is about to be killed."""
-        while not notice.current_request().warned:
+        while not drain_request.current_request().warned:
             await asyncio.sleep(_LOOK_S)
 
 
@@ -208,3 +238,30 @@ class PreloadActor(Actor):
     def warm(self) -> None:
         """Import everything that a trainer needs, without taking processors from those who train."""
         run_at_low_priority(lambda: import_module("elastic_train.replica.trainer"))
+
+
+def use_agent_store() -> None:
+    """Let torch.distributed, in this process, look for the store instead of opening one."""
+    os.environ["TORCHELASTIC_USE_AGENT_STORE"] = str(True)
+
+
+def set_torchrun_env(incarnation: Incarnation, rank: int, port: int) -> None:
+    """Let torch, in this process, know of the other ranks and of the store, by the variables that torchrun sets.
+
+    Args:
+        port: of the store, on the host of rank 0.
+    """
+    own, ranks = incarnation.ranks, incarnation.config.orchestrator.procs_per_replica
+    os.environ |= {
+        "MASTER_ADDR": incarnation.hosts[0],
+        "MASTER_PORT": str(port),
+        "RANK": str(rank),
+        "WORLD_SIZE": str(ranks),
+        "LOCAL_RANK": str(rank - own.start),
+        "LOCAL_WORLD_SIZE": str(len(own)),
+        "GROUP_RANK": str(incarnation.part),
+        "GROUP_WORLD_SIZE": str(len(incarnation.hosts)),
+        "ROLE_RANK": str(rank),
+        "ROLE_WORLD_SIZE": str(ranks),
+        "ROLE_NAME": "rank",
+    }

@@ -19,10 +19,10 @@ from elastic_train.exchange.communicator import Collective, ExchangeError, Opera
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.isolated import IsolatedCommunicator
 from elastic_train.exchange.libraries import accelerator_library, with_spare
-from elastic_train.store import open_store
-from scripts import nccl_like
-from tests.programs import running
-from tests.waiting import wait_until
+from elastic_train.exchange.store import open_store
+from scripts.testbed import nccl_like
+from tests.support.programs import running
+from tests.support.waiting import wait_until
 
 CPU = torch.device("cpu")
 NEVER_S = 3600.0

@@ -2,15 +2,15 @@
 
 import signal
 
-from tests.programs import finished
+from tests.support.programs import finished
 
 TORCHFT_GROUP = """
 import contextlib, os, threading, torch, torch.distributed as dist
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from torchft.process_group import ProcessGroupNCCL
-from elastic_train.store import open_store
-from scripts.nccl_like import NcclLike
+from elastic_train.exchange.store import open_store
+from scripts.testbed.nccl_like import NcclLike
 
 torch.cuda.nccl.version = lambda: (2, 28)
 store, aborted = open_store("127.0.0.1"), threading.Event()

@@ -9,8 +9,8 @@ import pytest
 
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.replica.rank_proxy import SERVER_VARIABLE
-from scripts.launched_run import LaunchedRun
-from tests.waiting import wait_until
+from scripts.testbed.launched_run import LaunchedRun
+from tests.support.waiting import wait_until
 
 # So that an assertion there says as much as one in a test.
 pytest.register_assert_rewrite("tests.process.logs")

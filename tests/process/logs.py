@@ -2,7 +2,7 @@
 
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 
 
 def named(run: LaunchedRun, *names: str) -> list[Record]:

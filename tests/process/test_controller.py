@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.launched_run import ROOT
+from scripts.testbed.launched_run import ROOT
 from tests.process.conftest import Launch
 
 START_S = 120

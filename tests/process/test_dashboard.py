@@ -12,12 +12,12 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from elastic_train.events import LineFile
-from elastic_train.observe.dashboard.companion import WithDashboard
-from elastic_train.orchestrator.runfolder import RunFolder
-from scripts.chromium import NoChromium, chromium
+from elastic_train.observe.dashboard.beside_run import WithDashboard
+from elastic_train.orchestrator.run_folder import RunFolder
 from scripts.screenshot import dashboard
-from tests.unit import walkthrough
-from tests.unit.test_control import Controller
+from scripts.testbed.chromium import NoChromium, chromium
+from tests.support import walkthrough
+from tests.unit.orchestrator.test_control_socket import Controller
 
 PATIENCE_MS = 60_000
 

@@ -9,7 +9,7 @@ import pytest
 
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.process.test_resume import samples_and_steps
 

@@ -10,9 +10,9 @@ import pytest
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
-from scripts.sync_world.checks import faults_of
-from scripts.sync_world.spec import WorldSpec, brisk
-from scripts.sync_world.world import Account, World
+from scripts.faults.sync.checks import faults_of
+from scripts.faults.sync.spec import WorldSpec, brisk
+from scripts.faults.sync.world import Account, World
 
 FSDP = WorldSpec(ranks=2, steps=120, diloco=brisk(sync_every=4))
 

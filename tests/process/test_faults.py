@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.events import Record
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import LEISURELY, Launch
 from tests.process.logs import check_the_states, named
 
@@ -115,7 +115,7 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_
 # Python imports it at the start of each process.
 OLD_KERNEL = """
 import os
-from elastic_train.replica.watch import process_watch
+from elastic_train.replica.health import process_watch
 
 process_watch._GET_INFO = 0
 names = os.uname()

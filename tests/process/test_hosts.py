@@ -12,13 +12,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from elastic_train.replica.watch.process_watch import is_alive
-from scripts.launched_run import LaunchedRun
-from scripts.marked_process import MarkedProcess
-from scripts.namespaces import HostNetwork, command_in
-from tests import ssh
+from elastic_train.replica.health.process_watch import is_alive
+from scripts.testbed.launched_run import LaunchedRun
+from scripts.testbed.namespaces import HostNetwork, command_in
+from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
+from tests.support import ssh
 
 END_S = 300
 LEAVE_S = 30.0

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.launched_run import LaunchedRun
-from scripts.namespaces import HostNetwork, command_in
-from tests.kube_api import KubeApi, kube_api, wait_until
-from tests.kubelet import Kubelet
+from scripts.testbed.launched_run import LaunchedRun
+from scripts.testbed.namespaces import HostNetwork, command_in
 from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
+from tests.support.kube_api import KubeApi, kube_api, wait_until
+from tests.support.kubelet import Kubelet
 
 END_S = 300
 

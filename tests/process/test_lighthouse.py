@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.process.logs import check_the_states, named
 

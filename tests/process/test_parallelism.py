@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.observe.invariants import violations
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 
 END_S = 240
@@ -34,7 +34,7 @@ LAYOUTS: dict[str, tuple[int, dict[str, str]]] = {
 
 def test_every_layout_trains_as_one_rank_does() -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "tests.training_ranks"],
+        [sys.executable, "-m", "tests.support.training_ranks"],
         input=json.dumps(list(LAYOUTS.values())),
         capture_output=True,
         text=True,

@@ -5,7 +5,7 @@ import pytest
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
 from scripts.check_samples import faults, read_run
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 
 END_S = 250

@@ -7,9 +7,9 @@ import torch.distributed.checkpoint as dcp
 
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
-from tests.programs import running
+from tests.support.programs import running
 
 END_S = 200
 STEPS = 24
@@ -91,9 +91,9 @@ from pathlib import Path
 from elastic_train.replica.titan import fixes
 import torch
 import torch.distributed as dist
-from elastic_train.diloco.control import ReplicaGroup
-from elastic_train.replica.durable import writer as writing
-from elastic_train.replica.durable.folder import CheckpointInfo
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.checkpoint import writer as writing
+from elastic_train.replica.checkpoint.storage import CheckpointInfo
 
 rank, folder = int(sys.argv[1]), Path(sys.argv[2])
 dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from elastic_train.metrics import RunState
-from scripts.launched_run import ROOT, LaunchedRun
+from elastic_train.run_state import RunState
+from scripts.testbed.launched_run import ROOT, LaunchedRun
 from tests.process.conftest import Launch
 
 END_S = 200

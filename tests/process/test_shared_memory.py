@@ -4,7 +4,7 @@ import pytest
 
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 
 END_S = 240

@@ -14,17 +14,17 @@ import psutil
 import pytest
 
 from elastic_train.config import RunConfig
-from elastic_train.config.cluster_schema import SlurmConfig
+from elastic_train.config.scheduler_schema import SlurmConfig
 from elastic_train.config.schema import SchedulerConfig
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest
 from elastic_train.orchestrator.scheduler.slurm import SlurmQueue
-from scripts.launched_run import LaunchedRun, config_path
-from scripts.slurm_testbed import NODES, SlurmTestbed, TestbedFailed
+from scripts.testbed.launched_run import LaunchedRun, config_path
+from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.process.conftest import LEISURELY, Launch
 from tests.process.logs import check_the_states, named
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 END_S = 300
 SLURM_S = 120

@@ -7,8 +7,8 @@ import pytest
 
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
-from elastic_train.replica.watch.process_watch import ProcessId, is_alive
-from scripts.launched_run import LaunchedRun
+from elastic_train.replica.health.process_watch import ProcessId, is_alive
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 
 READY_S = 240

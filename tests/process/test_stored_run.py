@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from elastic_train.events import Record, read_all
-from elastic_train.metrics import RunState
 from elastic_train.observe.invariants import violations
+from elastic_train.run_state import RunState
 from tests.process.conftest import Launch
 
 END_S = 200

@@ -1,10 +1,10 @@
 """The replicas of the benchmark of outer syncs, as it starts them."""
 
-from tests.programs import finished
+from tests.support.programs import finished
 
 # In a program of its own, because the server that forks the replicas lives as long as who started it.
 _PROGRAM = """
-from scripts.sync_replica import ReplicaFailed, Replicas
+from scripts.benchmarks.sync_replica import ReplicaFailed, Replicas
 
 with Replicas(2, 3000, 4096) as replicas:
     assert replicas.check("none") < 1e-6

@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
-from scripts.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 
 END_S = 240

@@ -27,12 +27,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from elastic_train.cli import cli
 from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
-from elastic_train.config.environment import VARIABLES
 from elastic_train.config.keys import keys, sections
+from elastic_train.config.load import VARIABLES
+from elastic_train.event_types import CAUSES, EVENTS
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.app import make_app
-from elastic_train.orchestrator.end import RunResult
-from elastic_train.vocabulary import CAUSES, EVENTS
+from elastic_train.orchestrator.run_end import RunResult
 
 Surface = dict[str, dict[str, Any]]
 

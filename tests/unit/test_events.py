@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.clock import ManualClock
+from elastic_train.event_types import CAUSES, EVENTS
 from elastic_train.events import EventLog, EventWriter, LineFile, read_all, read_records
-from elastic_train.vocabulary import CAUSES, EVENTS
 
 
 @pytest.fixture

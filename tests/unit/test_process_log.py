@@ -1,11 +1,11 @@
 from pathlib import Path
 
-from tests.programs import finished
+from tests.support.programs import finished
 
 # Prints in every way there is: Python, logging, native code, a child.
 PRINTS = """
 import ctypes, logging, os, pathlib, subprocess, sys
-from elastic_train.process_log import redirect_output, stderr_to
+from elastic_train.process_setup import redirect_output, stderr_to
 
 path = pathlib.Path(sys.argv[1])
 def say(word):

@@ -1,4 +1,4 @@
-from elastic_train.progress import Progress
+from elastic_train.timeline import Progress
 
 
 def reached(*steps: tuple[float, int]) -> Progress:

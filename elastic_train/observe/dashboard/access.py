@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from socket import getfqdn, gethostname
 
-from elastic_train.whole_file import write_atomically
+from elastic_train.atomic_file import write_atomically
 
 FILE = "dashboard.json"
 """In the run folder: the address of the page, with the secret; readable by the owner alone."""

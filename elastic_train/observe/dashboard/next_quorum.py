@@ -10,9 +10,9 @@ from typing import Literal
 
 from elastic_train.config import RunConfig
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.metrics import ReplicaView
-from elastic_train.observe import words
+from elastic_train.observe import messages
 from elastic_train.observe.history import RunHistory
+from elastic_train.run_state import ReplicaView
 
 Part = Literal["there", "trains", "joins", "missed", "away", "ended"]
 
@@ -81,7 +81,7 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
     else:
         text = f"Not yet: {_named(missed, 'has', 'have')} failed, and may still be alive to the Lighthouse.{waiting}"
     if coming and away:
-        text += f" The quorum does not wait for {words.slots(each.replica for each in away)}."
+        text += f" The quorum does not wait for {messages.slots(each.replica for each in away)}."
     return NextQuorum(ready=ready, text=text, at_step=at_step, replicas=standings)
 
 
@@ -127,7 +127,7 @@ def _named(standings: Sequence[Standing], one: str, several: str) -> str:
     verb = one if len(standings) == 1 else several
     if len(standings) > _NAMED:
         return f"{len(standings)} replicas {verb}"
-    return f"{words.slots(each.replica for each in standings)} {verb}"
+    return f"{messages.slots(each.replica for each in standings)} {verb}"
 
 
 def _are(number: int) -> str:

@@ -3,13 +3,21 @@
 Time is cut into cells; of each column a cell keeps the lowest and the highest value, in the order in which they came,
 so that no spike is lost. When the cells become too many, their width doubles. A page gets what has changed since
 the last time, which is most often the last row.
+
+What each replica did when, in as many pieces as can be drawn at once.
+
+A long run has many more stretches than a screen has pixels. They are joined in cells of time, each of which shows what
+took most of it; but being away or fetching a state shows however short it was.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from elastic_train.timeline import BUCKETS, Stretch
 
 CELLS = 500
 """Most cells, of at most two rows each: more than this a line on a screen cannot show."""
@@ -22,6 +30,13 @@ _FINEST_S = 1 / 16
 
 Row = list[float | None]
 """A time, then a value for each column."""
+
+PIECES = 20_000
+"""Most pieces of all lanes together."""
+_AWAY = ("down", "heal")
+
+Piece = tuple[int, float]
+"""The number of a bucket in BUCKETS, and when it ends; it begins where the one before ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,3 +127,103 @@ class Series:
 def _short(value: float | None) -> float | None:
     """Six digits: more than a curve shows."""
     return None if value is None else float(f"{value:.6g}")
+
+
+@dataclass(frozen=True, slots=True)
+class LaneNews:
+    """What takes the place of all of a lane from a time on."""
+
+    since: float
+    pieces: list[Piece]
+    comes_or_goes: bool = False
+    """Whether the replica came back or went away in what is new."""
+
+
+class Lanes:
+    """The lanes of all replicas, of which a page gets what has changed since the last time."""
+
+    def __init__(self, most: int = PIECES) -> None:
+        self._most = most
+        self._start = 0.0
+        self._width = 0.0
+        """Of a cell; 0 while everything is shown as it was."""
+        self._seen: dict[int, list[Stretch]] = {}
+
+    def news(self, lanes: Mapping[int, list[Stretch]], start: float) -> dict[int, LaneNews]:
+        """By replica, given all stretches of each, and the start of the run, from which times are counted."""
+        self._start = start
+        before, self._seen = self._seen, dict(lanes)
+        is_wider = self._needs_cells(lanes)
+        news: dict[int, LaneNews] = {}
+        for slot, stretches in lanes.items():
+            seen = before.get(slot, [])
+            index = _first_change(seen, stretches)
+            if index == len(stretches) == len(seen) and not is_wider:
+                continue
+            tail = max(0, index - 1)
+            news[slot] = replace(
+                self._since(stretches, 0 if is_wider else index),
+                comes_or_goes=_borders(seen[tail:]) != _borders(stretches[tail:]),
+            )
+        return news
+
+    def whole(self) -> dict[int, LaneNews]:
+        """All that was told until now."""
+        return {slot: self._since(stretches, 0) for slot, stretches in self._seen.items()}
+
+    def _needs_cells(self, lanes: Mapping[int, list[Stretch]]) -> bool:
+        """Whether cells had to become wider, so that there are not too many of them."""
+        if sum(map(len, lanes.values())) <= self._most:
+            return False
+        known = [stretches for stretches in lanes.values() if stretches]
+        lasted = max(stretches[-1].end for stretches in known) - min(stretches[0].start for stretches in known)
+        width = self._width or _FINEST_S
+        while lasted / width * len(lanes) > self._most:
+            width *= 2
+        is_wider, self._width = width > self._width, width
+        return is_wider
+
+    def _since(self, stretches: Sequence[Stretch], index: int) -> LaneNews:
+        if index >= len(stretches):
+            return LaneNews(stretches[-1].end - self._start if stretches else 0.0, [])
+        since = stretches[index].start - self._start
+        if not self._width:
+            pieces = [(BUCKETS.index(each.bucket), round(each.end - self._start, 3)) for each in stretches[index:]]
+            return LaneNews(round(since, 3), pieces)
+        cell = math.floor(since / self._width)
+        while index > 0 and stretches[index - 1].end - self._start > cell * self._width:
+            index -= 1
+        return LaneNews(cell * self._width, self._joined(stretches[index:], cell))
+
+    def _joined(self, stretches: Sequence[Stretch], cell: int) -> list[Piece]:
+        spent: dict[int, dict[str, float]] = {}
+        for stretch in stretches:
+            start, end = stretch.start - self._start, stretch.end - self._start
+            number = max(cell, math.floor(start / self._width))
+            while number * self._width < end:
+                inside = min(end, (number + 1) * self._width) - max(start, number * self._width)
+                buckets = spent.setdefault(number, {})
+                buckets[stretch.bucket] = buckets.get(stretch.bucket, 0.0) + inside
+                number += 1
+        ends = stretches[-1].end - self._start
+        pieces: list[Piece] = []
+        for number, buckets in sorted(spent.items()):
+            shown = next((name for name in _AWAY if name in buckets), max(buckets, key=lambda b: buckets[b]))
+            piece = (BUCKETS.index(shown), round(min(ends, (number + 1) * self._width), 3))
+            if pieces and pieces[-1][0] == piece[0]:
+                pieces.pop()
+            pieces.append(piece)
+        return pieces
+
+
+def _borders(stretches: Sequence[Stretch]) -> list[float]:
+    """When the replica went away or came back."""
+    return [after.start for before, after in pairwise(stretches) if (before.bucket in _AWAY) != (after.bucket in _AWAY)]
+
+
+def _first_change(before: Sequence[Stretch], after: Sequence[Stretch]) -> int:
+    """Only the end of a timeline ever changes, so the look begins there."""
+    index = min(len(before), len(after))
+    while index > 0 and before[index - 1] != after[index - 1]:
+        index -= 1
+    return index

@@ -1,26 +1,199 @@
-"""The report as one HTML file: everything that it shows is in it."""
+"""`elastic-train report`: reads run folders and writes the page and its pictures.
+
+The report as one HTML file: everything that it shows is in it.
+
+The report's figures as people read them: a name, what it means, and the value of each run.
+"""
 
 from __future__ import annotations
 
+import dataclasses
+import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.resources import files
+from pathlib import Path
+from typing import Any
 
+import click
 from jinja2 import Environment, StrictUndefined
 
 from elastic_train import __version__
-from elastic_train.metrics import Recovery
-from elastic_train.observe import words
-from elastic_train.observe.report import rows
-from elastic_train.observe.report.canvas import Picture
-from elastic_train.observe.report.ink import INKS
+from elastic_train.atomic_file import write_atomically
+from elastic_train.clock import Clock, SystemClock
+from elastic_train.config import EnvironmentProblem
+from elastic_train.events import plain
+from elastic_train.observe import messages
+from elastic_train.observe.report import pictures
+from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
-from elastic_train.observe.report.run import Run
+from elastic_train.observe.report.reported_run import Run, told_apart
+from elastic_train.observe.report.style import INKS, Picture
+from elastic_train.run_state import Recovery
 from elastic_train.timeline import BUCKETS
+
+# The training is the same wherever a run writes, whatever strikes it and however it is watched.
+_NO_TRAINING = ("job", "faults", "metrics", "checkpoint", "dashboard")
+_DIFFERENCES_SHOWN = 20
+_NONE = "-"
 
 # More than this is a defect of the log or of its reader, not of a float.
 _ROUNDING_S = 1e-3
+
+FOLDER = "report"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tile:
+    """One of the few figures to read first."""
+
+    value: str
+    name: str
+    beside: str
+    """What the reference has, if there is one and it says something."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """One line of a table with a column for each run."""
+
+    name: str
+    meaning: str
+    values: Sequence[str]
+
+
+def published(runs: Sequence[Run]) -> list[Row]:
+    """What people compare runs by."""
+    rows = [
+        Row(name=name, meaning=meaning, values=[value(run.figures) for run in runs])
+        for name, meaning, value in _PUBLISHED
+    ]
+    return [row for row in rows if any(value != _NONE for value in row.values)]
+
+
+def tiles(runs: Sequence[Run]) -> list[Tile]:
+    """The first run in a few figures."""
+    mine, replicas = runs[0].figures, len(runs[0].history.fold.replicas)
+    reference = next((run.figures for run in runs[1:] if run.ink == "reference"), None)
+
+    def tile(name: str, value: Callable[[Figures], str], *, compared: bool = True) -> Tile:
+        beside = f"{value(reference)} without failures" if compared and reference is not None else ""
+        return Tile(value=value(mine), name=name, beside=beside)
+
+    shown = [
+        tile("of the time went into training", lambda f: _number(f.efficiency, ".0%")),
+        tile(f"of {replicas} replicas took part, on average", lambda f: _number(f.participants_mean, ".2f")),
+        tile("tokens a minute came into the model", lambda f: _number(f.tokens_a_minute, ",.0f")),
+        tile("of the outer syncs committed at once", lambda f: _number(f.committed_share, ".0%"), compared=False),
+    ]
+    if mine.failures:
+        back = tile(
+            "from a failure to training again, median", lambda f: _seconds(f.recovered.median_s), compared=False
+        )
+        shown.append(back)
+    return shown
+
+
+def setup(run: Run) -> str:
+    """The model, the replicas and the sync interval, as far as the run folder tells."""
+    fold, settings = run.history.fold, run.settings
+    processes = f"{fold.procs_per_replica} {'process' if fold.procs_per_replica == 1 else 'processes'}"
+    parts = [f"{len(fold.replicas)} replicas of {processes}"]
+    if "model" in settings:
+        parts.insert(0, " ".join(str(settings["model"].get(key, "")) for key in ("name", "flavor")).strip())
+    if "diloco" in settings:
+        parts.append(f"a sync every {settings['diloco'].get('sync_every')} steps")
+    return ", ".join(parts)
+
+
+def recovery(figures: Figures) -> list[tuple[str, str, str]]:
+    """Each phase of the way back with its median and its worst time."""
+    return [(name, _seconds(spread.median_s), _seconds(spread.worst_s)) for name, spread in figures.phases.items()]
+
+
+def differences(runs: Sequence[Run]) -> list[Row]:
+    """The settings of the training in which the runs differ."""
+    flat = [dict(_flat(run.settings)) for run in runs]
+    keys = dict.fromkeys(key for settings in flat for key in settings)
+    differing = [key for key in keys if any(settings.get(key) != flat[0].get(key) for settings in flat)]
+    return [
+        Row(name=key, meaning="", values=[str(settings.get(key, _NONE)) for settings in flat])
+        for key in differing[:_DIFFERENCES_SHOWN]
+    ]
+
+
+def _flat(settings: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in settings.items():
+        if path or key not in _NO_TRAINING:
+            if isinstance(value, dict):
+                yield from _flat(value, f"{path}{key}.")
+            else:
+                yield f"{path}{key}", value
+
+
+def _seconds(value: float | None) -> str:
+    return _NONE if value is None else messages.seconds(value)
+
+
+def _spread(spread: Spread) -> str:
+    if spread.median_s is None:
+        return _NONE
+    return f"{_seconds(spread.median_s)}, at worst {_seconds(spread.worst_s)}"
+
+
+def _number(value: float | None, form: str) -> str:
+    return _NONE if value is None else format(value, form)
+
+
+_PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
+    ("Loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
+    ("Loss on held-out data", "of the global model", lambda f: _number(f.held_out_loss, ".4f")),
+    (
+        "Training efficiency",
+        "share of all replicas' time that went into inner steps, the start of the run included",
+        lambda f: _number(f.efficiency, ".1%"),
+    ),
+    (
+        "Tokens in the model",
+        "of those that all steps have if no replica fails",
+        lambda f: messages.tokens(f.tokens_in_model, f.tokens_planned) if f.tokens_in_model else _NONE,
+    ),
+    (
+        "Tokens a minute",
+        "that came into the global model, while the run trained",
+        lambda f: _number(f.tokens_a_minute, ",.0f"),
+    ),
+    (
+        "Committed syncs",
+        "of those attempted",
+        lambda f: (
+            f"{f.syncs_committed} of {f.syncs_attempted}"
+            + ("" if f.committed_share is None else f", {f.committed_share:.1%}")
+        ),
+    ),
+    (
+        "Participants",
+        "replicas that took part, mean and least since all first did",
+        lambda f: (
+            _NONE if f.participants_mean is None else f"{f.participants_mean:.2f}, at least {f.participants_least}"
+        ),
+    ),
+    ("Participants in a sync", "mean over the outer steps", lambda f: _number(f.sync_participants_mean, ".2f")),
+    (
+        "Bytes per token",
+        "sent by all replicas for outer syncs, for each token that came into the model",
+        lambda f: _number(f.bytes_per_token, ",.1f"),
+    ),
+    ("Failures", "of replicas, whatever the cause", lambda f: str(f.failures)),
+    ("Back after a failure", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
+    (
+        "Survivors' longest wait",
+        "at a sync, for a replica that was away or came back",
+        lambda f: _seconds(f.survivor_wait_s),
+    ),
+)
 
 
 def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float) -> str:
@@ -38,19 +211,19 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         dark={name: colours[1] for name, colours in INKS.items()},
         # The template takes them as they are: the canvas has escaped every text.
         pictures={name: re.sub(r">\s+<", "><", picture.svg) for name, picture in pictures.items()},
-        tiles=rows.tiles(runs),
-        setup=rows.setup(run),
+        tiles=tiles(runs),
+        setup=setup(run),
         min_step_s=run.settings.get("debug", {}).get("min_step_s", 0),
-        published=rows.published(runs),
-        phases=rows.recovery(run.figures),
-        differences=rows.differences(runs),
+        published=published(runs),
+        phases=recovery(run.figures),
+        differences=differences(runs),
         buckets=BUCKETS,
         spent={slot: fold.buckets(slot, run.now) for slot in fold.replicas},
         adds_up=run.figures.unaccounted_s < _ROUNDING_S,
-        waits=[*words.waits(fold, run.now), *words.waited(fold)],
+        waits=[*messages.waits(fold, run.now), *messages.waited(fold)],
         failures=[_failure(recovery, run) for recovery in shown],
         failed=len(fold.recoveries),
-        seconds=words.seconds,
+        seconds=messages.seconds,
         made=datetime.fromtimestamp(made_at, UTC).strftime("%Y-%m-%d %H:%M UTC"),
         version=__version__,
     )
@@ -59,9 +232,62 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
 def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
     back = recovery.recovered_s
     return {
-        "at": words.seconds(recovery.t_origin - run.start),
-        "what": words.failure_message(recovery),
+        "at": messages.seconds(recovery.t_origin - run.start),
+        "what": messages.failure_message(recovery),
         "fault": recovery.fault,
-        "state": "" if recovery.t_healed is None else words.origin(recovery.source, recovery.donors),
-        "back": "not back" if back is None else words.seconds(back),
+        "state": "" if recovery.t_healed is None else messages.origin(recovery.source, recovery.donors),
+        "back": "not back" if back is None else messages.seconds(back),
     }
+
+
+@dataclass(frozen=True, kw_only=True)
+class Written:
+    """What a report consists of."""
+
+    page: Path
+    pictures: Sequence[Path]
+    runs: Sequence[Run]
+
+
+def report(run_dirs: Sequence[Path], as_json: bool = False, *, clock: Clock | None = None) -> None:
+    """Writes the report of the first run beside the others, and says where it is. Raises EnvironmentProblem."""
+    written = write(run_dirs, clock or SystemClock())
+    click.echo(json.dumps(as_dict(written)) if as_json else f"report: {written.page}")
+
+
+def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
+    """Writes `report/` in the folder of the first run. Raises EnvironmentProblem."""
+    runs = told_apart([Run.read(path, clock) for path in run_dirs])
+    drawn = {
+        "loss": pictures.losses(runs),
+        "participants": pictures.participants(runs[0]),
+        "replicas": pictures.lanes(runs[0]),
+        "time": pictures.shares(runs),
+    }
+    if runs[0].history.fold.recoveries:
+        drawn["recoveries"] = pictures.recoveries(runs[0])
+    folder = runs[0].folder / FOLDER
+    try:
+        folder.mkdir(exist_ok=True)
+        for name, picture in drawn.items():
+            write_atomically(folder / f"{name}.png", picture.png)
+        write_atomically(folder / "index.html", render(runs, drawn, clock.now()).encode())
+    except OSError as error:
+        raise EnvironmentProblem(f"{folder}: the report cannot be written: {error.strerror}") from error
+    return Written(page=folder / "index.html", pictures=[folder / f"{name}.png" for name in drawn], runs=runs)
+
+
+def as_dict(written: Written) -> dict[str, Any]:
+    """The report's files and figures as plain values."""
+    told: dict[str, Any] = plain(
+        {
+            "page": str(written.page),
+            "pictures": [str(path) for path in written.pictures],
+            "runs": [
+                {"folder": str(run.folder), "name": run.name, "is_reference": run.ink == "reference"}
+                | dataclasses.asdict(run.figures)
+                for run in written.runs
+            ],
+        }
+    )
+    return told

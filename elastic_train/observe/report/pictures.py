@@ -1,7 +1,12 @@
-"""The report's pictures: each is drawn once, and kept as a PNG and as a drawing for the page."""
+"""The report's pictures: each is drawn once, and kept as a PNG and as a drawing for the page.
+
+What pictures draw, in no more points than a picture can show: a run may have logged for weeks.
+"""
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -10,17 +15,22 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from elastic_train.metrics import Recovery
-from elastic_train.observe import words
-from elastic_train.observe.history import active
-from elastic_train.observe.report.canvas import Picture, TimeUnit, legend, panels, picture
-from elastic_train.observe.report.curves import Loss, held_out_losses, interval_losses, lane, step_losses, thinned
+from elastic_train.observe import messages
+from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.report.figures import starting_of, training_span
-from elastic_train.observe.report.ink import light
-from elastic_train.observe.report.run import Run
+from elastic_train.observe.report.reported_run import Run
+from elastic_train.observe.report.style import Picture, TimeUnit, legend, light, panels, picture
+from elastic_train.run_state import Recovery
+from elastic_train.timeline import Stretch
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+
+POINTS = 800
+"""About as many as a picture on a page is wide."""
+
+# In a column of a lane that has several: what is shown however short it was. Otherwise what took the longest.
+_NEVER_HIDDEN = ("down", "heal")
 
 _RECOVERIES_SHOWN = 24
 _EVALUATIONS_SHOWN = 60
@@ -48,6 +58,81 @@ _SPENT = {
     "down": "away after a failure",
 }
 """The buckets of time as a person reads them, with the start of the run apart from what failures cost."""
+
+
+class Loss(NamedTuple):
+    """A loss, at which nominal step it was, and when (unix seconds)."""
+
+    step: float
+    t: float
+    loss: float
+
+
+def step_losses(history: RunHistory) -> list[Loss]:
+    """Of each logged step, the mean over the replicas, at the time when the first of them had it."""
+    told: dict[int, list[tuple[float, float]]] = {}
+    for steps in history.steps.values():
+        for logged in steps:
+            if logged.loss is not None:
+                told.setdefault(logged.step, []).append((logged.t, logged.loss))
+    return [
+        Loss(step, min(t for t, _ in those), statistics.fmean(loss for _, loss in those))
+        for step, those in sorted(told.items())
+    ]
+
+
+def interval_losses(history: RunHistory) -> list[Loss]:
+    """Of each outer step, the mean over its interval and its participants, at the middle of the interval."""
+    steps, times = [0, *(c.inner_step for c in history.commits)], [c.t for c in history.commits]
+    times.insert(0, training_span(history).start)
+    return [
+        Loss((steps[place] + c.inner_step) / 2, (times[place] + c.t) / 2, c.loss)
+        for place, c in enumerate(history.commits)
+        if c.loss is not None
+    ]
+
+
+def held_out_losses(history: RunHistory) -> list[Loss]:
+    """Of the global model after outer steps, on data that it does not learn from."""
+    return [Loss(v.inner_step, v.t, v.loss) for v in history.fold.validations if math.isfinite(v.loss)]
+
+
+def thinned(losses: Sequence[Loss], most: int = POINTS) -> list[Loss]:
+    """At most so many: each the mean of as many neighbours as the others."""
+    size = -(-len(losses) // most)
+    if size <= 1:
+        return list(losses)
+    groups = (losses[first : first + size] for first in range(0, len(losses), size))
+    return [Loss(*(statistics.fmean(values) for values in zip(*group, strict=True))) for group in groups]
+
+
+def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = POINTS) -> list[Stretch]:
+    """A replica's stretches as a picture of so many columns can show them.
+
+    A column with several has the one that took most of it; but where a replica was away, however shortly, it shows.
+    """
+    width = (end - start) / columns
+    if width <= 0 or len(stretches) <= columns // 4:
+        return list(stretches)
+    shares: list[dict[str, float]] = [{} for _ in range(columns)]
+    for stretch in stretches:
+        first = min(columns - 1, max(0, int((stretch.start - start) / width)))
+        last = min(columns - 1, max(first, int((stretch.end - start) / width)))
+        for column in range(first, last + 1):
+            left = start + column * width
+            inside = min(stretch.end, left + width) - max(stretch.start, left)
+            if inside > 0:
+                shares[column][stretch.bucket] = shares[column].get(stretch.bucket, 0.0) + inside
+    shown: list[Stretch] = []
+    for column, share in enumerate(shares):
+        if not share:
+            continue
+        bucket = next((name for name in _NEVER_HIDDEN if name in share), max(share, key=share.__getitem__))
+        left = start + column * width
+        if shown and shown[-1].bucket == bucket:
+            left = shown.pop().start
+        shown.append(Stretch(bucket, left, start + (column + 1) * width))
+    return shown
 
 
 def losses(runs: Sequence[Run]) -> Picture:
@@ -247,7 +332,7 @@ def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
             axes.barh(place, after - left, left=left, height=0.66, color=ink, lw=0)
             left = max(left, after)
         longest = max(longest, left)
-        told = words.seconds(left) if recovery.recovered_s is not None else f"{words.seconds(left)}, not back"
+        told = messages.seconds(left) if recovery.recovered_s is not None else f"{messages.seconds(left)}, not back"
         axes.annotate(told, (left, place), (5, 0), textcoords="offset points", va="center", color=light("muted"))
     axes.set_yticks(range(len(shown)), [_which(recovery) for recovery in shown])
     axes.grid(visible=False, axis="y")

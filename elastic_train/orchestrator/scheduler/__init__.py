@@ -31,7 +31,7 @@ def make_scheduler(config: RunConfig, logs: Path, note: Callable[[str], object])
 
             return SshScheduler(config, logs, note)
         case "process":
-            from elastic_train.orchestrator.scheduler.process import ProcessScheduler
+            from elastic_train.orchestrator.scheduler.ssh import ProcessScheduler
 
             return ProcessScheduler(config, logs, note)
         case _:
@@ -49,11 +49,11 @@ def check_scheduler(config: RunConfig) -> None:
         case "slurm":
             slurm_commands.check()
         case "kubernetes":
-            from elastic_train.orchestrator.scheduler.kubernetes_queue import KubernetesQueue
+            from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 
             KubernetesQueue(config.scheduler.kubernetes, run="check").check()
         case "skypilot":
-            from elastic_train.orchestrator.scheduler.skypilot_queue import SkypilotQueue
+            from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
 
             SkypilotQueue(config.scheduler.skypilot).check()
 
@@ -68,12 +68,12 @@ def make_queue(config: RunConfig, logs: Path) -> BatchQueue:
         case "slurm":
             return SlurmQueue(config, logs)
         case "kubernetes":
-            from elastic_train.orchestrator.scheduler.kubernetes_queue import KubernetesQueue
+            from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 
             # The run's folder has its name, and what hosts print is two below.
             return KubernetesQueue(config.scheduler.kubernetes, run=logs.parents[1].name, logs=logs)
         case "skypilot":
-            from elastic_train.orchestrator.scheduler.skypilot_queue import SkypilotQueue
+            from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
 
             return SkypilotQueue(config.scheduler.skypilot)
         case kind:

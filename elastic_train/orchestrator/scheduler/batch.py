@@ -2,6 +2,8 @@
 
 The batch system is asked as little as can be. Whether hosts that were given are still there is told by their own
 connections, so that a question that is not answered, or answered wrongly, costs nobody his hosts.
+
+Which hosts have failed lately, by the names that a batch system gives them.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -18,9 +20,7 @@ from typing import Any, TypeVar
 from monarch.job import JobState, JobTrait
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.orchestrator.scheduler.attempts import attempts
-from elastic_train.orchestrator.scheduler.avoidance import FailedHosts
-from elastic_train.orchestrator.scheduler.interface import Allocation, Host, HostFailed, Scheduler
+from elastic_train.orchestrator.scheduler.interface import Allocation, Host, HostFailed, Scheduler, attempts
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -29,10 +29,15 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
-from elastic_train.orchestrator.scheduler.reception import ConnectedWorker, JobWorkers, WorkerRendezvous, reached_at
 from elastic_train.orchestrator.scheduler.worker_command import job_request
-from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
-from elastic_train.orchestrator.scheduler.worker_mesh import mesh_at
+from elastic_train.orchestrator.scheduler.worker_link import (
+    ConnectedWorker,
+    JobWorkers,
+    WorkerLink,
+    WorkerRendezvous,
+    mesh_at,
+    reached_at,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +52,30 @@ _CALLS = 16
 """Of the batch system, at the same time."""
 _REASON_S = 3.0
 """How long the batch system's word on a lost host may take: the loss itself is known already."""
+
+
+class FailedHosts:
+    """Times are seconds of one clock."""
+
+    def __init__(self, cool_down_s: float) -> None:
+        """
+        Args:
+            cool_down_s: how long a failure counts.
+        """
+        self._cool_down_s = cool_down_s
+        self._failed_at: dict[str, float] = {}
+
+    def failed(self, names: Iterable[str], now: float) -> None:
+        """Those had better not be given for a while."""
+        self._failed_at |= dict.fromkeys(names, now)
+
+    def names(self, now: float) -> tuple[str, ...]:
+        """Those whose failure still counts."""
+        return tuple(sorted(name for name, at in self._failed_at.items() if now - at < self._cool_down_s))
+
+    def forget(self) -> None:
+        """There are no others: all may be given again."""
+        self._failed_at.clear()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

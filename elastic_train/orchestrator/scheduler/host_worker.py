@@ -23,10 +23,10 @@ from collections.abc import Sequence
 import psutil
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.orchestrator.accelerators import find
 from elastic_train.orchestrator.addresses import bracketed, family_of
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, trainer_environment
+from elastic_train.orchestrator.visible_devices import find
 
 logger = logging.getLogger(__name__)
 

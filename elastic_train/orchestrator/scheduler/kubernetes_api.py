@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.cluster_schema import KubernetesConfig
+from elastic_train.config.scheduler_schema import KubernetesConfig
 from elastic_train.orchestrator.scheduler.kubernetes_objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
 
 MISSING = (

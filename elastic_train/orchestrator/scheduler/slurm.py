@@ -1,13 +1,20 @@
-"""SLURM as a batch system: one job for each allocation."""
+"""SLURM as a batch system: one job for each allocation.
+
+What is handed to sbatch: the text of a script, and the environment in which it runs.
+"""
 
 from __future__ import annotations
 
+import math
 import os
+import shlex
 import threading
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from elastic_train.config import RunConfig
-from elastic_train.orchestrator.scheduler import slurm_commands, squeue
+from elastic_train.config.scheduler_schema import SlurmConfig
+from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -16,10 +23,144 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
-from elastic_train.orchestrator.scheduler.sbatch import hosts_script, job_environment
+
+TIME_IS_UP = "USR1"
+"""Signal to the controller's job before its time is over. Not SIGTERM, by which SLURM and people end a job for good."""
+
+_KEPT = frozenset({"SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT"})
+_LEFT_OVER = ("SLURM_", "SLURMD_", "SBATCH_SIGNAL", "PMI_", "PMIX_")
+_DEVICES = frozenset(
+    {"CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"}
+)
 
 _GRACE_S = 10.0
 """Beside the replica's own time to leave."""
+
+
+def hosts_script(request: JobRequest, settings: SlurmConfig, *, output: Path, exclude: str, grace_s: float) -> str:
+    """The script of one replica's job: its command once on each node.
+
+    Args:
+        output: file for what the hosts print.
+        exclude: nodes that are not wanted, as SLURM writes lists.
+        grace_s: how long before its time is over the replica is told to leave.
+    """
+    options = {
+        "job-name": request.name,
+        "nodes": str(request.hosts),
+        "ntasks-per-node": "1",
+        "output": _pattern(output),
+        # It tells the processes on the nodes, and not the shell.
+        "signal": f"TERM@{math.ceil(grace_s)}",
+        **_shared(settings),
+        "qos": settings.qos,
+        "partition": settings.partition,
+        "reservation": settings.reservation,
+        "constraint": settings.constraint,
+        "time": settings.time_limit,
+        "gpus-per-node": str(settings.gpus_per_node or ""),
+        "gres": settings.gres,
+        "cpus-per-task": str(settings.cpus_per_task or ""),
+        "mem": settings.mem,
+        "exclude": exclude,
+    }
+    # Another job is asked for instead: one that comes again by itself would find nobody who waits for it.
+    flags = ["no-requeue", *(["exclusive"] if settings.exclusive else [])]
+    srun = [
+        *("srun", "--ntasks-per-node=1", "--export=ALL"),
+        # One of several hosts that ends must leave the others the time to end in order, and to say so. They do not
+        # outlive it: the controller gives the allocation back as a whole, and SLURM ends a job whose node fails.
+        "--kill-on-bad-exit=0",
+        # All cores of the job are for the one task of each node, and the ranks that it starts.
+        "--cpu-bind=none",
+        *(["--label"] if request.hosts > 1 else []),
+        # SLURM 22.05 and newer does not take it from the job.
+        *([f"--cpus-per-task={settings.cpus_per_task}"] if settings.cpus_per_task else []),
+        *settings.srun_options,
+    ]
+    return _script(options, flags, settings.extra, settings.setup, [*srun, *request.command])
+
+
+def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, *, output: Path, drain_s: float) -> str:
+    """The script of the job in which the controller runs.
+
+    Args:
+        name: what to call the job.
+        output: file for what the controller prints, of all lives of the job.
+        drain_s: how long before its time is over the run begins to end.
+    """
+    options = {
+        "job-name": name,
+        "nodes": "1",
+        "ntasks": "1",
+        "cpus-per-task": str(settings.controller_cpus),
+        "output": _pattern(output),
+        "open-mode": "append",
+        "signal": f"B:{TIME_IS_UP}@{math.ceil(drain_s)}",
+        **_shared(settings),
+        "qos": settings.controller_qos,
+        "partition": settings.controller_partition or settings.partition,
+        "time": settings.controller_time_limit,
+        "mem": settings.controller_mem,
+    }
+    flags = ["requeue" if settings.controller_requeue else "no-requeue"]
+    return _script(options, flags, settings.controller_extra, settings.setup, command)
+
+
+def job_environment(environ: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """What a job finds in its environment: what is here, but for what an outer job and its node have left.
+
+    Args:
+        own: what the job is to have beside.
+    """
+    kept = {
+        name: value
+        for name, value in environ.items()
+        if name in _KEPT or not (name in _DEVICES or name.startswith(_LEFT_OVER))
+    }
+    return kept | dict(own)
+
+
+def _shared(settings: SlurmConfig) -> dict[str, str]:
+    return {
+        "account": settings.account,
+        "nice": str(settings.nice or ""),
+        "comment": settings.comment,
+        # The secret is in it, and in nothing that others could read.
+        "export": "ALL",
+    }
+
+
+def _script(
+    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
+) -> str:
+    return "\n".join(_lines(options, flags, extra, setup, command)) + "\n"
+
+
+def _lines(
+    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
+) -> Iterator[str]:
+    yield "#!/bin/bash"
+    yield from (f"#SBATCH --{name}={_value(value)}" for name, value in options.items() if value)
+    yield from (f"#SBATCH --{flag}" for flag in flags)
+    yield from (f"#SBATCH {_option(option)}" for option in extra)
+    yield from setup
+    yield f"exec {shlex.join(command)}"
+
+
+def _option(option: str) -> str:
+    name, equals, value = option.partition("=")
+    return f"{name}={_value(value)}" if equals else option
+
+
+def _value(value: str) -> str:
+    """As sbatch reads it, which takes quotes and comments for what they are in a shell, and little else."""
+    return f'"{value}"' if any(char.isspace() or char == "#" for char in value) else value
+
+
+def _pattern(path: Path) -> str:
+    """A path that is not to be read as a pattern."""
+    return str(path).replace("%", "%%")
 
 
 class SlurmQueue(BatchQueue):
@@ -56,13 +197,13 @@ class SlurmQueue(BatchQueue):
 
     def look(self, job: str) -> JobLook:
         answered = slurm_commands.squeue(job)
-        answer = None if answered is None else squeue.find(answered, job)
+        answer = None if answered is None else slurm_commands.find(answered, job)
         if answer is None:
             # An answer may be empty by mistake; only the word that there is no such job ends it.
             state = slurm_commands.state(job)
             if not state:
                 return JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
-            if squeue.is_end(state):
+            if slurm_commands.is_end(state):
                 # Newer versions of squeue do not list it then.
                 return JobLook(phase=JobPhase.ENDED, reason=state)
             raise QueueUnreachable(f"squeue does not list job {job}, which SLURM knows as {state}")

@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import flush
-from elastic_train.replica.data.files import TEXT_COLUMN, read_json, read_json_lines, read_text
+from elastic_train.replica.data.text_files import TEXT_COLUMN, read_json, read_json_lines, read_text
 
 SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record", pa.int64())])
 """A document, the number of its file in the dataset's list, and its record there, counted from 1."""

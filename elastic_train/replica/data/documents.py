@@ -13,11 +13,11 @@ from torchtitan.hf_datasets.text_datasets import DATASETS
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import ensure_corpus
-from elastic_train.replica.data.files import TEXT_COLUMN
 from elastic_train.replica.data.hub import missing, patiently, reason_of, root_of
 from elastic_train.replica.data.preparation import ensure_prepared
 from elastic_train.replica.data.run_data import settled
 from elastic_train.replica.data.sources import DataError, Source
+from elastic_train.replica.data.text_files import TEXT_COLUMN
 from elastic_train.replica.data.virtual_shards import AnyDataset, Documents, Record
 
 logger = logging.getLogger(__name__)

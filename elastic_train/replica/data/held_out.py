@@ -14,7 +14,7 @@ from typing import Any
 
 from torchtitan.components.loss import IGNORE_INDEX
 
-from elastic_train.diloco.control import ReplicaGroup
+from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.data.loader import Batch, ElasticDataLoader
 from elastic_train.replica.data.position import PositionTable, ShardPosition
 

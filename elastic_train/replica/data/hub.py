@@ -14,7 +14,7 @@ import requests
 from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.replica.data import monitor
+from elastic_train.replica.data import read_monitor
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
             error if not ``patient``.
     """
     pause = first_pause_s
-    with monitor.current().remote(source):
+    with read_monitor.current().remote(source):
         while True:
             try:
                 return read()
@@ -59,7 +59,7 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
                 trouble = _passing(error)
                 if not patient or trouble is None:
                     raise
-                monitor.current().retried(source, reason_of(trouble))
+                read_monitor.current().retried(source, reason_of(trouble))
             # Readers that failed together must not come back together.
             time.sleep(pause * random.uniform(0.5, 1.0))
             pause = min(2 * pause, _LONGEST_PAUSE_S)

@@ -4,25 +4,27 @@ A dataset is cut into virtual shards, whose number is fixed, and each reader (a 
 replica) owns some of them: always the same, in every incarnation, and besides them its part of what replicas leave
 behind that are given up for good. Which sample comes next follows from the positions alone, so the positions are all
 that has to survive.
+
+Makes the configs of a run's two data loaders: for training, and for held-out data.
 """
 
 from __future__ import annotations
+
+from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
-
 import torch
 from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.tokenizer import BaseTokenizer
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.replica.data.documents import open_documents
-from elastic_train.replica.data.ownership import owners
-from elastic_train.replica.data.position import PositionTable, ShardPosition
+from elastic_train.replica.data.position import PositionTable, ShardPosition, owners
+from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data.sources import DataError, Source, find_source
 from elastic_train.replica.data.stream import Sample, ShardStream, empty_sample
@@ -252,3 +254,30 @@ class ElasticDataLoader(BaseDataLoader):
             f'training.dataset "{self._source.name}" {held} in {shards} virtual shards leaves reader {self._reader} '
             f"of {self._replicas * self._ranks} with nothing to read: use more data, or fewer replicas"
         )
+
+
+def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> ElasticDataLoader.Config:
+    """Return the config for the replica in ``slot``. Without ``data`` the loader finds the dataset by its name."""
+    training = config.training
+    return ElasticDataLoader.Config(
+        dataset=training.dataset,
+        dataset_path=training.dataset_path or None,
+        source=data.training.brief() if data is not None else None,
+        virtual_shards=training.dataloader.virtual_shards,
+        pin_memory=training.dataloader.pin_memory,
+        replica=slot,
+        replicas=config.orchestrator.replicas,
+        infinite=True,
+    )
+
+
+def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoader.Config:
+    """Return the config for evaluations, in which one replica reads all of the data."""
+    validation = config.validation
+    return ElasticDataLoader.Config(
+        dataset=validation.dataset,
+        dataset_path=validation.dataset_path or None,
+        source=data.validation.brief() if data is not None and data.validation is not None else None,
+        pin_memory=validation.dataloader.pin_memory,
+        infinite=False,
+    )

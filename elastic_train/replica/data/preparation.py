@@ -23,14 +23,13 @@ from typing import TYPE_CHECKING, Any
 
 import filelock
 
+from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus, flush, tokenizer_folder
-from elastic_train.replica.data.files import opens_like_array
-from elastic_train.replica.data.folders import sampled, size_text
 from elastic_train.replica.data.run_data import RunData, settled
-from elastic_train.replica.data.sources import Source, find_source
+from elastic_train.replica.data.sources import Source, find_source, sampled, size_text
+from elastic_train.replica.data.text_files import opens_like_array
 from elastic_train.replica.weights.tokenizer import Tokenizer, copy_tokenizer
-from elastic_train.whole_file import write_atomically
 
 if TYPE_CHECKING:
     from elastic_train.replica.data.conversion import ConversionPart

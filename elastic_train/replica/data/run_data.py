@@ -16,8 +16,7 @@ import xxhash
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.replica.data.corpus import corpus_name, tokenizer_folder
-from elastic_train.replica.data.folders import DataFile, sampled, size_text
-from elastic_train.replica.data.sources import Source, describe_left_out, find_source
+from elastic_train.replica.data.sources import DataFile, Source, describe_left_out, find_source, sampled, size_text
 from elastic_train.replica.weights.tokenizer import Tokenizer
 
 DATA_FILE = "data.json"

@@ -2,26 +2,86 @@
 
 Documents follow each other without a gap, and a sample is ``seq_len`` tokens of them. What torchtitan's dataset keeps
 in buffers follows here from the position alone: to go on, the piece of the document that it lies in is tokenized again.
+
+Tokenizes documents of any length in pieces, so that no call into the tokenizer lasts long.
+
+``tokenizers`` holds Python's global lock while it encodes, about a second for a million characters. In one call, a
+long document would stop every thread of the process, its heartbeats too.
 """
 
 from __future__ import annotations
 
+from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from itertools import takewhile
 
 import torch
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
-from elastic_train.replica.data import monitor
-from elastic_train.replica.data.pieces import PIECE_CHARS, PieceTokenizer
+from elastic_train.replica.data import read_monitor
 from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.sources import DataError
 from elastic_train.replica.data.virtual_shards import Document, Shard
 
+# A position stored in a long document counts pieces: another number leads elsewhere in it.
+PIECE_CHARS = 65_536
+
+# Where byte-level tokenizers start a new word whatever comes before: behind a line's end or before a single space.
+_BETWEEN_WORDS = re.compile(r".*\S(?:\n(?=\S)|(?= \S))", re.DOTALL)
+_BEHIND_SPACE = re.compile(r".*\s", re.DOTALL)
+
 Sample = tuple[dict[str, torch.Tensor], torch.Tensor]
+
+
+def cut(text: str, limit: int) -> Iterator[str]:
+    """Cut a text into pieces of at most ``limit`` characters: between words, else behind white space, else anywhere."""
+    start = 0
+    while len(text) - start > limit:
+        window = (text, start, start + limit)
+        found = _BETWEEN_WORDS.match(*window) or _BEHIND_SPACE.match(*window)
+        stop = found.end() if found else start + limit
+        yield text[start:stop]
+        start = stop
+    yield text[start:]
+
+
+class PieceTokenizer:
+    """Encodes the pieces of a document so that together they are the tokens of the whole."""
+
+    def __init__(self, tokenizer: BaseTokenizer, piece_chars: int = PIECE_CHARS) -> None:
+        self._tokenizer = tokenizer
+        self._piece_chars = piece_chars
+        self._frame: tuple[int, int] | None = None
+
+    def encode(self, text: str, first: int = 0) -> Iterator[tuple[int, list[int]]]:
+        """Yield number and tokens of each piece that has any, from piece ``first`` on.
+
+        The document's begin token is part of its first piece, the end token of its last.
+        """
+        read = 0
+        for number, piece in enumerate(cut(text, self._piece_chars)):
+            read += len(piece)
+            if number < first:
+                continue
+            tokens: list[int] = self._tokenizer.encode(piece, add_bos=True, add_eos=True)
+            if number > 0:
+                tokens = tokens[self._added()[0] :]
+            if read < len(text):
+                tokens = tokens[: len(tokens) - self._added()[1]]
+            if tokens:
+                yield number, tokens
+
+    def _added(self) -> tuple[int, int]:
+        """How many tokens the tokenizer puts before and behind any text: some do so even when not asked to."""
+        if self._frame is None:
+            alone, around = (self._tokenizer.encode(text, add_bos=True, add_eos=True) for text in ("", "a"))
+            before = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(alone, around, strict=False)))
+            self._frame = before, len(alone) - before
+        return self._frame
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +161,7 @@ class ShardStream:
             positions += range(first, first + stop - self._at)
             self._at = stop
             last = run
-        monitor.current().reading("")
+        read_monitor.current().reading("")
         if not inputs:
             return None
         self._position = replace(last.position(stop), samples=self._position.samples + 1)
@@ -147,7 +207,7 @@ class ShardStream:
             behind, found = 0, True
         if not found and (piece or offset):
             # To skip the record would hide that the data is another one.
-            monitor.current().reading("")
+            read_monitor.current().reading("")
             raise _changed(replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter")
 
     def _runs_of(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
@@ -158,7 +218,7 @@ class ShardStream:
                 yield _Run([*held[1], tokens[0]], document.at, held[0], number, opens)
                 opens = False
                 # A sample may have ended in between.
-                monitor.current().reading(document.name)
+                read_monitor.current().reading(document.name)
             held = number, tokens
         if held is not None:
             yield _Run(held[1], document.at, held[0], None, opens)

@@ -12,11 +12,11 @@ import datasets
 import numpy as np
 import pyarrow as pa
 
-from elastic_train.replica.data import monitor
-from elastic_train.replica.data.files import TEXT_COLUMN
+from elastic_train.replica.data import read_monitor
 from elastic_train.replica.data.hub import FIRST_PAUSE_S, patiently, reason_of
 from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.sources import DataError
+from elastic_train.replica.data.text_files import TEXT_COLUMN
 
 logger = logging.getLogger(__name__)
 
@@ -221,7 +221,7 @@ class Documents:
             name = f"{self._files[record['file']]}, record {record['record']}"
         else:
             name = f"{self._name}{place}, record {row + 1}"
-        reports = monitor.current()
+        reports = read_monitor.current()
         if name in reports.skipped:
             reports.passed_over(name)
             return Document(at, name, None)

@@ -2,17 +2,21 @@
 
 torchtitan has no TOML any more and renamed part of what its files said; what it no longer has, ``config`` has
 refused before anything gets here.
+
+Checks a pipeline schedule that the config takes from a file, before a model is built for it.
 """
 
 from __future__ import annotations
 
+from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+
+import csv
 import dataclasses
 import logging
 from pathlib import Path
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
-
+from torch.distributed.pipelining.schedules import _Action, _validate_schedule
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
@@ -23,17 +27,37 @@ from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ActivationCheckpointConfig, ConfigError, OptimizerConfig, RunConfig
-from elastic_train.config.parallelism_checks import lacking
-from elastic_train.config.pipeline import schedule_name, stages
+from elastic_train.config.parallelism import lacking, microbatches, schedule_name, stage_count, stages
 from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.data.loader_config import held_out_loader, training_loader
+from elastic_train.replica.data.loader import held_out_loader, training_loader
 from elastic_train.replica.data.preparation import ensure_tokenizer
 from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.titan.flavors import model_spec
-from elastic_train.replica.titan.schedule_file import check_schedule_file
+from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.titan.step_metrics import StepMetrics
 
 logger = logging.getLogger(__name__)
+
+
+def check_schedule_file(config: RunConfig) -> None:
+    """
+    Raises:
+        ConfigError: the file cannot be read, or has no schedule for this pipeline.
+    """
+    path = Path(config.parallelism.pipeline_parallel_schedule_csv)
+    ranks, stages, count = config.parallelism.pipeline_parallel_degree, stage_count(config), microbatches(config)
+    try:
+        with path.open(newline="") as file:
+            actions = {rank: [_Action.from_str(cell) for cell in row] for rank, row in enumerate(csv.reader(file))}
+        places = _validate_schedule(actions, ranks, stages, count)
+        strays = [stage for stage, rank in places.items() if rank != stage % ranks]
+        if strays:
+            raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
+    except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        raise ConfigError(
+            f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '
+            f"{stages} stages on {ranks} ranks ({reason})"
+        ) from error
 
 
 def translate(

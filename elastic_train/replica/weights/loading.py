@@ -18,8 +18,14 @@ from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
 from elastic_train.config import ConfigError
 from elastic_train.peer_ckpt.shards import local
-from elastic_train.replica.durable.content import OUTER_ANCHOR, fill, holds, what_failed
-from elastic_train.replica.durable.outer import like_parameters, named_parameters
+from elastic_train.replica.checkpoint.content import (
+    OUTER_ANCHOR,
+    fill,
+    holds,
+    like_parameters,
+    named_parameters,
+    what_failed,
+)
 
 
 @torch.no_grad()

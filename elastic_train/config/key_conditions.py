@@ -1,0 +1,330 @@
+"""When each key of the config is in force, and which values are honoured then: one table for the check, for the notes
+at the start of a run, for the flags' help and for the documentation.
+
+A key without a row is always in force, with every value that its type has.
+
+Conditions on a whole config, such as ``checkpoint.enable = true``, that decide whether another key is in force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from types import MappingProxyType
+from typing import Any
+
+from elastic_train.config.keys import Problem, changed, keys, said_of, value_of, value_text
+from elastic_train.config.schema import RunConfig
+
+ANY = object()
+"""Every value that the key's type has."""
+
+
+@dataclass(frozen=True)
+class Condition:
+    """Something that holds for a config on a device, or does not."""
+
+    text: str
+    """What to set so that it holds, as in ``faults.every_s above 0``; empty: nothing does."""
+    keys: tuple[str, ...]
+    """The keys that it reads."""
+    holds: Callable[[RunConfig, bool], bool]
+    """Takes the config, and whether the run trains on a CPU."""
+
+    def __and__(self, other: Condition) -> Condition:
+        return Condition(
+            f"{self.text} and {other.text}",
+            (*self.keys, *other.keys),
+            lambda config, on_cpu: self.holds(config, on_cpu) and other.holds(config, on_cpu),
+        )
+
+    def __or__(self, other: Condition) -> Condition:
+        return Condition(
+            f"{self.text} or {other.text}",
+            (*self.keys, *other.keys),
+            lambda config, on_cpu: self.holds(config, on_cpu) or other.holds(config, on_cpu),
+        )
+
+
+ALWAYS = Condition("", (), lambda config, on_cpu: True)
+NEVER = Condition("", (), lambda config, on_cpu: False)
+ACCELERATOR = Condition("an accelerator", (), lambda config, on_cpu: not on_cpu)
+
+
+def equals(key: str, *values: Any) -> Condition:
+    """The key has one of the values."""
+    *others, last = map(value_text, values)
+    either = f"{', '.join(others)} or {last}" if others else last
+    return Condition(f"{key} = {either}", (key,), lambda config, on_cpu: value_of(config, key) in values)
+
+
+def above(key: str, bound: int) -> Condition:
+    """The key has a number above the bound."""
+    return Condition(f"{key} above {bound}", (key,), lambda config, on_cpu: value_of(config, key) > bound)
+
+
+def given(key: str) -> Condition:
+    """The key, which has no default, is set."""
+    return Condition(key, (key,), lambda config, on_cpu: value_of(config, key) is not None)
+
+
+@dataclass(frozen=True, kw_only=True)
+class KeyRule:
+    """What is to be known about a key that has no effect in some runs, or about all keys of a section."""
+
+    when: Condition = ALWAYS
+    """When the key is in force. A key whose row does not say so takes it from its section."""
+    off: Any = ANY
+    """The only value that is honoured while the key is in force."""
+    why: str = ""
+    """Why other values are not honoured, or why the key is never in force."""
+    anyway: Any = ANY
+    """The value that holds while the key is not in force: to set it needs no note."""
+    is_error: bool = False
+    """Whether a run is refused, and not only told, if the key is set and not in force."""
+
+
+_SAVES = equals("checkpoint.enable", True)
+_EVALUATES = equals("validation.enable", True)
+_PROFILES = equals("profiling.enable_profiling", True)
+_RECORDS_MEMORY = equals("profiling.enable_memory_snapshot", True) & ACCELERATOR
+_COMPILES = equals("compile.enable", True)
+_PIPELINE = above("parallelism.pipeline_parallel_degree", 1)
+_RECOMPUTES = partial(equals, "activation_checkpoint.mode")
+_OWN_LIGHTHOUSE = equals("lighthouse.address", "")
+_ELASTIC = equals("diloco.engine", "elastic")
+_TORCHFT = equals("diloco.engine", "torchft")
+_RANDOM_FAULTS = above("faults.every_s", 0)
+_SCHEDULER = partial(equals, "scheduler.kind")
+_BATCH_SYSTEMS = ("slurm", "kubernetes", "skypilot")
+
+_IN_PROCESS = "data is read in the trainer's own process, which keeps its position exact"
+_NO_LOADING = "a run starts from new parameters, from checkpoint.initial_load_path or, with --resume, from a snapshot"
+_NO_EXPERTS = "Llama 3 has no experts"
+_GONE = "torchtitan no longer has it"
+_NO_PYTHON_CONFIGS = "torchtitan's Python configs do not exist here"
+
+TABLE: Mapping[str, KeyRule] = MappingProxyType(
+    {
+        "job.config_file": KeyRule(off=None, why="name the file on the command line"),
+        "job.custom_config_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
+        "profiling.save_traces_folder": KeyRule(when=_PROFILES),
+        "profiling.profile_freq": KeyRule(when=_PROFILES | _RECORDS_MEMORY),
+        "profiling.profiler_active": KeyRule(when=_PROFILES),
+        "profiling.profiler_warmup": KeyRule(when=_PROFILES),
+        "profiling.enable_memory_snapshot": KeyRule(when=ACCELERATOR),
+        "profiling.save_memory_snapshot_folder": KeyRule(when=_RECORDS_MEMORY),
+        "metrics.save_tb_folder": KeyRule(when=equals("metrics.enable_tensorboard", True)),
+        "metrics.save_for_all_ranks": KeyRule(
+            when=equals("metrics.enable_tensorboard", True) | equals("metrics.enable_wandb", True)
+        ),
+        "model.converters": KeyRule(off=(), why="low-precision training such as float8 is not available"),
+        "model.print_after_conversion": KeyRule(off=False, why="no converter runs"),
+        "optimizer.early_step_in_backward": KeyRule(off=False, why=_GONE),
+        "training.enable_cpu_offload": KeyRule(when=ACCELERATOR),
+        "training.mixed_precision_param": KeyRule(when=ACCELERATOR, anyway="float32"),
+        "training.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
+        "training.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
+        "training.dataloader.pin_memory": KeyRule(when=ACCELERATOR),
+        "training.dataloader.prefetch_factor": KeyRule(off=None, why=_IN_PROCESS),
+        "parallelism.disable_loss_parallel": KeyRule(off=False, why=_GONE),
+        "parallelism.enable_async_tensor_parallel": KeyRule(when=above("parallelism.tensor_parallel_degree", 1)),
+        "parallelism.module_fqns_per_model_part": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_first_stage_less_layers": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_last_stage_less_layers": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_layers_per_stage": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_schedule": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_schedule_csv": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_microbatch_size": KeyRule(when=_PIPELINE),
+        "parallelism.pipeline_parallel_expert_parallel_overlap": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "parallelism.context_parallel_load_balancer": KeyRule(when=above("parallelism.context_parallel_degree", 1)),
+        "parallelism.context_parallel_rotate_method": KeyRule(off="allgather", why="torchtitan no longer has another"),
+        "parallelism.expert_parallel_degree": KeyRule(off=1, why=_NO_EXPERTS),
+        "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "checkpoint.enable_ft_dataloader_checkpoints": KeyRule(
+            when=_SAVES, off=True, why="the positions in the data are always part of the state"
+        ),
+        "checkpoint.interval": KeyRule(when=_SAVES),
+        "checkpoint.initial_load_model_only": KeyRule(when=given("checkpoint.initial_load_path")),
+        "checkpoint.initial_load_in_hf_quantized": KeyRule(
+            when=equals("checkpoint.initial_load_in_hf", True),
+            off=False,
+            why="torchtitan reads no quantized weights of Llama 3",
+        ),
+        "checkpoint.export_dtype": KeyRule(when=equals("checkpoint.last_save_model_only", True)),
+        "checkpoint.async_mode": KeyRule(when=NEVER, why="snapshots are always written beside the training"),
+        "checkpoint.load_step": KeyRule(when=_SAVES, off=-1, why=_NO_LOADING),
+        "checkpoint.exclude_from_loading": KeyRule(when=_SAVES, off=(), why=_NO_LOADING),
+        "checkpoint.load_only": KeyRule(when=_SAVES, off=False, why=_NO_LOADING),
+        "checkpoint.create_seed_checkpoint": KeyRule(
+            when=_SAVES, off=False, why="a run always trains, and debug.seed gives its first parameters"
+        ),
+        "checkpoint.enable_first_step_checkpoint": KeyRule(
+            when=_SAVES, off=False, why="snapshots are taken every checkpoint.interval steps"
+        ),
+        "activation_checkpoint.selective_ac_option": KeyRule(when=_RECOMPUTES("selective")),
+        "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": KeyRule(when=_RECOMPUTES("selective")),
+        "activation_checkpoint.early_stop": KeyRule(off=False, why=_GONE),
+        "activation_checkpoint.memory_budget": KeyRule(when=_RECOMPUTES("memory_budget")),
+        "activation_checkpoint.visualize_memory_budget_pareto": KeyRule(when=_RECOMPUTES("memory_budget")),
+        "activation_checkpoint.preserve_rng_state": KeyRule(when=_RECOMPUTES("selective", "full")),
+        "activation_checkpoint.determinism_check": KeyRule(when=_RECOMPUTES("selective", "full")),
+        "activation_checkpoint.debug": KeyRule(when=_RECOMPUTES("selective", "full")),
+        "compile.components": KeyRule(when=_COMPILES),
+        "compile.backend": KeyRule(when=_COMPILES),
+        "quantize": KeyRule(when=NEVER, why="model.converters names no converter"),
+        "comm.trace_buf_size": KeyRule(when=ACCELERATOR, anyway=0),
+        "comm.save_traces_folder": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
+        "comm.save_traces_file_prefix": KeyRule(when=above("comm.trace_buf_size", 0) & ACCELERATOR),
+        "comm.mode": KeyRule(off="default", why="replicas need real communication"),
+        "memory_estimation.enable": KeyRule(off=False, why=_GONE),
+        "memory_estimation.disable_fake_mode": KeyRule(when=NEVER, why=_GONE),
+        "fault_tolerance": KeyRule(when=equals("fault_tolerance.enable", True)),
+        "fault_tolerance.replica_id": KeyRule(when=NEVER, why="the orchestrator numbers the replicas"),
+        "fault_tolerance.semi_sync_method": KeyRule(off="diloco", why="replicas come together by DiLoCo alone"),
+        "fault_tolerance.module_fqns_per_model_fragment": KeyRule(off=(), why="the model is split by diloco.fragments"),
+        "experimental.custom_import": KeyRule(off="", why="only elastic_train's own models are trained"),
+        "experimental.custom_args_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
+        "validation": KeyRule(when=_EVALUATES),
+        "validation.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
+        "validation.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
+        "validation.dataloader.virtual_shards": KeyRule(
+            when=NEVER, why="held-out data is cut into one part for each rank that reads it"
+        ),
+        "validation.dataloader.pin_memory": KeyRule(when=_EVALUATES & ACCELERATOR),
+        "validation.dataloader.prefetch_factor": KeyRule(off=None, why=_IN_PROCESS),
+        "validation.dataloader.log_samples": KeyRule(
+            off=False, why="an evaluation reads the same data again and again, on purpose"
+        ),
+        "debug.deterministic_warn_only": KeyRule(when=equals("debug.deterministic", True)),
+        "debug.moe_force_load_balance": KeyRule(off=False, why=_NO_EXPERTS),
+        "lighthouse.port": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
+        "diloco.bucket_mb": KeyRule(when=_ELASTIC),
+        "diloco.anchor_device": KeyRule(when=ACCELERATOR),
+        "diloco.quorum_retries": KeyRule(when=_TORCHFT),
+        "peer_ckpt.idle_timeout_s": KeyRule(when=_ELASTIC),
+        "peer_ckpt.donors": KeyRule(when=_ELASTIC),
+        "peer_ckpt.streams": KeyRule(when=_ELASTIC),
+        "peer_ckpt.snapshots": KeyRule(when=_ELASTIC),
+        "peer_ckpt.shared_memory": KeyRule(when=_ELASTIC),
+        "peer_ckpt.http_chunks": KeyRule(when=_TORCHFT),
+        "recovery.restores": KeyRule(when=_ELASTIC),
+        "recovery.standbys": KeyRule(when=equals("recovery.standby", True)),
+        "recovery.evaluate_hang_timeout_s": KeyRule(when=_EVALUATES),
+        "recovery.host_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
+        "recovery.isolation_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
+        "faults.kinds": KeyRule(when=_RANDOM_FAULTS),
+        "faults.seed": KeyRule(when=_RANDOM_FAULTS),
+        "scheduler.hosts": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
+        "scheduler.replicas_per_host": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
+        "scheduler.ssh_command": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
+        "scheduler.python": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
+        "scheduler.start_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
+        "scheduler.cool_down_s": KeyRule(when=_SCHEDULER("ssh", "slurm", "kubernetes"), is_error=True),
+        "scheduler.port": KeyRule(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),
+        "scheduler.poll_s": KeyRule(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),
+        "scheduler.slurm": KeyRule(when=_SCHEDULER("slurm"), is_error=True),
+        "scheduler.kubernetes": KeyRule(when=_SCHEDULER("kubernetes"), is_error=True),
+        "scheduler.skypilot": KeyRule(when=_SCHEDULER("skypilot"), is_error=True),
+        "dashboard.host": KeyRule(when=equals("dashboard.enable", True)),
+        "dashboard.port": KeyRule(when=equals("dashboard.enable", True)),
+    }
+)
+
+UNSUPPORTED: Mapping[str, KeyRule] = MappingProxyType({key: row for key, row in TABLE.items() if row.off is not ANY})
+"""The keys of which only one value is honoured."""
+
+
+def condition(key: str) -> Condition:
+    """Return when a key is in force, by its own row or by that of the innermost section around it that has one."""
+    name = key
+    while name:
+        when = TABLE[name].when if name in TABLE else ALWAYS
+        if when is not ALWAYS:
+            return ALWAYS if key in when.keys else when
+        name = name.rpartition(".")[0]
+    return ALWAYS
+
+
+def unsupported(config: RunConfig) -> Iterator[Problem]:
+    """Yield what the config sets to a value that cannot be honoured."""
+    for key, row in UNSUPPORTED.items():
+        value, when = value_of(config, key), condition(key)
+        if value == row.off or not when.holds(config, False):
+            continue
+        blamed = (key, *when.keys)
+        if value is None:
+            yield Problem(blamed, f"{key} is not set: {row.why}; set it to {value_text(row.off)}")
+        else:
+            remedy = "leave it out" if row.off is None else f"leave it at {value_text(row.off)}"
+            yield Problem(blamed, f"{said_of(config, key)} is not supported: {row.why}; {remedy}")
+
+
+def misplaced(config: RunConfig) -> Iterator[Problem]:
+    """Yield what the config sets although it belongs to another choice, such as another scheduler's keys."""
+    for key in changed(config):
+        when = condition(key)
+        if _row(key).is_error and not when.holds(config, False):
+            others = " and ".join(said_of(config, other) for other in when.keys)
+            yield Problem((key, *when.keys), f"{said_of(config, key)} has no meaning with {others}: set {when.text}")
+
+
+def notes(config: RunConfig) -> Iterator[str]:
+    """Yield what to tell about keys that are set and have no effect, or another one than a torchtitan file means."""
+    if idle := _idle(config, on_cpu=False):
+        # Neighbours that lack the same are listed together.
+        groups = [f"{', '.join(group)} ({why})" for why, group in groupby(idle, idle.__getitem__)]
+        yield f"set, but not in force: {'; '.join(groups)}"
+    option = config.activation_checkpoint.selective_ac_option
+    if config.activation_checkpoint.mode == "selective" and option != "op":
+        yield (
+            f"activation_checkpoint.selective_ac_option = {value_text(option)}: "
+            'torchtitan no longer counts layers, so "op" holds; results are the same, memory differs'
+        )
+
+
+def notes_on_cpu(config: RunConfig) -> Iterator[str]:
+    """Yield what ``notes`` does not tell because only a run on a CPU passes over it."""
+    everywhere = _idle(config, on_cpu=False)
+    if idle := [key for key in _idle(config, on_cpu=True) if key not in everywhere]:
+        yield f"set, but not in force on a CPU: {', '.join(idle)}"
+
+
+def remark(name: str) -> str:
+    """Return the sentence for the documentation of a key or a section; empty: its section says all, or it is always in
+    force."""
+    row, when = TABLE.get(name) if name in keys() else _row(name), condition(name)
+    if row is None or row == KeyRule():
+        return ""
+    if row.off is not ANY:
+        off = "unset" if row.off is None else value_text(row.off)
+        return f"Must stay {off}{f' while {when.text}' if when.text else ''}: {row.why}."
+    return f"Never in force: {row.why}." if when is NEVER else f"Only with {when.text}."
+
+
+def _row(key: str) -> KeyRule:
+    """The row from which a key has its condition."""
+    while key not in TABLE:
+        key = key.rpartition(".")[0]
+        if not key:
+            return KeyRule()
+    return TABLE[key]
+
+
+def _idle(config: RunConfig, *, on_cpu: bool) -> dict[str, str]:
+    """Keys that are set to something else than their default and have no effect, with the reason."""
+    idle = {}
+    for key, value in changed(config).items():
+        row, when = _row(key), condition(key)
+        if when.holds(config, on_cpu) or value == row.anyway:
+            continue
+        is_unsupported = when is NEVER or (row.off is not ANY and value != row.off)
+        idle[key] = row.why if is_unsupported else f"only with {when.text}"
+    return idle

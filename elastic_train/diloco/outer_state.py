@@ -1,0 +1,310 @@
+"""One fragment's outer state on one rank: anchor and momentum, flat, each twice.
+
+The committed pair is what all replicas agreed on; the candidate pair is where the next outer step is computed. A
+commit swaps them, so nothing that was agreed on is touched before the agreement, and nothing is ever allocated
+again. Sizes are those of this rank's shards.
+
+The outer optimizer: SGD with (Nesterov) momentum on the anchor, from the averaged pseudo-gradient.
+
+Its own few lines instead of ``torch.optim.SGD``, because a sync needs the step as a function: what it computes is
+only a candidate until all members agree, and anchor and momentum must be untouched if they do not.
+
+How a model is split into fragments that sync in turn (Streaming DiLoCo, arXiv 2501.18512, section 3.1).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+
+import torch
+from torch import nn
+
+from elastic_train.peer_ckpt.client import Allocate
+from elastic_train.peer_ckpt.shards import BlockHash, StateMismatch, combine, device_blocks, host_blocks, local
+
+_LR_STEP = 0.2
+"""Distance of the outer learning rates that arXiv 2503.09799 compared."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class OuterState:
+    """Flat float32 tensors of one size."""
+
+    anchor: torch.Tensor
+    momentum: torch.Tensor
+    hash_blocks: BlockHash = host_blocks
+    """The one that suits the device on which the run keeps its anchors."""
+
+    def hash(self) -> int:
+        """Signed 64-bit hash of both."""
+        return combine(self.hashes(slice(None)))
+
+    def hashes(self, span: slice) -> list[int]:
+        """Return the part of the hash that a range contributes. The range begins at a block."""
+        pairs = zip(self.hash_blocks(self.anchor[span]), self.hash_blocks(self.momentum[span]), strict=True)
+        return [value for pair in pairs for value in pair]
+
+
+class FlatFragment:
+    """The parameters of one fragment, as a flat range of numbers, and their outer state."""
+
+    def __init__(
+        self,
+        module: nn.Module,
+        *,
+        device: torch.device,
+        pin_memory: bool,
+        allocate: Allocate | None = None,
+        blank: bool = False,
+    ) -> None:
+        """
+        Args:
+            device: where anchor and momentum live.
+            pin_memory: page-lock them, if they live on the host of an accelerator.
+            allocate: gives them their memory, if they live on the host; None: it is ordinary memory.
+            blank: write nothing into that memory, where a joiner may find the state of its last incarnation.
+        """
+        named = list(module.named_parameters())
+        self._views = [local(parameter.detach()) for _, parameter in named]
+        self.layout = tuple(
+            (name, tuple(view.shape), str(view.dtype)) for (name, _), view in zip(named, self._views, strict=True)
+        )
+        """Names, local shapes and types, in order: the same on the same rank of every replica."""
+        self._starts = [0, *accumulate(view.numel() for view in self._views)]
+        self.numel = self._starts.pop()
+        self.parameter_device = self._views[0].device if self._views else device
+        self.pin_memory = pin_memory
+        self._device = device
+        self._allocate = allocate if device.type == "cpu" else None
+        self.committed = self.new_state()
+        self.candidate = self.new_state()
+        if not blank:
+            self.read_parameters(self.committed.anchor)
+            self.committed.momentum.zero_()
+
+    def new_state(self) -> OuterState:
+        """Return memory for an outer state of this fragment, with any content."""
+        on_host = self._device.type == "cpu"
+
+        def flat() -> torch.Tensor:
+            if self._allocate is not None:
+                return self._allocate((self.numel,), torch.float32)
+            pin = self.pin_memory and on_host
+            return torch.zeros(self.numel, dtype=torch.float32, device=self._device, pin_memory=pin)
+
+        return OuterState(anchor=flat(), momentum=flat(), hash_blocks=host_blocks if on_host else device_blocks)
+
+    @torch.no_grad()
+    def read_parameters(self, out: torch.Tensor, start: int = 0) -> None:
+        """Copy the parameters of the flat range that begins at ``start`` into ``out``, float32 ``[n]``."""
+        for view, at, piece in self._pieces(start, start + out.numel()):
+            out[at : at + piece.stop - piece.start].copy_(view[piece])
+
+    @torch.no_grad()
+    def pseudo_gradient(self, out: torch.Tensor, start: int = 0) -> None:
+        """Anchor minus parameters, for the range that begins at ``start``, into ``out``, float32 ``[n]``."""
+        for view, at, piece in self._pieces(start, start + out.numel()):
+            part, parameters = out[at : at + piece.stop - piece.start], view[piece]
+            anchor = self.committed.anchor[start + at : start + at + part.numel()]
+            # An operand of another device or type passes through ``out``, so that it needs no memory of its own.
+            if anchor.device == part.device:
+                is_alike = (parameters.device, parameters.dtype) == (part.device, part.dtype)
+                torch.sub(anchor, parameters if is_alike else part.copy_(parameters), out=part)
+            elif parameters.device == part.device:
+                part.copy_(anchor).sub_(parameters)
+            else:
+                part.copy_(anchor - parameters)
+
+    @torch.no_grad()
+    def is_finite(self) -> bool:
+        """Whether no parameter is NaN or infinite; nor their sum, which only parameters far out of range can be."""
+        if not self._views:
+            return True
+        sums = torch.stack([view.sum(dtype=torch.float32).to(self._views[0].device) for view in self._views])
+        return bool(torch.isfinite(sums).all())
+
+    @torch.no_grad()
+    def write_parameters(self, keep: float = 0.0) -> None:
+        """Set the parameters to the anchor, keeping the share ``keep`` of what they were (0 to 1)."""
+        for view, at, piece in self._pieces(0, self.numel):
+            anchor = self.committed.anchor[at : at + piece.stop - piece.start]
+            if keep:
+                view[piece].lerp_(anchor.to(view.device, view.dtype), 1 - keep)
+            else:
+                view[piece].copy_(anchor)
+
+    def stage(self, anchor: torch.Tensor, momentum: torch.Tensor) -> None:
+        """Make a peer's outer state the candidate. What was received there is not copied.
+
+        Raises:
+            StateMismatch: another size.
+        """
+        if anchor.shape != (self.numel,) or momentum.shape != (self.numel,):
+            raise StateMismatch(f"a fragment of {self.numel} numbers cannot take {tuple(anchor.shape)}")
+        for target, source in ((self.candidate.anchor, anchor), (self.candidate.momentum, momentum)):
+            if target.data_ptr() != source.data_ptr():
+                target.copy_(source)
+
+    @torch.no_grad()
+    def adopt(self, *, carry: bool) -> None:
+        """Take over what was staged. ``carry`` keeps what this rank has learned since its own anchor."""
+        if carry:
+            for view, at, piece in self._pieces(0, self.numel):
+                span = slice(at, at + piece.stop - piece.start)
+                moved = self.candidate.anchor[span] - self.committed.anchor[span]
+                view[piece].add_(moved.to(view.device, view.dtype))
+        self.swap()
+        if not carry:
+            self.write_parameters()
+
+    def swap(self) -> None:
+        """The candidate is what all agreed on."""
+        self.committed, self.candidate = self.candidate, self.committed
+
+    def _pieces(self, start: int, stop: int) -> list[tuple[torch.Tensor, int, slice]]:
+        """The flattened parameters that the range touches: the tensor, where in the range it begins, and its part."""
+        pieces: list[tuple[torch.Tensor, int, slice]] = []
+        index = max(bisect_right(self._starts, start) - 1, 0)
+        while index < len(self._views) and self._starts[index] < stop:
+            begin, view = self._starts[index], self._views[index]
+            piece = slice(max(start - begin, 0), min(stop - begin, view.numel()))
+            if piece.stop > piece.start:
+                pieces.append((view.view(-1), begin + piece.start - start, piece))
+            index += 1
+        return pieces
+
+
+def flatten(
+    fragments: Sequence[nn.Module],
+    *,
+    device: torch.device,
+    pin_memory: bool,
+    allocate: Allocate | None = None,
+    blank: bool = False,
+) -> list[FlatFragment]:
+    """The fragments in the order in which they sync; arguments as for each of them."""
+    return [
+        FlatFragment(fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank)
+        for fragment in fragments
+    ]
+
+
+@dataclass(frozen=True, kw_only=True)
+class OuterOptimizer:
+    """The same numbers, step by step, as ``torch.optim.SGD`` gives with the averaged pseudo-gradient as gradient."""
+
+    lr: float
+    momentum: float
+    nesterov: bool
+    weight_decay: float
+
+    @torch.no_grad()
+    def step(
+        self,
+        d: torch.Tensor,
+        anchor: torch.Tensor,
+        momentum: torch.Tensor,
+        *,
+        anchor_out: torch.Tensor,
+        momentum_out: torch.Tensor,
+    ) -> None:
+        """Compute the candidate for the next outer step; nothing of the tensors' size is allocated.
+
+        With g = d + weight_decay * anchor and mu the momentum factor: m' = mu m + g, and anchor' = anchor - lr * x,
+        where x is g + mu m' with Nesterov (as Sutskever and torch write it) and m' without.
+
+        Args:
+            d: the averaged pseudo-gradient (anchor minus parameters). Overwritten.
+            anchor: only read.
+            momentum: only read; zeros before the first step.
+            anchor_out: receives anchor'. It may be ``d``, and shares no memory with the others.
+            momentum_out: receives m'. Shares no memory with the others.
+
+        All are flat float32 tensors of one size, on one device.
+        """
+        if self.weight_decay:
+            d.add_(anchor, alpha=self.weight_decay)
+        torch.mul(momentum, self.momentum, out=momentum_out)
+        momentum_out.add_(d)
+        direction = d.add_(momentum_out, alpha=self.momentum) if self.nesterov else momentum_out
+        torch.add(anchor, direction, alpha=-self.lr, out=anchor_out)
+
+
+def outer_lr_hint(outer_lr: float, replicas: int) -> str | None:
+    """A hint, in one sentence, if experience speaks for another outer learning rate; None if it does not.
+
+    By arXiv 2503.09799 (DiLoCo scaling laws) the best one depends on the number of replicas and not on the size of
+    the model. What lies within half a step of the grid that was searched there is as good as the best.
+    """
+    if replicas <= 1:
+        low, high = 0.4, 0.4
+    elif replicas <= 4:
+        low, high = 0.6, 0.6
+    elif replicas < 8:
+        low, high = 0.6, 0.8
+    else:
+        low, high = 0.8, 0.8
+    slack = _LR_STEP / 2 + 1e-9
+    if low - slack <= outer_lr <= high + slack:
+        return None
+    best = f"{low:g}" if low == high else f"{low:g} to {high:g}"
+    count = "1 replica" if replicas <= 1 else f"{replicas} replicas"
+    return f"diloco.outer_lr = {outer_lr:g}, but with {count} {best} trained best in arXiv 2503.09799"
+
+
+def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
+    """Split the model's layers into ``fragments`` strided groups, and spread what is around them by size.
+
+    Fragment ``f`` holds layers f, f + n, f + 2n, ... Everything else (embedding, norm, output), the largest first,
+    goes to the fragment that is the smallest so far, the first of equals. A module that shares parameters with one
+    already placed goes with it. So every parameter is in exactly one fragment, and depends on shapes alone: the same
+    on every replica. One fragment is the whole model.
+
+    Raises:
+        ValueError: more fragments than layers, or parameters shared by modules that are in different fragments.
+    """
+    if fragments == 1:
+        return [nn.ModuleList(model_parts)]
+    layers = [layer for part in model_parts for layer in part.layers.values()]  # type: ignore[operator]
+    if fragments > len(layers):
+        raise ValueError(f"diloco.fragments = {fragments}, but the model has {len(layers)} layers")
+    around: list[nn.Module] = []
+    for part in model_parts:
+        around += [child for name, child in part.named_children() if name != "layers"]
+        # Parameters of the model itself: left out, they would never be averaged.
+        around += [nn.ParameterList([parameter]) for parameter in part.parameters(recurse=False)]
+    around.sort(key=lambda module: sum(p.numel() for p in module.parameters()), reverse=True)
+    groups = _Groups(fragments)
+    for number, layer in enumerate(layers):
+        groups.add(layer, number % fragments)
+    for module in around:
+        groups.add(module)
+    return [nn.ModuleList(group) for group in groups.modules]
+
+
+class _Groups:
+    """Fragments in the making."""
+
+    def __init__(self, fragments: int) -> None:
+        self.modules: list[list[nn.Module]] = [[] for _ in range(fragments)]
+        self._numel = [0] * fragments
+        self._fragment: dict[int, int] = {}
+        """Of each parameter placed, by its id."""
+
+    def add(self, module: nn.Module, wanted: int | None = None) -> None:
+        """Place a module in the fragment wanted, where its shared parameters are, or in the smallest."""
+        parameters = list(module.parameters())
+        fresh = [p for p in parameters if id(p) not in self._fragment]
+        allowed = {self._fragment[id(p)] for p in parameters if id(p) in self._fragment}
+        allowed |= {wanted} if wanted is not None else set()
+        if len(allowed) > 1:
+            raise ValueError(f"diloco.fragments: {type(module).__name__} shares parameters with another fragment")
+        if not fresh:
+            return
+        target = allowed.pop() if allowed else self._numel.index(min(self._numel))
+        self.modules[target].append(module)
+        self._numel[target] += sum(p.numel() for p in fresh)
+        self._fragment.update({id(p): target for p in fresh})

@@ -1,0 +1,102 @@
+"""One of the runs that a report is about, read from its folder."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Self
+
+from elastic_train.clock import Clock
+from elastic_train.config import EnvironmentProblem
+from elastic_train.observe import messages
+from elastic_train.observe.history import RunHistory
+from elastic_train.observe.report.figures import Figures, figures_of
+from elastic_train.observe.status import Controller, find_run, lasts_until, read_controller, whether_alive
+from elastic_train.run_state import RunState
+
+
+@dataclass(frozen=True, kw_only=True)
+class Run:
+    """A run with its way through time, its figures, and how the report calls it."""
+
+    folder: Path
+    name: str
+    ink: str
+    history: RunHistory
+    figures: Figures
+    settings: dict[str, Any]
+    """Its config.toml, by section; empty if it cannot be read."""
+    standing: str
+    """How it stands or ended, in a sentence or two."""
+    now: float | None
+    """The present time if it still goes on."""
+
+    @classmethod
+    def read(cls, path: Path, clock: Clock) -> Self:
+        """The run in the folder `path`. Raises EnvironmentProblem where there is none or nothing has happened yet."""
+        folder = find_run(path)
+        history = RunHistory.of(folder)
+        if history.fold.started_t is None:
+            raise EnvironmentProblem(f"{folder}: the log is still empty; try again in a moment")
+        controller = read_controller(folder)
+        now = lasts_until(history.fold, controller, clock)
+        return cls(
+            folder=folder,
+            name=folder.name,
+            ink="run",
+            history=history,
+            figures=figures_of(history, now),
+            settings=_settings(folder),
+            standing=_standing(history.fold, controller, now),
+            now=now,
+        )
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether nothing failed in it and nothing was made to."""
+        return not self.history.fold.recoveries and not self.history.fold.faults
+
+    @property
+    def start(self) -> float:
+        """Unix seconds of its first event."""
+        return self.history.fold.started_t or 0.0
+
+    @property
+    def end(self) -> float:
+        """Unix seconds of its end, or of the last that is known of it."""
+        return self.start + self.figures.wall_s
+
+
+def told_apart(runs: Sequence[Run]) -> list[Run]:
+    """The runs with a name and a colour each. The first without failures is the reference of those that had some."""
+    names = [run.name for run in runs]
+    all_calm = all(run.is_calm for run in runs)
+    calm = next((index for index, run in enumerate(runs) if run.is_calm and not all_calm), None)
+    told, others = [], 0
+    for index, run in enumerate(runs):
+        name = run.name if names.count(run.name) == 1 else str(run.folder)
+        if index == calm:
+            told.append(replace(run, name=f"{name}, without failures", ink="reference"))
+        elif index == 0 or (index == 1 and calm == 0):
+            told.append(replace(run, name=name, ink="run"))
+        else:
+            told.append(replace(run, name=name, ink=f"other-{others % 3 + 1}"))
+            others += 1
+    return told
+
+
+def _standing(fold: RunState, controller: Controller | None, now: float | None) -> str:
+    steps = f"{fold.inner_step}{'' if fold.steps is None else f' of {fold.steps}'} inner steps"
+    text = f"{fold.status}, {steps}, {fold.outer_step} outer steps, {messages.seconds(fold.wall_s(now))}"
+    if fold.cause:
+        text += f": {messages.cause(fold.cause)}"
+    return text if fold.ended_t is not None else f"{text}; {whether_alive(controller)}"
+
+
+def _settings(folder: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads((folder / "config.toml").read_text())
+    except (OSError, ValueError):
+        return {}

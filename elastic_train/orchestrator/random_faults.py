@@ -1,0 +1,18 @@
+"""The faults that `[faults]` asks for at random: for one seed the same in a run and in a simulation of it."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+from elastic_train.config import FaultsConfig
+from elastic_train.config.fault_spec import FaultSpec
+
+
+def random_faults(settings: FaultsConfig, *, replicas: int, ranks: int) -> Iterator[tuple[float, FaultSpec]]:
+    """Without an end: the seconds since the fault before, and the fault, which strikes at the replica's next step."""
+    chance = random.Random(settings.seed)
+    while True:
+        after_s = settings.every_s * chance.uniform(0.5, 1.5)
+        replica, rank = chance.randrange(replicas), chance.randrange(ranks)
+        yield after_s, FaultSpec(replica=replica, rank=rank, step=0, kind=chance.choice(settings.kinds))

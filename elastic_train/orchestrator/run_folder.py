@@ -1,0 +1,157 @@
+"""The folder of one run: where everything that it leaves behind lies."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import secrets
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from socket import gethostname
+
+from elastic_train.atomic_file import write_atomically
+from elastic_train.config import EnvironmentProblem, RunConfig, to_toml
+
+_NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
+
+
+@dataclass(frozen=True)
+class RunFolder:
+    """Paths below a run's folder."""
+
+    path: Path
+
+    @property
+    def events(self) -> Path:
+        return self.path / "events.jsonl"
+
+    @property
+    def metrics(self) -> Path:
+        return self.path / "metrics.jsonl"
+
+    @property
+    def controller(self) -> Path:
+        """Pid and control socket of the controller, while it lives."""
+        return self.path / "controller.json"
+
+    @property
+    def controller_log(self) -> Path:
+        return self.path / "logs" / "controller.log"
+
+    @property
+    def lighthouse_log(self) -> Path:
+        return self.path / "logs" / "lighthouse.log"
+
+    @property
+    def fork_server_log(self) -> Path:
+        return self.path / "logs" / "fork_server.log"
+
+    @property
+    def host_logs(self) -> Path:
+        """What hosts print that are not this one."""
+        return self.path / "logs" / "hosts"
+
+    def announce_controller(self, socket: Path) -> None:
+        """Say where the controller of this run can be reached."""
+        told = {"pid": os.getpid(), "host": gethostname(), "socket": str(socket)}
+        write_atomically(self.controller, json.dumps(told).encode())
+
+
+def create(config: RunConfig, name: str, run_dir: Path | None) -> RunFolder:
+    """Make the run's folder, with the resolved config in it, and let ``latest`` beside it point to it.
+
+    Args:
+        name: what the run is called, from the config file's name.
+        run_dir: the folder to use; None makes ``<job.dump_folder>/<time>-<name>``.
+
+    Raises:
+        EnvironmentProblem: the folder cannot be written, or holds a run already.
+    """
+    folder = RunFolder(reserve(config, name, run_dir))
+    try:
+        # Made here and by nobody twice, so that two runs that start in one folder at once do not both get it.
+        folder.events.open("x").close()
+        (folder.path / "segments").mkdir(exist_ok=True)
+        (folder.path / "config.toml").write_text(to_toml(config))
+    except OSError as error:
+        raise _unusable(folder.path, error) from error
+    with contextlib.suppress(OSError):
+        # Beside a folder that somebody named there may be no place for it, which is no reason not to run.
+        _point_latest_to(folder.path)
+    return folder
+
+
+def proposed(config: RunConfig, name: str, run_dir: Path | None) -> Path:
+    """The folder of a run that would begin now."""
+    stem = f"{time.strftime('%Y%m%d-%H%M%S')}-{_NOT_IN_A_NAME.sub('-', name)}"
+    return (run_dir or Path(config.job.dump_folder) / stem).absolute()
+
+
+def reserve(config: RunConfig, name: str, run_dir: Path | None) -> Path:
+    """Make the folder of a run that is to begin, with its ``logs``; as for :func:`create`.
+
+    Raises:
+        EnvironmentProblem: the folder cannot be written, or holds a run already.
+    """
+    path = proposed(config, name, run_dir)
+    try:
+        if run_dir and holds_run(path):
+            raise _is_taken(path)
+        if run_dir is None:
+            path = _make_unused(path)
+        (path / "logs").mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise _unusable(path, error) from error
+    return path
+
+
+def give_back(path: Path) -> None:
+    """Remove the folder that ``reserve`` made, if the run does not begin after all and nothing else is in it."""
+    with contextlib.suppress(OSError):
+        RunFolder(path).fork_server_log.unlink(missing_ok=True)
+        (path / "logs").rmdir()
+        path.rmdir()
+
+
+def holds_run(path: Path) -> bool:
+    """Whether a run has begun in that folder."""
+    return RunFolder(path).events.exists()
+
+
+def _is_taken(path: Path) -> EnvironmentProblem:
+    return EnvironmentProblem(f"{path} holds a run already: choose another --run_dir")
+
+
+def _unusable(path: Path, error: OSError) -> EnvironmentProblem:
+    if isinstance(error, FileExistsError):
+        if error.filename == str(RunFolder(path).events):
+            return _is_taken(path)
+        return EnvironmentProblem(f"cannot make the run folder {path}: {error.filename} is in the way")
+    return EnvironmentProblem(
+        f"cannot write the run folder {path} ({error.strerror}): "
+        "set job.dump_folder or --run_dir to a folder that you may write"
+    )
+
+
+def _make_unused(wanted: Path) -> Path:
+    """Make a folder that is not there yet, also when another run does the same in this moment."""
+    parent, stem = wanted.parent, wanted.name
+    parent.mkdir(parents=True, exist_ok=True)
+    path, number = wanted, 1
+    while True:
+        try:
+            path.mkdir()
+            return path
+        except FileExistsError:
+            number += 1
+            path = parent / f"{stem}-{number}"
+
+
+def _point_latest_to(path: Path) -> None:
+    """Renaming over the old link leaves no moment without one, also when two runs start at once."""
+    staging = path.parent / f".latest-{secrets.token_hex(8)}"
+    staging.symlink_to(path.name)
+    staging.rename(path.parent / "latest")

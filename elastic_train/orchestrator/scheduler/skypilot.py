@@ -1,0 +1,164 @@
+"""SkyPilot as a batch system: a job is a cluster of its own, which runs one command on each of its machines."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.config.scheduler_schema import SkypilotConfig
+from elastic_train.orchestrator.scheduler import skypilot_sdk
+from elastic_train.orchestrator.scheduler.queue import (
+    BatchQueue,
+    JobLook,
+    JobPhase,
+    JobRefused,
+    JobRequest,
+    QueueUnreachable,
+)
+
+logger = logging.getLogger(__name__)
+
+_PROGRAM = Path(skypilot_sdk.__file__)
+# Not by its name, which would put its folder before the standard library, and both have a module named queue.
+_RUN = "import runpy, sys; runpy.run_path(sys.argv[1], run_name='__main__')"
+_TIMEOUT_S = 120.0
+_CHECK_TIMEOUT_S = 300.0
+"""The first question starts SkyPilot's own API server, if none is set up."""
+_HIDDEN = "(secret)"
+_RESOURCES = ("infra", "accelerators", "instance_type", "cpus", "memory", "use_spot", "image_id", "disk_size")
+_OVER = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
+
+
+class SkypilotQueue(BatchQueue):
+    """Clusters of one user. Machines that have failed cannot be excluded: new ones are other machines, as a rule."""
+
+    part_variable = "SKYPILOT_NODE_RANK"
+    can_avoid = False
+
+    def __init__(self, settings: SkypilotConfig) -> None:
+        self._settings = settings
+        self._launches: dict[str, str] = {}
+        """SkyPilot's request for each cluster."""
+
+    def check(self) -> None:
+        """
+        Raises:
+            EnvironmentProblem: SkyPilot is not installed where it should be, or does not answer.
+        """
+        try:
+            answer = self._ask("check", timeout_s=_CHECK_TIMEOUT_S)
+        except QueueUnreachable as error:
+            raise EnvironmentProblem(f'scheduler.kind = "skypilot": {error}') from error
+        logger.info("SkyPilot %s answers", answer["version"])
+
+    def submit(self, request: JobRequest) -> str:
+        try:
+            answer = self._ask("launch", **self._launch_of(request))
+        except QueueUnreachable:
+            self._undo(request.name)
+            raise
+        self._launches[request.name] = answer["request"]
+        return request.name
+
+    def look(self, job: str) -> JobLook:
+        return look_of(self._ask("look", cluster=job, request=self._launches.get(job, "")))
+
+    def cancel(self, job: str) -> None:
+        self._ask("cancel", cluster=job, request=self._launches.get(job, ""))
+
+    def describe(self, request: JobRequest) -> str:
+        launch = self._launch_of(request)
+        return json.dumps(launch | {"secrets": dict.fromkeys(launch["secrets"], _HIDDEN)}, indent=2)
+
+    def _launch_of(self, request: JobRequest) -> dict[str, Any]:
+        settings = self._settings
+        given = {name: getattr(settings, name) for name in _RESOURCES}
+        return {
+            "cluster": request.name,
+            "nodes": request.hosts,
+            "run": shlex.join(request.command),
+            "setup": "\n".join(settings.setup),
+            "secrets": dict(request.environment),
+            "resources": {name: value for name, value in given.items() if value},
+            "idle_minutes": settings.idle_minutes,
+        }
+
+    def _undo(self, cluster: str) -> None:
+        try:
+            self._ask("cancel", cluster=cluster, request="")
+        except QueueUnreachable as error:
+            logger.warning("cluster %s may come up, and takes itself down again: %s", cluster, error)
+
+    def _ask(self, question: str, *, timeout_s: float = _TIMEOUT_S, **arguments: Any) -> dict[str, Any]:
+        """
+        Raises:
+            JobRefused: SkyPilot does not launch it.
+            QueueUnreachable: there is no answer.
+        """
+        python = self._settings.sdk_python or sys.executable
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+        try:
+            done = subprocess.run(
+                [python, "-c", _RUN, str(_PROGRAM)],
+                input=json.dumps({"question": question} | arguments),
+                capture_output=True,
+                text=True,
+                timeout=timeout_s,
+                env=environment,
+                cwd="/",
+                check=False,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise QueueUnreachable(f"SkyPilot did not answer within {timeout_s:g} s") from error
+        except OSError as error:
+            raise QueueUnreachable(_missing(python, error.strerror or str(error))) from error
+        try:
+            answer: dict[str, Any] = json.loads(done.stdout)
+        except ValueError as error:
+            last = " ".join(done.stderr.split())[-300:]
+            raise QueueUnreachable(f"SkyPilot's program ended with {done.returncode}: {last}") from error
+        match answer:
+            case {"missing": reason}:
+                raise QueueUnreachable(_missing(python, reason))
+            case {"refused": reason}:
+                raise JobRefused(reason)
+            case {"failed": reason}:
+                raise QueueUnreachable(reason)
+            case _:
+                return answer
+
+
+def look_of(answer: dict[str, Any]) -> JobLook:
+    """How a job stands, by its request for machines, its cluster and the command there."""
+    launch, cluster, job = answer["launch"], answer["cluster"], answer["job"]
+    hosts = tuple(name.strip() for name in answer["nodes"].split(",") if name.strip())
+    is_asking = launch in ("PENDING", "WAITING", "RUNNING")
+    if launch in ("FAILED", "CANCELLED"):
+        return JobLook(phase=JobPhase.ENDED, reason=answer["said"] or f"the launch is {launch}", hosts=hosts)
+    if is_asking:
+        reason = answer["said"] or answer["reason"] or f"the launch is {launch}"
+        return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
+    if cluster is None:
+        return JobLook(phase=JobPhase.ENDED, reason="its machines are gone")
+    if cluster != "UP":
+        # Once it was launched, that is what is left of a cluster of which machines were taken away.
+        return JobLook(phase=JobPhase.ENDED, reason=answer["reason"] or f"the cluster is {cluster}", hosts=hosts)
+    if job in _OVER:
+        return JobLook(phase=JobPhase.ENDED, reason=f"the command is {job}: see `sky logs`", hosts=hosts)
+    waits = job is not None and job != "RUNNING"
+    phase = JobPhase.PENDING if waits else JobPhase.RUNNING
+    return JobLook(phase=phase, reason=f"the command is {job}" if waits else "", hosts=hosts)
+
+
+def _missing(python: str, reason: str) -> str:
+    return (
+        f"{python} has no skypilot ({reason}): pip install skypilot in an environment of its own, and name that "
+        "environment's interpreter in scheduler.skypilot.sdk_python"
+    )

@@ -1,0 +1,182 @@
+"""Sees how processes of this host end, also those of other parents.
+
+Trainer processes are children of Monarch's host agent, so nobody here may wait for them. A pidfd tells at once that a
+process has ended, and Linux 6.15 and later also how. On older kernels the parent of a forked rank writes that into a
+file; of other processes Monarch's supervision has to tell.
+
+Sees whether the kernel has just killed a process for want of memory. To its parent that is a SIGKILL like others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import signal
+import struct
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from elastic_train.clock import Clock
+
+# linux/pidfd.h: struct pidfd_info (first published size), PIDFD_GET_INFO and PIDFD_INFO_EXIT.
+_INFO_BYTES = 64
+_GET_INFO = 0xC000FF0B | _INFO_BYTES << 16
+_WANTS_EXIT = 1 << 3
+_EXIT_OFFSET = 60
+
+_GONE_S = 10.0
+"""How long the kernel may take to remove a process that was killed."""
+_LOOK_S = 0.005
+
+ProcessId = tuple[int, float]
+"""Pid and creation time (unix seconds): together they name a process for good."""
+
+_RECENT_S = 10.0
+"""The kernel counts a kill before the process is gone, which takes seconds if it is large."""
+
+
+def is_alive(process: ProcessId) -> bool:
+    """Whether that very process runs; a zombie does not, and neither does another one with its pid."""
+    pid, created = process
+    try:
+        found = psutil.Process(pid)
+        return abs(found.create_time() - created) < 1.0 and found.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def kill_process(process: ProcessId) -> None:
+    """SIGKILL for that very process, if it still runs."""
+    if is_alive(process):
+        try:
+            os.kill(process[0], signal.SIGKILL)
+        except ProcessLookupError:
+            return
+
+
+async def end_all(processes: Collection[ProcessId]) -> None:
+    """Kill processes of this host and see them gone.
+
+    Raises:
+        RuntimeError: one survives SIGKILL.
+    """
+    for process in processes:
+        kill_process(process)
+    deadline = time.monotonic() + _GONE_S
+    while any(is_alive(process) for process in processes):
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"processes survive SIGKILL: {processes}")
+        await asyncio.sleep(_LOOK_S)
+
+
+class ProcessWatch:
+    """Watches one process from when it is known until ``close``."""
+
+    def __init__(self, process: ProcessId, exit_file: Path | None = None) -> None:
+        """
+        Args:
+            exit_file: in which the process's parent leaves the wait status; it is made and removed here.
+        """
+        self.process = process
+        self._exit_file = exit_file
+        if exit_file is not None:
+            with suppress(OSError):
+                exit_file.write_bytes(b"")
+        try:
+            self.descriptor = os.pidfd_open(process[0])
+        except ProcessLookupError:
+            self.descriptor = -1
+
+    @property
+    def ended(self) -> bool:
+        return not is_alive(self.process)
+
+    def status(self) -> int | None:
+        """How the process ended, as ``os.waitpid`` gives it; None if it runs or that is not known yet."""
+        if self._exit_file is not None:
+            with suppress(OSError, ValueError):
+                return int(self._exit_file.read_bytes())
+        if self.descriptor < 0:
+            return None
+        info = bytearray(_INFO_BYTES)
+        struct.pack_into("=Q", info, 0, _WANTS_EXIT)
+        try:
+            fcntl.ioctl(self.descriptor, _GET_INFO, info)
+        except OSError:
+            return None
+        told = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
+        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if told else None
+
+    def close(self) -> None:
+        """Stop watching; a second call does nothing."""
+        if self._exit_file is not None:
+            self._exit_file.unlink(missing_ok=True)
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
+            self.descriptor = -1
+
+
+async def until_exit(watches: Collection[ProcessWatch], timeout_s: float) -> None:
+    """Return as soon as one of the processes has ended, or after the timeout."""
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    # Copies, since a watch may be closed meanwhile.
+    descriptors = [os.dup(watch.descriptor) for watch in watches if watch.descriptor >= 0]
+    try:
+        for descriptor in descriptors:
+            loop.add_reader(descriptor, ended.set)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await ended.wait()
+    finally:
+        for descriptor in descriptors:
+            loop.remove_reader(descriptor)
+            os.close(descriptor)
+
+
+class OomWatch:
+    """Follows the kernel's count of such kills in this process's cgroup; without one, on the whole host."""
+
+    def __init__(self, clock: Clock, root: Path = Path("/")) -> None:
+        self._clock = clock
+        self._counter = next((path for path in _counters(root) if _kills(path) is not None), None)
+        self._count = self._read()
+        self._rose_at: float | None = None
+
+    def look(self) -> bool:
+        """Return whether the count rose a moment ago. Call it often: a rise is dated by the call that sees it."""
+        count, now = self._read(), self._clock.monotonic()
+        if count > self._count:
+            self._count, self._rose_at = count, now
+        return self._rose_at is not None and now - self._rose_at < _RECENT_S
+
+    def _read(self) -> int:
+        return 0 if self._counter is None else _kills(self._counter) or 0
+
+
+def _counters(root: Path) -> Iterator[Path]:
+    """Yield files that may have the count, the narrowest first."""
+    mount = root / "sys/fs/cgroup"
+    with suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, name = line.split(":", 2)
+            group = Path(name.lstrip("/"))
+            # A container may see its own cgroup at the top, and memory may be accounted only further up.
+            for folder in (group, *group.parents):
+                if not controllers:
+                    yield mount / folder / "memory.events"
+                elif "memory" in controllers.split(","):
+                    yield mount / "memory" / folder / "memory.oom_control"
+    yield root / "proc/vmstat"
+
+
+def _kills(counter: Path) -> int | None:
+    with suppress(OSError):
+        for line in counter.read_text().splitlines():
+            if line.startswith("oom_kill "):
+                return int(line.split()[1])
+    return None

@@ -1,0 +1,249 @@
+"""The Llama 3 models that a config can name: torchtitan's flavors and one that is smaller than all of them.
+
+The random weights that a new model begins with.
+
+Each number follows from the run's seed, the parameter's name and the place in the parameter alone. So a model begins
+the same on any device and in any sharding, and each rank draws no more than its own shards.
+"""
+
+from __future__ import annotations
+
+from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+
+import dataclasses
+import inspect
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm, compute_ffn_hidden_dim
+from torchtitan.models.common.attention import ScaledDotProductAttention
+from torchtitan.models.common.config_utils import get_attention_config, make_ffn_config, make_gqa_config
+from torchtitan.models.common.param_init import skip_param_init
+from torchtitan.models.llama3 import llama3_configs, model_registry
+from torchtitan.models.llama3.model import Llama3Model, Llama3TransformerBlock
+from torchtitan.protocols.model_spec import ModelSpec
+from torchtitan.protocols.module import Module
+
+from elastic_train.config import ConfigError
+from elastic_train.config.flavors import SHAPES
+from elastic_train.peer_ckpt.shards import local
+
+Initialiser = Callable[[torch.Tensor], object]
+
+_TILE = (128, 1024)
+"""Rows and columns that one generator draws. Part of what a seed means: another size gives other weights."""
+
+_CONSTANT: tuple[Initialiser, ...] = (nn.init.ones_, nn.init.zeros_, skip_param_init)
+
+TINY_VOCABULARY = 2048
+
+
+@dataclass(frozen=True, kw_only=True)
+class Normal:
+    """A normal distribution, without what lies outside ``low`` to ``high``."""
+
+    mean: float
+    std: float
+    low: float = -math.inf
+    high: float = math.inf
+
+    def draw(self, generator: np.random.Generator, count: int) -> np.ndarray:
+        """``count`` float32 numbers."""
+        numbers = generator.standard_normal(count, dtype=np.float32)
+        numbers *= np.float32(self.std)
+        numbers += np.float32(self.mean)
+        if numbers.min() < self.low or numbers.max() > self.high:
+            outside = np.flatnonzero((numbers < self.low) | (numbers > self.high))
+            numbers[outside] = self.draw(generator, outside.size)
+        return numbers
+
+
+def draw_by_place(model: nn.Module, seed: int) -> None:
+    """Let ``init_weights`` of a model, or of one stage of a pipeline, draw each rank's shards by their place.
+
+    Raises:
+        TypeError: an initialiser is none of those that torchtitan's Llama has.
+    """
+    _set_initialisers(model, lambda name, initialiser: _by_place(initialiser, seed, name))
+
+
+def leave_unset(model: nn.Module) -> None:
+    """Let ``init_weights`` fill the parameters with NaN, for a model that gets its weights from elsewhere.
+
+    That takes no time, and a parameter that is forgotten cannot train unnoticed.
+    """
+    _set_initialisers(model, lambda *_: _fill_with_nan)
+
+
+def normal_part(distribution: Normal, key: Sequence[int], offset: Sequence[int], size: Sequence[int]) -> np.ndarray:
+    """The part of an endless matrix of random numbers that begins at ``offset``, as float32.
+
+    Args:
+        key: tells the matrix from others.
+    """
+    part = np.empty(size, np.float32)
+    if not part.size:
+        return part
+
+    def fill(tile: tuple[int, ...]) -> None:
+        starts = [number * length for number, length in zip(tile, _TILE, strict=False)]
+        generator = np.random.Generator(np.random.SFC64([*key, *tile]))
+        lengths = _TILE[: len(tile)]
+        numbers = distribution.draw(generator, math.prod(lengths)).reshape(lengths)
+        inside, outside = [], []
+        for start, length, first, count in zip(starts, lengths, offset, size, strict=True):
+            begin, end = max(start, first), min(start + length, first + count)
+            inside.append(slice(begin - start, end - start))
+            outside.append(slice(begin - first, end - first))
+        part[tuple(outside)] = numbers[tuple(inside)]
+
+    tiles = itertools.product(
+        *(
+            range(first // length, (first + count - 1) // length + 1)
+            for first, count, length in zip(offset, size, _TILE, strict=False)
+        )
+    )
+    with ThreadPoolExecutor(torch.get_num_threads()) as pool:
+        for _ in pool.map(fill, tiles):
+            pass
+    return part
+
+
+def _set_initialisers(model: nn.Module, replace: Callable[[str, Initialiser], Initialiser]) -> None:
+    for path, module in model.named_modules():
+        if isinstance(module, Module) and module._param_init is not None:
+            module._param_init = {
+                name: replace(canonical_fqn(f"{path}.{name}"), initialiser)
+                for name, initialiser in module._param_init.items()
+            }
+
+
+def _by_place(initialiser: Initialiser, seed: int, name: str) -> Initialiser:
+    if initialiser in _CONSTANT:
+        return initialiser
+    settings = {key: value.default for key, value in inspect.signature(initialiser).parameters.items()}
+    match getattr(initialiser, "func", initialiser):
+        case nn.init.normal_:
+            distribution = Normal(mean=settings["mean"], std=settings["std"])
+        case nn.init.trunc_normal_:
+            distribution = Normal(mean=settings["mean"], std=settings["std"], low=settings["a"], high=settings["b"])
+        case _:
+            raise TypeError(f"{name} has an initialiser that cannot be drawn by place: {initialiser}")
+    return partial(_fill_by_place, distribution, (seed, xxhash.xxh3_64_intdigest(name.encode())))
+
+
+def _fill_by_place(distribution: Normal, key: tuple[int, int], parameter: torch.Tensor) -> None:
+    size, offset = tuple(parameter.shape), (0,) * parameter.dim()
+    if isinstance(parameter, DTensor):
+        size, offset = compute_local_shape_and_global_offset(
+            parameter.shape, parameter.device_mesh, parameter.placements
+        )
+    local(parameter.detach()).copy_(torch.from_numpy(normal_part(distribution, key, offset, size)))
+
+
+def _fill_with_nan(parameter: torch.Tensor) -> None:
+    local(parameter.detach()).fill_(math.nan)
+
+
+def model_spec(flavor: str, *, seed: int | None = 0) -> ModelSpec:
+    """The model of a flavor, ready for this process's device.
+
+    On CPU only scaled-dot-product attention trains (flex attention has no backward there, varlen no kernel); it
+    knows no document mask, so attention crosses the borders of packed documents.
+
+    Args:
+        seed: of the initial weights; None: they are NaN until others take their place.
+
+    Raises:
+        ConfigError: no such flavor.
+    """
+    if flavor == "tiny":
+        spec = dataclasses.replace(model_registry("debugmodel"), flavor="tiny", model=_tiny())
+    elif flavor in llama3_configs:
+        spec = model_registry(flavor)
+    else:
+        raise ConfigError(f"model.flavor: no Llama 3 flavor {flavor!r}; there are tiny, {', '.join(llama3_configs)}")
+    for layer in spec.model.layers:
+        # torchtitan has the factor of Llama 3.1 everywhere, and the weights of 1B and 3B are Llama 3.2's.
+        layer.attention.rope.scaling_factor = SHAPES[flavor].rope_factor
+        if fixes.DEVICE.kind == "cpu":
+            layer.attention.inner_attention = ScaledDotProductAttention.Config()
+        # The same distribution as torchtitan's initialiser of the fused projection, which draws all of it on each rank.
+        layer.attention.qkv_linear.wqkv.param_init = layer.feed_forward.w1.param_init
+    return dataclasses.replace(spec, parallelize_fn=_adapted(spec.parallelize_fn, seed))
+
+
+def _adapted(parallelize: Callable[..., nn.Module], seed: int | None) -> Callable[..., nn.Module]:
+    """Parallelize a model, or one stage of a pipeline, and set what torchtitan does not: the initial weights, and how
+    gloo averages."""
+
+    def parallelized(model: nn.Module, **settings: Any) -> nn.Module:
+        model = parallelize(model, **settings)
+        if seed is None:
+            leave_unset(model)
+        else:
+            draw_by_place(model, seed)
+        # gloo has no PREMUL_SUM, which FSDP uses to average: sum and divide instead.
+        if fixes.DEVICE.backend == "gloo":
+            for module in model.modules():
+                if isinstance(module, FSDPModule):
+                    module.set_force_sum_reduction_for_comms(True)
+        return model
+
+    return parallelized
+
+
+def _tiny() -> Llama3Model.Config:
+    """Two layers of width 64: a quarter of a million parameters, most of them in the embeddings."""
+    dim, heads = 64, 4
+    linear = {"weight": partial(nn.init.trunc_normal_, std=0.02), "bias": nn.init.zeros_}
+    output = {"weight": partial(nn.init.trunc_normal_, std=dim**-0.5), "bias": nn.init.zeros_}
+    norm = {"weight": nn.init.ones_}
+    layers = [
+        Llama3TransformerBlock.Config(
+            attention_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
+            ffn_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
+            attention=make_gqa_config(
+                dim=dim,
+                n_heads=heads,
+                n_kv_heads=None,
+                wqkv_param_init=linear,
+                wo_param_init=linear,
+                inner_attention=get_attention_config("flex"),
+                fuse_qkv=True,
+                rope=ComplexRoPE.Config(dim=dim // heads, max_seq_len=131072, theta=500000, scaling="llama"),
+            ),
+            feed_forward=make_ffn_config(
+                dim=dim,
+                hidden_dim=compute_ffn_hidden_dim(dim, multiple_of=64),
+                w1_param_init=linear,
+                w2w3_param_init=linear,
+            ),
+        )
+        for _ in range(2)
+    ]
+    return Llama3Model.Config(
+        dim=dim,
+        vocab_size=TINY_VOCABULARY,
+        tok_embeddings=Embedding.Config(
+            num_embeddings=TINY_VOCABULARY,
+            embedding_dim=dim,
+            param_init={"weight": partial(nn.init.normal_, std=1.0)},
+        ),
+        norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
+        lm_head=Linear.Config(in_features=dim, out_features=TINY_VOCABULARY, param_init=output),
+        layers=layers,
+    )

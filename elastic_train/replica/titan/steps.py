@@ -1,0 +1,56 @@
+"""A joiner's throw-away step: it compiles and allocates before any peer waits for this replica.
+
+The learning rate at a given step of the schedule.
+"""
+
+from __future__ import annotations
+
+from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+
+import torch
+from torchtitan.components.optimizer import LRSchedulersContainer
+from torchtitan.trainer import Trainer
+
+from elastic_train.peer_ckpt.shards import local
+
+_LARGE_NUMEL = 10_000_000
+
+
+def needs_warm_up(trainer: Trainer) -> bool:
+    """On a CPU the first step of a small model is as fast as any, and another one would only delay the return."""
+    numel = sum(local(p.detach()).numel() for part in trainer.model_parts for p in part.parameters())
+    return fixes.DEVICE.kind != "cpu" or trainer.config.compile.enable or numel >= _LARGE_NUMEL
+
+
+def throw_away_step(trainer: Trainer) -> None:
+    """Train one step on zeros, with all ranks. It spoils weights and moments, which a peer's state must replace."""
+    training, passes = trainer.config.training, trainer.num_pipeline_parallel_microbatches
+    positions = torch.arange(training.seq_len, device=trainer.device).repeat(training.local_batch_size // passes, 1)
+    inputs = [{"input": torch.zeros_like(positions), "positions": positions.clone()} for _ in range(passes)]
+    labels = [torch.zeros_like(positions) for _ in range(passes)]
+    pipelined = trainer.parallel_dims.pp_enabled
+    # A joiner's weights are NaN.
+    with torch.autograd.set_detect_anomaly(False):
+        trainer.forward_backward_step(
+            input_dict=inputs if pipelined else inputs[0],
+            labels=labels if pipelined else labels[0],
+            global_valid_tokens=torch.tensor(passes * positions.numel(), device=trainer.device),
+        )
+    trainer.optimizers.step()
+
+
+def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
+    """Put every LR schedule at ``step`` finished inner steps, and its rate into its optimizer.
+
+    Loading a schedule's state alone leaves the old rate in the optimizer until the schedule next steps, so the
+    next inner step would train with it.
+    """
+    schedulers.load_state_dict({"last_epoch": step})
+    for scheduler in schedulers:
+        for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
+            group["lr"] = rate
+
+
+def lr_step(schedulers: LRSchedulersContainer) -> int:
+    """Finished inner steps of the LR schedule."""
+    return int(schedulers.state_dict()["last_epoch"])

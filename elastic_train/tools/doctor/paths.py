@@ -1,0 +1,156 @@
+"""What a run reads and writes: data, tokenizer, certificates, the folder for runs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.observe import messages
+from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
+from elastic_train.replica.data.run_data import extent
+from elastic_train.replica.data.sources import check_dataset, check_tokenizer, find_source
+from elastic_train.replica.weights.initial import find_beginning
+from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
+from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
+from elastic_train.tools.planning.memory import share_of
+
+_MOUNTS = Path("/proc/self/mountinfo")
+_SHARED = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "fuse", "9p", "cifs", "smb", "afs", "weka", "wekafs", "panfs")
+"""How the types of file systems begin that several hosts may see."""
+_SNAPSHOT_BYTES = 20
+"""Of one parameter: itself, both moments, anchor and outer momentum."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class FolderFacts:
+    """A folder that is there, or the nearest one above it that is."""
+
+    wanted: Path
+    there: Path
+    is_writable: bool
+    free_bytes: int
+    filesystem: str
+    """Its type."""
+
+
+def look_at(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
+    """The folder as it is."""
+    absolute = wanted.expanduser().absolute()
+    there = next(folder for folder in (absolute, *absolute.parents) if folder.exists())
+    room = os.statvfs(there)
+    return FolderFacts(
+        wanted=absolute,
+        there=there,
+        is_writable=there.is_dir() and os.access(there, os.W_OK | os.X_OK),
+        free_bytes=room.f_bavail * room.f_frsize,
+        filesystem=filesystem_of(there.resolve(), mounts),
+    )
+
+
+def filesystem_of(path: Path, mounts: Path = _MOUNTS) -> str:
+    """Type of the file system that a path is on; "" if nobody says."""
+    best, kind = Path(), ""
+    for line in mounts.read_text().splitlines():
+        before, _, after = line.partition(" - ")
+        # The kernel writes blanks as their octal codes.
+        point = Path(before.split()[4].replace("\\040", " "))
+        if path.is_relative_to(point) and len(point.parts) >= len(best.parts):
+            best, kind = point, after.split()[0]
+    return kind
+
+
+def judge_data(config: RunConfig | None) -> Iterator[Finding]:
+    """Whether the data sets are there. What is on a hub is not asked for."""
+    if config is None:
+        return
+    sections = [("training", config.training.dataset, config.training.dataset_path)]
+    if config.validation.enable:
+        sections.append(("validation", config.validation.dataset, config.validation.dataset_path))
+    for section, dataset, path in sections:
+        try:
+            check_dataset(dataset, path)
+        except EnvironmentProblem as refusal:
+            # The keys to blame have the same names in their own section.
+            yield problem(EnvironmentProblem(str(refusal).replace("training.dataset", f"{section}.dataset")))
+            continue
+        source = find_source(dataset, path)
+        if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
+            yield ok(f"{section}: {dataset} is on a hub, which was not asked; hosts must reach it, or have it cached")
+        else:
+            read = f" ({extent(source)})" if source.is_local else ""
+            yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
+
+
+def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
+    """Whether the tokenizer's files are there."""
+    if config is None:
+        return
+    try:
+        check_tokenizer(config.model.hf_assets_path, config.model.flavor)
+    except EnvironmentProblem as refusal:
+        yield problem(refusal)
+        return
+    place = config.model.hf_assets_path
+    yield ok(f"{place}{_everywhere(config)}" if place else "the embedded one")
+
+
+def judge_beginning(config: RunConfig | None) -> Iterator[Finding]:
+    """Whether the weights that the run is to begin from are those of its model."""
+    if config is None:
+        return
+    try:
+        _, notes = find_beginning(config)
+    except EnvironmentProblem as refusal:
+        yield problem(refusal)
+        return
+    yield ok("; ".join(notes) + _everywhere(config) if notes else "new ones")
+
+
+def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
+    """Whether the files for TLS between peers fit each other."""
+    if config is None:
+        return
+    tls = tls_of(config.peer_ckpt)
+    if tls is None:
+        yield ok("not used: what peers send each other is not encrypted")
+        return
+    try:
+        tls.check()
+    except TlsProblem as refusal:
+        yield error(f"peer_ckpt.tls_*: {refusal}")
+        return
+    yield ok(f"{tls.certificate}{_everywhere(config)}")
+
+
+def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
+    """Whether runs can be written there, and read back by all who must."""
+    if not folder.is_writable:
+        yield error(
+            f"{folder.wanted} cannot be written: {folder.there} is not writable",
+            "set job.dump_folder to a folder that you may write",
+        )
+        return
+    yield ok(f"{folder.wanted} ({folder.filesystem or 'unknown file system'}, {messages.size(folder.free_bytes)} free)")
+    checkpoint = config.checkpoint
+    elsewhere = config.scheduler.kind not in ON_THIS_MACHINE
+    if elsewhere and not folder.filesystem.startswith(_SHARED):
+        yield warning(
+            f"{folder.wanted} is on {folder.filesystem or 'a file system'}, which other hosts do not see",
+            "put job.dump_folder on a shared file system: durable snapshots are written by a replica, and read by all "
+            "(docs/hosts.md)",
+        )
+    kept = 1 + (checkpoint.keep_latest_k if checkpoint.enable else 0)
+    needed = _SNAPSHOT_BYTES * share_of(config).numel * config.orchestrator.procs_per_replica * kept
+    if folder.free_bytes < needed:
+        yield warning(
+            f"{'a snapshot takes' if kept == 1 else f'{kept} snapshots take'} up to {messages.size(needed)}, and "
+            f"{messages.size(folder.free_bytes)} are free",
+            "make room, or lower checkpoint.keep_latest_k",
+        )
+
+
+def _everywhere(config: RunConfig) -> str:
+    return "" if config.scheduler.kind in ON_THIS_MACHINE else ", which each host must have at the same path"

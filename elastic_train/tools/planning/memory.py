@@ -1,0 +1,306 @@
+"""Memory that a rank needs, on its accelerator and on its host: an estimate, made of parts that say what they are.
+
+Parameters, gradients and optimizer states are exact. Activations are counted tensor by tensor for torchtitan's layer,
+in the way of "Reducing Activation Recomputation in Large Transformer Models" (arXiv 2205.05198, section 4): what the
+backward pass needs, for attention that never makes its matrix. What the outer sync takes is in docs/diloco.md.
+
+The parameters of a model, and how many of them a rank holds.
+
+The shapes are those of torchtitan's Llama 3 (``torchtitan.models.llama3``, with one fused projection to queries, keys
+and values). What shards them is its order: pipeline stages first, then tensor parallelism by rows or by columns, then
+FSDP by rows over the ranks of data and context parallelism, the last ones padded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from math import prod
+
+from elastic_train.config import RunConfig
+from elastic_train.config.flavors import SHAPES, Shape
+from elastic_train.config.parallelism import kept_microbatches, modules_of_ranks
+
+_BYTES = {"float32": 4, "bfloat16": 2}
+_OUTER_BYTES = 4
+"""Anchor, momentum and everything else of the outer sync are float32."""
+
+_LOSS_CHUNKS = 8
+"""Parts of a sequence whose logits are in memory one after the other (``ChunkedLossWrapper`` of torchtitan)."""
+_LOSS_BYTES = 14
+"""For each logit: itself in bfloat16, and in float32 its log-softmax and the gradients of both."""
+_NORMALIZER_BYTES = 4
+"""That attention keeps for each head of a token, and a norm for each token."""
+_BUCKETS = 3
+"""Buffers of the size of a bucket; compression takes up to as many again."""
+
+_RUNTIME_BYTES = 2_000_000_000
+"""Assumed: the context on an accelerator with the buffers of its collective library."""
+_PROCESS_BYTES = 2_000_000_000
+"""Assumed: Python, torch and its libraries in one rank, without tensors."""
+_CPU_PROCESS_BYTES = 800_000_000
+"""The same on a machine without accelerators, whose libraries are smaller."""
+_STANDBY_BYTES = 640_000_000
+"""Measured, for each rank of a standby at worst: on a host where ranks cannot be forked (docs/architecture.md)."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weight:
+    """One parameter."""
+
+    shape: tuple[int, ...]
+    split: int | None = 0
+    """The dimension that tensor parallelism divides; None: every rank of it has the whole."""
+
+    @property
+    def numel(self) -> int:
+        return prod(self.shape)
+
+    def gathered(self, tensor_parallel: int) -> int:
+        """Numbers that a rank has of it while FSDP has it gathered."""
+        return self.numel if self.split is None else self.numel // tensor_parallel
+
+    def shard(self, tensor_parallel: int, shards: int) -> int:
+        """Numbers that the fullest rank keeps of it."""
+        rows, rest = self.shape[0], prod(self.shape[1:])
+        if self.split == 0:
+            rows //= tensor_parallel
+        elif self.split is not None:
+            rest //= tensor_parallel
+        return -(-rows // shards) * rest
+
+
+@dataclass(frozen=True, kw_only=True)
+class Share:
+    """What the rank that holds the most has of the model."""
+
+    layers: int
+    numel: int
+    """Parameters of its shard."""
+    gathered: int
+    """Parameters of its stage of the pipeline, with those that FSDP keeps on other ranks."""
+    largest_unit: int
+    """Parameters that FSDP gathers at once, at most."""
+    largest_layer: int
+    """The same, among the layers."""
+
+
+def layer(shape: Shape) -> list[Weight]:
+    """The parameters of one layer."""
+    return [
+        Weight(shape=(shape.dim + 2 * shape.kv_dim, shape.dim)),
+        Weight(shape=(shape.dim, shape.dim), split=1),
+        Weight(shape=(shape.hidden, shape.dim)),
+        Weight(shape=(shape.dim, shape.hidden), split=1),
+        Weight(shape=(shape.hidden, shape.dim)),
+        Weight(shape=(shape.dim,), split=None),
+        Weight(shape=(shape.dim,), split=None),
+    ]
+
+
+def embedding(shape: Shape) -> list[Weight]:
+    return [Weight(shape=(shape.vocabulary, shape.dim))]
+
+
+def head(shape: Shape) -> list[Weight]:
+    """What comes behind the layers: a norm, and the output layer unless it is the embedding."""
+    norm = Weight(shape=(shape.dim,), split=None)
+    return [norm] if shape.is_tied else [norm, *embedding(shape)]
+
+
+def total(shape: Shape) -> int:
+    """Parameters of the whole model."""
+    units = [embedding(shape), head(shape), *[layer(shape)] * shape.layers]
+    return sum(weight.numel for unit in units for weight in unit)
+
+
+def share_of(config: RunConfig) -> Share:
+    """What the fullest rank of a replica holds."""
+    stages = [_share(config, units) for units in _stages(config)]
+    return max(stages, key=lambda share: share.numel)
+
+
+def _share(config: RunConfig, units: list[list[Weight]]) -> Share:
+    tensor, shape = config.parallelism.tensor_parallel_degree, SHAPES[config.model.flavor]
+    shards = config.data_parallel_shard_degree * config.parallelism.context_parallel_degree
+    of_layer = layer(shape)
+    return Share(
+        layers=units.count(of_layer),
+        numel=sum(weight.shard(tensor, shards) for unit in units for weight in unit),
+        gathered=sum(weight.gathered(tensor) for unit in units for weight in unit),
+        largest_unit=max(sum(weight.gathered(tensor) for weight in unit) for unit in units),
+        largest_layer=sum(weight.gathered(tensor) for weight in of_layer),
+    )
+
+
+def _stages(config: RunConfig) -> list[list[list[Weight]]]:
+    """What FSDP gathers together, for each rank of the pipeline."""
+    shape = SHAPES[config.model.flavor]
+    # The last norm is counted with the output layer.
+    around = {"tok_embeddings": embedding(shape), "norm": None, "lm_head": head(shape)}
+    ranks = [[around.get(name, layer(shape)) for name in names] for names in modules_of_ranks(config)]
+    return [[unit for unit in units if unit is not None] for units in ranks]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Item:
+    """A part of the memory of a rank."""
+
+    what: str
+    size: int
+    """Bytes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Memory:
+    """What the fullest rank needs."""
+
+    device: tuple[Item, ...]
+    host: tuple[Item, ...]
+    spare: int
+    """Bytes more on the host, at most, once it has kept a snapshot for a slow peer."""
+
+    @property
+    def on_device(self) -> int:
+        return sum(item.size for item in self.device)
+
+    @property
+    def on_host(self) -> int:
+        return sum(item.size for item in self.host)
+
+
+def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
+    """What a rank of this config needs.
+
+    Args:
+        accelerated: whether it has an accelerator. One without has both on its host; it trains in float32, with its
+            logits in one piece (docs/architecture.md).
+    """
+    share = share_of(config)
+    if not accelerated:
+        config = replace(config, training=replace(config.training, mixed_precision_param="float32"))
+    trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share))
+    offloads, at_wire = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
+    states, work = trained[:3], trained[3:]
+    device = (*(() if offloads else states), *work, *(outer if at_wire else ()), *_outer_state(config, share, "device"))
+    host = (
+        *(states if offloads else ()),
+        *_outer_state(config, share, "host"),
+        *(() if at_wire else outer),
+        Item(
+            what="Python, torch and libraries (assumed)",
+            size=_PROCESS_BYTES if accelerated else _CPU_PROCESS_BYTES,
+        ),
+        *([Item(what="standby", size=_STANDBY_BYTES * config.recovery.standbys)] if config.recovery.standby else []),
+    )
+    return Memory(device=device, host=host, spare=_spare(config, share))
+
+
+def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
+    """Bytes that one layer keeps of one token until its backward pass.
+
+    none: the input of each norm, of each product and of attention. selective: the layer's input, what attention gives,
+    and every second product in the order of the layer (torchtitan's ``SelectiveAC``). full: the layer's input alone.
+
+    Args:
+        mode: of activation_checkpoint.mode.
+        element: bytes of a number.
+    """
+    attention = _NORMALIZER_BYTES * shape.heads
+    match mode:
+        case "full":
+            return element * shape.dim
+        case "selective":
+            return element * (4 * shape.dim + 2 * shape.kv_dim + shape.hidden) + attention
+    # The compiler keeps at most what there would be without recomputing.
+    norms = 2 * _NORMALIZER_BYTES
+    return element * (6 * shape.dim + 2 * shape.kv_dim + 4 * shape.hidden) + attention + norms
+
+
+def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
+    """Parameters, gradients, moments; then what comes and goes within a step."""
+    number = _BYTES[config.training.dtype]
+    yield Item(what="parameters", size=number * share.numel)
+    yield Item(what="gradients", size=number * share.numel)
+    yield Item(what="moments of the inner optimizer", size=2 * number * share.numel)
+    yield Item(what="gathered by FSDP", size=_gathered(config, share))
+    yield Item(what="activations", size=_activations(config, share))
+    yield Item(what="logits and loss", size=_loss(config, in_chunks=accelerated))
+    if accelerated:
+        yield Item(what="context and collective library (assumed)", size=_RUNTIME_BYTES)
+
+
+def _gathered(config: RunConfig, share: Share) -> int:
+    """The largest unit whole, with its gradient before and after the cast for the reduction, and the layer behind it,
+    which FSDP fetches ahead (``torch.distributed.fsdp.fully_shard``)."""
+    cast, reduced = _BYTES[config.training.mixed_precision_param], _BYTES[config.training.mixed_precision_reduce]
+    policy, pipelined = config.parallelism.fsdp_reshard_after_forward, config.parallelism.pipeline_parallel_degree > 1
+    stays = policy == "never" or (policy == "default" and pipelined)
+    parameters = share.gathered if stays else share.largest_unit + share.largest_layer
+    return cast * parameters + (cast + reduced) * share.largest_unit
+
+
+def _activations(config: RunConfig, share: Share) -> int:
+    shape, mode = SHAPES[config.model.flavor], config.activation_checkpoint.mode
+    element = _BYTES[config.training.mixed_precision_param]
+    kept = activations_per_token(shape, mode, element)
+    # While a layer goes backward, it has what it would have kept.
+    again = activations_per_token(shape, "none", element) - kept
+    parallelism, training = config.parallelism, config.training
+    sequences, in_flight = training.local_batch_size, 1
+    if parallelism.pipeline_parallel_degree > 1:
+        sequences = parallelism.pipeline_parallel_microbatch_size
+        in_flight = kept_microbatches(config)
+    return _tokens(config, sequences) * (kept * share.layers * in_flight + again) // parallelism.tensor_parallel_degree
+
+
+def _loss(config: RunConfig, *, in_chunks: bool) -> int:
+    pipelined = config.parallelism.pipeline_parallel_degree > 1
+    sequences = config.parallelism.pipeline_parallel_microbatch_size if pipelined else config.training.local_batch_size
+    tokens = _tokens(config, sequences)
+    logits = tokens * SHAPES[config.model.flavor].vocabulary // config.parallelism.tensor_parallel_degree
+    # A pipeline has the whole loss inside its schedule.
+    return _LOSS_BYTES * logits // (_LOSS_CHUNKS if in_chunks and not pipelined else 1)
+
+
+def _tokens(config: RunConfig, sequences: int) -> int:
+    return sequences * config.training.seq_len // config.parallelism.context_parallel_degree
+
+
+def _outer_state(config: RunConfig, share: Share, place: str) -> Iterator[Item]:
+    """What stays from sync to sync, as far as it is there."""
+    diloco, moments = config.diloco, 2 * _BYTES[config.training.dtype] * share.numel
+    pair = 2 * _OUTER_BYTES * share.numel
+    if diloco.engine == "torchft":
+        if place == "host":
+            yield Item(what="parameters of the last sync", size=_BYTES[config.training.dtype] * share.numel)
+        else:
+            yield Item(what="outer momentum", size=_BYTES[config.training.dtype] * share.numel)
+        return
+    if place == diloco.anchor_device:
+        yield Item(what="anchor and outer momentum", size=pair)
+        yield Item(what="candidate for both", size=pair)
+    if place == "host":
+        shown = moments + (pair if diloco.anchor_device == "device" else 0)
+        yield Item(what="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
+
+
+def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
+    """What the exchange needs, where the group wants its tensors."""
+    diloco, replicas = config.diloco, config.orchestrator.replicas
+    if diloco.engine == "torchft":
+        yield Item(what="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
+        return
+    buckets = _BUCKETS if diloco.compression == "none" else 2 * _BUCKETS
+    yield Item(what="buckets of the outer sync", size=buckets * (diloco.bucket_mb << 20))
+    if diloco.overlap_steps:
+        yield Item(what="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
+    if diloco.compression != "none" and replicas > 1:
+        summed = 2 * _OUTER_BYTES * share.numel // replicas if replicas > 2 else 0
+        yield Item(what="error feedback", size=2 * _OUTER_BYTES * share.numel + summed)
+
+
+def _spare(config: RunConfig, share: Share) -> int:
+    """An anchor on the accelerator is shown by a copy, so keeping that takes nothing more."""
+    keeps = config.diloco.engine == "elastic" and config.peer_ckpt.snapshots > 1
+    return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0

@@ -1,0 +1,257 @@
+"""A run as it is meant to be, worked out from its config alone.
+
+A plan in lines for people.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from elastic_train.config import RunConfig
+from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.flavors import SHAPES
+from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.observe import messages
+from elastic_train.tools.planning.job_requests import Request
+from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of, total
+from elastic_train.tools.planning.traffic import (
+    ACCELERATOR_TFLOPS,
+    Traffic,
+    interval_seconds,
+    seconds,
+    sync_seconds,
+    traffic_of,
+)
+
+_LINKS_GBIT_S = (25, 100, 400)
+"""Of a host, for times that can be compared."""
+_COMMON_GBIT_S = 10
+"""What every cluster is taken to have."""
+_CORES = (1, 4, 16)
+
+
+@dataclass(frozen=True, kw_only=True)
+class AllocationPlan:
+    """The hosts of one replica."""
+
+    name: str
+    ranks: tuple[range, ...]
+    """Ranks of the replica on each of its hosts."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Degree:
+    """A way in which the ranks of a replica share the work, and how many of them do."""
+
+    what: str
+    ranks: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tokens:
+    """How much is trained."""
+
+    replica_step: int
+    """In one inner step of one replica."""
+    step: int
+    """In one inner step of all of them."""
+    sync: int
+    """From one sync to the next."""
+    run: int
+    passes: int
+    """Forward and backward passes of a rank in one inner step."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunPlan:
+    """What a config comes to."""
+
+    flavor: str
+    parameters: int
+    allocations: tuple[AllocationPlan, ...]
+    processes: int
+    """Ranks of all replicas."""
+    degrees: tuple[Degree, ...]
+    share: Share
+    memory: Memory
+    tokens: Tokens
+    traffic: Traffic
+    schedule: OuterSchedule
+
+
+def plan_of(config: RunConfig) -> RunPlan:
+    """Works it out. Looks at nothing but the config."""
+    replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
+    return RunPlan(
+        flavor=config.model.flavor,
+        parameters=total(SHAPES[config.model.flavor]),
+        allocations=tuple(
+            AllocationPlan(name=f"replica_{slot}", ranks=_ranks(procs, config.orchestrator.hosts_per_replica))
+            for slot in range(replicas)
+        ),
+        processes=replicas * procs,
+        degrees=_degrees(config),
+        share=share_of(config),
+        memory=memory_of(config),
+        tokens=_tokens(config),
+        traffic=traffic_of(config),
+        schedule=OuterSchedule(
+            steps=config.training.steps, sync_every=config.diloco.sync_every, fragments=config.diloco.fragments
+        ),
+    )
+
+
+def _ranks(procs: int, hosts: int) -> tuple[range, ...]:
+    each = procs // hosts
+    return tuple(range(host * each, (host + 1) * each) for host in range(hosts))
+
+
+def _degrees(config: RunConfig) -> tuple[Degree, ...]:
+    parallelism = config.parallelism
+    return (
+        Degree(what="FSDP", ranks=config.data_parallel_shard_degree),
+        Degree(what="HSDP copies", ranks=parallelism.data_parallel_replicate_degree),
+        Degree(what="tensor parallel", ranks=parallelism.tensor_parallel_degree),
+        Degree(what="context parallel", ranks=parallelism.context_parallel_degree),
+        Degree(what="pipeline", ranks=parallelism.pipeline_parallel_degree),
+    )
+
+
+def _tokens(config: RunConfig) -> Tokens:
+    training, diloco = config.training, config.diloco
+    replica_step = tokens_of_step(config)
+    step = replica_step * config.orchestrator.replicas
+    return Tokens(
+        replica_step=replica_step,
+        step=step,
+        sync=step * (diloco.sync_every // diloco.fragments),
+        run=step * training.steps,
+        passes=replica_step // (training.local_batch_size * config.data_parallel_degree * training.seq_len),
+    )
+
+
+def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) -> list[str]:
+    """The plan, then what the scheduler is asked. No line of a request is changed."""
+    return [
+        *_model(plan),
+        "",
+        *_places(config, plan),
+        "",
+        *_training(plan),
+        "",
+        *_memory(plan),
+        "",
+        *_traffic(config, plan),
+        *(line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())),
+    ]
+
+
+def _model(plan: RunPlan) -> Iterator[str]:
+    yield f"Llama 3 {plan.flavor}, {plan.parameters:,} parameters; nothing was started"
+
+
+def _places(config: RunConfig, plan: RunPlan) -> Iterator[str]:
+    replicas, procs = len(plan.allocations), config.orchestrator.procs_per_replica
+    hosts = config.orchestrator.hosts_per_replica
+    yield f"{_count(replicas, 'replica')} of {_count(procs, 'rank')}: {plan.processes} processes"
+    per_host = config.replicas_per_host
+    match config.scheduler.kind:
+        case "local":
+            yield "  all on this machine"
+        case "process":
+            yield f"  {replicas * hosts} hosts, each a process of this machine"
+        case "ssh":
+            yield f"  on {len(config.scheduler.hosts)} hosts by ssh, at most {_count(per_host, 'replica')} on each"
+        case kind:
+            yield f"  {replicas} allocations from {kind}, one for each replica, of {_count(hosts, 'host')}"
+    first, last = plan.allocations[0], plan.allocations[-1]
+    names = first.name if first == last else f"{first.name} to {last.name}"
+    yield f"  {names}: " + ", ".join(
+        f"host {number} ranks {ranks[0]} to {ranks[-1]}" if len(ranks) > 1 else f"host {number} rank {ranks[0]}"
+        for number, ranks in enumerate(first.ranks)
+    )
+    used = [f"{degree.what} {degree.ranks}" for degree in plan.degrees if degree.ranks > 1]
+    yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}"
+    yield f"  the fullest rank has {plan.share.numel:,} parameters, of {_count(plan.share.layers, 'layer')}"
+
+
+def _training(plan: RunPlan) -> Iterator[str]:
+    tokens, schedule = plan.tokens, plan.schedule
+    passes = f", in {tokens.passes} passes" if tokens.passes > 1 else ""
+    yield f"{schedule.steps:,} inner steps, {tokens.run:,} tokens"
+    yield f"  an inner step: {tokens.replica_step:,} tokens a replica{passes}, {tokens.step:,} in all"
+    part = "" if schedule.fragments == 1 else f", each of one of {schedule.fragments} fragments"
+    yield (
+        f"  an outer sync every {_count(schedule.interval, 'step')}{part}: {tokens.sync:,} tokens; "
+        f"{schedule.outer_steps:,} in all"
+    )
+
+
+def _memory(plan: RunPlan) -> Iterator[str]:
+    memory = plan.memory
+    yield f"memory of a rank on its accelerator, estimated: {messages.size(memory.on_device)}"
+    yield from _items(memory.device)
+    yield f"memory of a rank on its host, estimated: {messages.size(memory.on_host)}"
+    yield from _items(memory.host)
+    if memory.spare:
+        yield f"  {messages.size(memory.spare):>9}  more at most, once a slow peer has read its state"
+    of_host = (memory.on_host + memory.spare) * max(len(ranks) for ranks in plan.allocations[0].ranks)
+    yield f"  a host needs up to {messages.size(of_host)} for each replica, or part of one, that is on it"
+
+
+def _items(items: Iterable[Item]) -> Iterator[str]:
+    return (f"  {messages.size(item.size):>9}  {item.what}" for item in items if item.size)
+
+
+def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
+    traffic, compression = plan.traffic, config.diloco.compression
+    how = "uncompressed" if compression == "none" else compression
+    yield (
+        f"an outer sync sends {messages.size(traffic.sync_rank)} from a rank, {messages.size(traffic.sync_replica)} from a "
+        f"replica ({how})"
+    )
+    if traffic.sync_host:
+        yield f"  the host of one replica needs {_times(traffic.sync_host)}"
+    if config.diloco.engine == "elastic":
+        yield f"  a rank works on it for {_sync_times(config, plan)}"
+        yield (
+            f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, beside their training"
+        )
+        hosts = config.orchestrator.hosts_per_replica
+        yield f"  its host needs {_times(traffic.state_replica // hosts)}"
+        if config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
+            yield from _late_state(config, traffic.state_replica // hosts)
+
+
+def _sync_times(config: RunConfig, plan: RunPlan) -> str:
+    diloco = config.diloco
+    estimate = partial(
+        sync_seconds,
+        plan.share.numel // diloco.fragments,
+        replicas=config.orchestrator.replicas,
+        compression=diloco.compression,
+        gloo=diloco.backend != "nccl",
+    )
+    times = ", ".join(f"{messages.seconds(estimate(cores=cores))} with {_count(cores, 'core')}" for cores in _CORES)
+    return f"{times}, at the rates of a Xeon at 2.0 GHz"
+
+
+def _late_state(config: RunConfig, size: int) -> Iterator[str]:
+    interval_s = interval_seconds(config)
+    needed_gbit_s = seconds(size, 1) / (2 * interval_s)
+    if needed_gbit_s > _COMMON_GBIT_S:
+        yield (
+            f"  warning: below {needed_gbit_s:.0f} Gbit/s it cannot arrive within two intervals (each "
+            f"{messages.seconds(interval_s)} at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): raise diloco.sync_every there"
+        )
+
+
+def _times(size: int) -> str:
+    times = [f"{messages.seconds(seconds(size, link))} at {link} Gbit/s" for link in _LINKS_GBIT_S]
+    return f"{', '.join(times)}, if nothing else is slower"
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number} {what}" if number == 1 else f"{number} {what}s"

@@ -1,0 +1,65 @@
+"""A simulation as a picture, in a report's look: what each way makes of the time, by size, and who takes part."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+from matplotlib.ticker import MaxNLocator
+
+from elastic_train.atomic_file import write_atomically
+from elastic_train.observe.report.style import TimeUnit, legend, light, panels, picture
+from elastic_train.tools.simulation.comparison import ELASTIC, LOCKSTEP, RELOAD, Comparison
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+_INKS: Mapping[str, str] = {ELASTIC: "run", LOCKSTEP: "other-1", RELOAD: "reference"}
+_PANEL_INCHES = 2.3
+_BAR = 0.25
+
+
+def draw(comparisons: Sequence[Comparison], path: Path) -> None:
+    """Writes a PNG."""
+
+    def paint(figure: Figure) -> None:
+        shares, *courses = panels(figure, len(comparisons) + 1, 1, top=0.35)
+        _draw_shares(shares, comparisons)
+        for axes, comparison in zip(courses, comparisons, strict=True):
+            _draw_participants(axes, comparison)
+
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_atomically(path, picture(_PANEL_INCHES * (len(comparisons) + 1), paint).png)
+
+
+def _draw_shares(axes: Axes, comparisons: Sequence[Comparison]) -> None:
+    for number, (way, ink) in enumerate(_INKS.items()):
+        places = [size + (_BAR + 0.02) * (number - 1) for size in range(len(comparisons))]
+        shares = [100 * comparison.outcomes[way].useful for comparison in comparisons]
+        bars = axes.bar(places, shares, width=_BAR, color=light(ink))
+        axes.bar_label(bars, fmt="%.1f", fontsize="small", color=light("muted"), padding=2)
+    axes.set_xticks(range(len(comparisons)), [f"{comparison.hosts:,} hosts" for comparison in comparisons])
+    # A single group of bars would fill the whole width.
+    axes.set(ylabel="% of time that counts", ylim=(0, 108), xlim=(-1, len(comparisons)))
+    legend(axes, [Patch(color=light(ink), label=way) for way, ink in _INKS.items()])
+
+
+def _draw_participants(axes: Axes, comparison: Comparison) -> None:
+    outcome = comparison.outcomes[ELASTIC]
+    if outcome.participants:
+        unit = TimeUnit.for_span(outcome.seconds)
+        times = [*(t / unit.seconds for t, _ in outcome.participants), outcome.seconds / unit.seconds]
+        counts = [*(count for _, count in outcome.participants), outcome.participants[-1][1]]
+        # With very many replicas the few that are away would not show on an axis that begins at zero.
+        fewest = 0 if comparison.replicas <= 2 * (comparison.replicas - outcome.fewest) + 16 else outcome.fewest - 1
+        axes.fill_between(times, counts, fewest, step="post", color=light("run"), alpha=0.14, lw=0)
+        axes.step(times, counts, where="post", color=light("run"), lw=1)
+        axes.set(xlabel=unit.name, xlim=(0, times[-1]), ylim=(fewest, comparison.replicas + 0.3))
+    axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
+    axes.yaxis.set_major_formatter("{x:,.0f}")
+    label = f"who takes part, of {comparison.replicas:,} replicas of this program"
+    legend(axes, [Line2D([], [], color=light("run"), lw=2, label=label)])

@@ -1,0 +1,197 @@
+"""The same cluster under the same failures, trained in three ways.
+
+The usual answer to a failure, to compare with: all stop, all start again, and what came after the last checkpoint is
+lost.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from statistics import NormalDist
+
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.tools.planning.plan import plan_of
+from elastic_train.tools.simulation.cluster import Cluster, Rhythm
+from elastic_train.tools.simulation.failure_rates import KINDS, FailureRates, SimulatedFailure, mean_gap_s, strikes
+from elastic_train.tools.simulation.inputs import Inputs
+from elastic_train.tools.simulation.outcome import Outcome
+
+_NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error"})
+
+ELASTIC = "this program"
+LOCKSTEP = "per-step elastic"
+RELOAD = "checkpoint and restart"
+
+_PATIENCE = 20
+"""How many times longer than without failures a run may take before it is not waited for any more."""
+
+
+def best_interval_s(checkpoint_s: float, mean_gap_s: float) -> float:
+    """The training between two checkpoints with which the least is lost, by Young (doi 10.1145/361147.361115)."""
+    return math.sqrt(2 * checkpoint_s * mean_gap_s)
+
+
+def stop_and_reload(
+    config: RunConfig,
+    inputs: Inputs,
+    strikes: Iterator[SimulatedFailure],
+    *,
+    slowest_s: float,
+    every_s: float,
+    seed: int,
+    most_s: float,
+) -> Outcome:
+    """So many seconds of a job in which all wait for each other at each step.
+
+    Args:
+        slowest_s: what they wait for whoever happens to be the slowest this time, on top of Inputs.wait_s.
+        every_s: the training between two checkpoints; infinity: there is none.
+    """
+    replicas = config.orchestrator.replicas
+    pause_s = inputs.checkpoint_s.mean
+    stretches = list(_stretches(config, inputs, strikes, random.Random(f"{seed} job"), most_s))
+    worked_s = kept_s = 0.0
+    saves = 0
+    for began, ended in stretches:
+        whole = 0 if math.isinf(every_s) else int((ended - began) / (every_s + pause_s))
+        rest_s = ended - began - (whole * (every_s + pause_s) if whole else 0.0)
+        saves += whole
+        worked_s += min(rest_s, every_s) + (whole * every_s if whole else 0.0)
+        kept_s += (whole * every_s if whole else 0.0) + (min(rest_s, every_s) if ended == most_s else 0.0)
+    present_s = sum(ended - began for began, ended in stretches)
+    step_s, wait_s = inputs.step_s.mean, inputs.wait_s.mean / config.diloco.sync_every + slowest_s
+    whole_step_s = step_s + wait_s + inputs.exchange_s.mean
+    steps = int(kept_s / whole_step_s)
+    spent = {
+        "train": worked_s * step_s / whole_step_s,
+        "wait": worked_s * wait_s / whole_step_s + present_s - worked_s,
+        "sync": worked_s * inputs.exchange_s.mean / whole_step_s,
+        "heal": 0.0,
+        "down": most_s - present_s,
+    }
+    return Outcome(
+        seconds=most_s,
+        spent={bucket: replicas * seconds for bucket, seconds in spent.items()},
+        useful_s=replicas * kept_s * step_s / whole_step_s,
+        participants=_participants(stretches, replicas, most_s),
+        commits=saves,
+        steps=steps,
+        tokens=steps * plan_of(config).tokens.step,
+        failures=len(stretches) - 1,
+    )
+
+
+def _stretches(
+    config: RunConfig, inputs: Inputs, strikes: Iterator[SimulatedFailure], chance: random.Random, most_s: float
+) -> Iterator[tuple[float, float]]:
+    """From when until when the job trains. Each failure ends one; it is empty if the job was not back yet."""
+    released = began = min(most_s, inputs.start_s.draw(chance))
+    for strike in strikes:
+        t = released + strike.t
+        if t >= most_s:
+            break
+        if t < began and strike.on_purpose:
+            continue
+        yield min(began, t), t
+        kind = KINDS[strike.kind]
+        away_s = kind.unnoticed_s(config.recovery, inputs.detect_s.draw(chance))
+        if kind.cause in _NEEDS_ANOTHER_HOST:
+            away_s += inputs.allocate_s.draw(chance)
+        away_s += inputs.cold_restart_s.draw(chance) + inputs.checkpoint_s.draw(chance)
+        began = min(most_s, max(began, t + away_s))
+    yield began, most_s
+
+
+def _participants(stretches: list[tuple[float, float]], replicas: int, most_s: float) -> list[tuple[float, int]]:
+    changes = []
+    for began, ended in stretches:
+        if ended > began:
+            changes.append((began, replicas))
+            if ended < most_s:
+                changes.append((ended, 0))
+    return changes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Question:
+    """What is to be simulated, besides config and inputs."""
+
+    wear: FailureRates
+    seconds: float | None
+    """How long; None: until `training.steps` are done."""
+    checkpoint_every_s: float | None
+    """Training between two checkpoints; None: what loses the least."""
+    jitter: float
+    """By how much a replica's steps differ from each other: their standard deviation, as a part of a step."""
+    seed: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """What came of one size of cluster."""
+
+    hosts: int
+    replicas: int
+    accelerators: int
+    checkpoint_every_s: float
+    outcomes: Mapping[str, Outcome]
+    """By the way in which it was trained."""
+
+
+def sized(config: RunConfig, hosts: int) -> RunConfig:
+    """The config on so many hosts. Raises ConfigError."""
+    each = config.orchestrator.hosts_per_replica
+    if hosts < each or hosts % each:
+        raise ConfigError(f"--hosts {hosts}: a replica has {each} hosts (orchestrator.hosts_per_replica)")
+    replicas = hosts // each
+    if replicas < config.lighthouse.min_replicas:
+        raise ConfigError(
+            f"--hosts {hosts}: these are {replicas} replicas, fewer than lighthouse.min_replicas = "
+            f"{config.lighthouse.min_replicas}"
+        )
+    return replace(config, orchestrator=replace(config.orchestrator, replicas=replicas))
+
+
+def compare(config: RunConfig, inputs: Inputs, question: Question) -> Comparison:
+    """All three ways, for as long as this program takes. Raises ConfigError."""
+    wear, seed = question.wear, question.seed
+    interval = config.diloco.sync_every // config.diloco.fragments
+    steps = config.training.steps if question.seconds is None else None
+    most_s = question.seconds
+    if most_s is None:
+        syncs_s = (inputs.sync_s.mean + inputs.wait_s.mean) / interval
+        most_s = _PATIENCE * (inputs.start_s.most + config.training.steps * (inputs.step_s.mean + syncs_s))
+    replicas, spread_s = config.orchestrator.replicas, question.jitter * inputs.step_s.mean
+    slowest_s = spread_s * slowest_of(replicas)
+    rhythm = Rhythm(steps=interval, wait_s=math.sqrt(interval) * slowest_s)
+    elastic = Cluster(config, inputs, strikes(config, wear, seed), rhythm=rhythm, seed=seed, steps=steps).run(most_s)
+    rhythm = Rhythm(steps=1, wait_s=slowest_s, is_lockstep=True)
+    lockstep = Cluster(config, inputs, strikes(config, wear, seed), rhythm=rhythm, seed=seed).run(elastic.seconds)
+    every_s = question.checkpoint_every_s
+    if every_s is None:
+        every_s = best_interval_s(inputs.checkpoint_s.mean, mean_gap_s(config, wear))
+    reload = stop_and_reload(
+        config,
+        inputs,
+        strikes(config, wear, seed),
+        slowest_s=slowest_s,
+        every_s=every_s,
+        seed=seed,
+        most_s=elastic.seconds,
+    )
+    orchestrator = config.orchestrator
+    return Comparison(
+        hosts=replicas * orchestrator.hosts_per_replica,
+        replicas=replicas,
+        accelerators=replicas * orchestrator.procs_per_replica,
+        checkpoint_every_s=every_s,
+        outcomes={ELASTIC: elastic, LOCKSTEP: lockstep, RELOAD: reload},
+    )
+
+
+def slowest_of(count: int) -> float:
+    """By how many standard deviations the slowest of so many is behind the mean, by Blom's approximation."""
+    return NormalDist().inv_cdf((count - 0.375) / (count + 0.25)) if count > 1 else 0.0

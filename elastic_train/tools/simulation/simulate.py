@@ -1,0 +1,231 @@
+"""`elastic-train simulate`: from what was asked to what is told.
+
+A simulation in lines for people, and as plain values.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from elastic_train.atomic_file import write_atomically
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.events import plain
+from elastic_train.observe import messages
+from elastic_train.tools.simulation.comparison import Comparison, Question, compare, sized
+from elastic_train.tools.simulation.failure_rates import FailureRates
+from elastic_train.tools.simulation.inputs import Inputs, assumed, given
+from elastic_train.tools.simulation.measured import measured
+from elastic_train.tools.simulation.outcome import Outcome
+
+_COLUMNS = ("", "efficiency", "counts", "participants", "commits", "tokens", "wasted accelerator time")
+
+
+def lines(
+    comparisons: Sequence[Comparison], inputs: Inputs, question: Question, cost_per_hour: float | None
+) -> Iterator[str]:
+    """First what was put in, then a table for each size of cluster."""
+    durations = inputs.by_name()
+    widest = max(len(str(duration)) for duration in durations.values())
+    yield "inputs, as --help explains them:"
+    for name, duration in durations.items():
+        yield f"  {name:<14}  {duration!s:<{widest}}  {duration.source}"
+    if question.jitter:
+        yield f"  a replica's steps differ by {question.jitter:.1%} from each other (standard deviation)"
+    yield f"  {_wear(question)}"
+    for comparison in comparisons:
+        yield ""
+        yield from _table(comparison, cost_per_hour)
+    yield ""
+    yield "efficiency: time in inner steps, of all replicas' time; counts: time whose steps are in the model at the end"
+
+
+def as_dict(
+    comparisons: Sequence[Comparison], inputs: Inputs, question: Question, cost_per_hour: float | None
+) -> dict[str, Any]:
+    """Everything, as strict JSON holds it."""
+    told: dict[str, Any] = plain(
+        {
+            "inputs": {
+                name: {
+                    "mean_s": duration.mean,
+                    "least_s": duration.least,
+                    "most_s": duration.most,
+                    "source": duration.source,
+                }
+                for name, duration in inputs.by_name().items()
+            },
+            "mtbf_hours": question.wear.mtbf_hours,
+            "host_share": question.wear.host_share,
+            "device_share": question.wear.device_share,
+            "jitter": question.jitter,
+            "seed": question.seed,
+            "sizes": [
+                {
+                    "hosts": comparison.hosts,
+                    "replicas": comparison.replicas,
+                    "accelerators": comparison.accelerators,
+                    "checkpoint_every_s": comparison.checkpoint_every_s,
+                    "ways": {
+                        way: _outcome(outcome, comparison.accelerators, cost_per_hour)
+                        for way, outcome in comparison.outcomes.items()
+                    },
+                }
+                for comparison in comparisons
+            ],
+        }
+    )
+    return told
+
+
+def wasted_hours(outcome: Outcome, accelerators: int) -> float:
+    """Accelerator hours that left nothing in the model."""
+    return (1 - outcome.useful) * accelerators * outcome.seconds / 3600
+
+
+def _wear(question: Question) -> str:
+    wear = question.wear
+    if wear.mtbf_hours <= 0:
+        return "hosts do not fail by themselves"
+    return (
+        f"each host fails once in {wear.mtbf_hours:,g} h on average: the host itself {wear.host_share:.0%}, an "
+        f"accelerator {wear.device_share:.0%}, else a process"
+    )
+
+
+def _table(comparison: Comparison, cost_per_hour: float | None) -> Iterator[str]:
+    outcomes = comparison.outcomes
+    first = next(iter(outcomes.values()))
+    saved = comparison.checkpoint_every_s
+    checkpoints = "never" if math.isinf(saved) else f"every {messages.seconds(saved)}"
+    yield (
+        f"{comparison.hosts:,} hosts, {comparison.replicas:,} replicas, {comparison.accelerators:,} accelerators, "
+        f"{messages.seconds(first.seconds)}; {first.failures:,} failures; checkpoints {checkpoints}"
+    )
+    told = [_row(way, outcome, comparison.accelerators, cost_per_hour) for way, outcome in outcomes.items()]
+    rows = [_COLUMNS, *told]
+    widths = [max(len(row[column]) for row in rows) for column in range(len(_COLUMNS))]
+    for row in rows:
+        name, *cells = row
+        yield "  " + "  ".join([name.ljust(widths[0]), *(c.rjust(w) for c, w in zip(cells, widths[1:], strict=True))])
+    for way, outcome in outcomes.items():
+        if outcome.retired:
+            yield f"  {way}: {outcome.retired:,} replicas were given up"
+        if outcome.end:
+            yield f"  {way} ended before its time: {outcome.end}"
+
+
+def _row(way: str, outcome: Outcome, accelerators: int, cost_per_hour: float | None) -> tuple[str, ...]:
+    wasted = wasted_hours(outcome, accelerators)
+    cost = "" if cost_per_hour is None else f", costs {wasted * cost_per_hour:,.0f}"
+    return (
+        way,
+        f"{outcome.efficiency:.1%}",
+        f"{outcome.useful:.1%}",
+        _participants(outcome),
+        f"{outcome.commits:,}",
+        _short(outcome.tokens),
+        f"{wasted:,.1f} h{cost}",
+    )
+
+
+def _participants(outcome: Outcome) -> str:
+    if outcome.fewest == outcome.most:
+        return f"{outcome.most:,}"
+    return f"{outcome.fewest:,} to {outcome.most:,}, mean {outcome.mean:,.1f}"
+
+
+def _short(count: float) -> str:
+    """A count of tokens at a glance: `67.1 B`."""
+    for unit in ("", " k", " M", " B"):
+        if count < 1000:
+            return f"{count:.1f}{unit}" if unit else f"{count:.0f}"
+        count /= 1000
+    return f"{count:,.1f} T"
+
+
+def _outcome(outcome: Outcome, accelerators: int, cost_per_hour: float | None) -> dict[str, Any]:
+    wasted = wasted_hours(outcome, accelerators)
+    return {
+        "seconds": outcome.seconds,
+        "efficiency": outcome.efficiency,
+        "useful": outcome.useful,
+        "shares": outcome.shares,
+        "participants": {
+            "min": outcome.fewest,
+            "mean": outcome.mean,
+            "max": outcome.most,
+            "changes": outcome.participants,
+        },
+        "commits": outcome.commits,
+        "steps": outcome.steps,
+        "tokens": outcome.tokens,
+        "tokens_per_minute": 60 * outcome.tokens / outcome.seconds if outcome.seconds else 0.0,
+        "failures": outcome.failures,
+        "retired": outcome.retired,
+        "end": outcome.end,
+        "wasted_accelerator_hours": wasted,
+        "wasted_cost": None if cost_per_hour is None else wasted * cost_per_hour,
+    }
+
+
+def simulate(
+    config: RunConfig,
+    *,
+    hosts: tuple[int, ...] | None,
+    hours: float | None,
+    run_dir: Path | None,
+    mtbf_hours: float,
+    host_share: float,
+    device_share: float,
+    link_gbit_s: float,
+    jitter: float,
+    checkpoint_every_s: float | None,
+    cost_per_hour: float | None,
+    seed: int,
+    as_json: bool,
+    out: Path | None,
+    **durations: str | None,
+) -> int:
+    """Answers with the exit code. The arguments are those of `flags`; `durations` are inputs by their names."""
+    if host_share + device_share > 1:
+        raise ConfigError("--host_share and --device_share are parts of all failures: together at most 1")
+    present = config.orchestrator.replicas * config.orchestrator.hosts_per_replica
+    sizes = [sized(config, count) for count in hosts or (present,)]
+    question = Question(
+        wear=FailureRates(mtbf_hours=mtbf_hours, host_share=host_share, device_share=device_share),
+        seconds=None if hours is None else 3600 * hours,
+        checkpoint_every_s=checkpoint_every_s,
+        jitter=jitter,
+        seed=seed,
+    )
+    inputs = assumed(sizes[-1], link_gbit_s)
+    if run_dir is not None:
+        inputs = inputs.but(measured(run_dir))
+    inputs = inputs.but(given(durations))
+    for note in _left_out(config):
+        click.echo(f"note: {note}", err=True)
+    comparisons = [compare(size, inputs, question) for size in sizes]
+    told = json.dumps(as_dict(comparisons, inputs, question, cost_per_hour))
+    for line in [told] if as_json else lines(comparisons, inputs, question, cost_per_hour):
+        click.echo(line)
+    if out is not None:
+        from elastic_train.tools.simulation.chart import draw
+
+        draw(comparisons, out / "simulation.png")
+        write_atomically(out / "simulation.json", f"{told}\n".encode())
+        click.echo(f"written to {out}: simulation.png and simulation.json", err=True)
+    return 0
+
+
+def _left_out(config: RunConfig) -> Iterator[str]:
+    """What the config says and a simulation does not do."""
+    if config.faults.at:
+        yield "faults.at is left out; faults.every_s is not"
+    if config.diloco.engine != "elastic":
+        yield f'diloco.engine = "{config.diloco.engine}" is simulated as "elastic"'

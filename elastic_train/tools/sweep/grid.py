@@ -1,0 +1,187 @@
+"""What a sweep runs: every combination of the values that its flags give, each a whole config.
+
+All of them are built and checked before the first one starts.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+
+from elastic_train.config import ConfigError, FaultsConfig, Loaded, RunConfig, load_config
+from elastic_train.config.keys import changed, value_text
+
+SEED = "debug.seed"
+# Runs are compared, so they must begin alike; a seed that is drawn anew would tell them apart.
+_SEED_IF_NONE = 0
+# How long a trial is, where it begins and writes, and what strikes it, says nothing of the training to come.
+_OF_THE_TRIAL = ("training.steps", SEED, "job.", "faults.")
+_EVALUATE = "validation.enable"
+_BATCHES = 64
+"""That each rank evaluates where nobody says how many: few, but always the same."""
+_WITHOUT_FAULTS: dict[str, str] = {"faults.at": "[]", "faults.every_s": "0"}
+_CLOSING: Mapping[str, str] = {"[": "]", "{": "}"}
+_NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.+-]+")
+_LONGEST_NAME = 80
+
+
+@dataclass(frozen=True, kw_only=True)
+class Point:
+    """One run of the sweep."""
+
+    name: str
+    """Names its folder: one path component, like no other point's."""
+    values: Mapping[str, str]
+    """The text of the value that each swept key has here."""
+    config: RunConfig
+    to_use: RunConfig
+    """The same for real training: no injected faults, and length, seed and folder as the config file has them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Grid:
+    """All runs of a sweep, in their order."""
+
+    name: str
+    """What is swept: the config file's name."""
+    swept: tuple[str, ...]
+    """Keys that have several values."""
+    points: tuple[Point, ...]
+    notes: tuple[str, ...]
+    """What a person should know about how the configs came to be."""
+
+    @property
+    def digest(self) -> str:
+        """A hexadecimal hash that is equal for sweeps of the same runs, wherever they write, and stays so when a later
+        version of this program has further keys."""
+        texts = [
+            f"{point.name} {key} = {value_text(value)}"
+            for point in self.points
+            for key, value in changed(point.config).items()
+            if not key.startswith("job.")
+        ]
+        return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16]
+
+
+def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) -> Grid:
+    """The grid of a config file and flags, each of which has one value or several.
+
+    Args:
+        flags: text by key; :func:`split_values` says how several values are written.
+
+    Raises:
+        ConfigError: a point is no config that a run would take, or there is but one.
+    """
+    given = {key: split_values(key, text) for key, text in flags.items()}
+    swept = tuple(key for key, values in given.items() if len(values) > 1)
+    if not swept:
+        raise ConfigError("nothing to sweep: give a key several values, as in --diloco.sync_every 5,10,20,50")
+    points: list[Point] = []
+    problems: dict[str, None] = {}
+    notes: dict[str, None] = {}
+    for values in product(*given.values()):
+        chosen = dict(zip(given, values, strict=True))
+        try:
+            loaded = _load(path, chosen, environ)
+            to_use = _to_use(path, chosen, environ)
+        except ConfigError as error:
+            problems[str(error)] = None
+            continue
+        notes |= dict.fromkeys(loaded.notes)
+        ours = {key: chosen[key] for key in swept}
+        name = _folder_name(len(points) + 1, ours)
+        points.append(Point(name=name, values=ours, config=_with_seed(loaded.config), to_use=to_use))
+    if problems:
+        raise ConfigError("; ".join(problems))
+    return Grid(name=path.stem, swept=swept, points=tuple(points), notes=tuple(notes))
+
+
+def split_values(key: str, text: str) -> tuple[str, ...]:
+    """The values in a flag: commas part them, but for those inside quotes, brackets and braces.
+
+    So `5,10` are two values, `["0.0@5:kill", "1.0@9:kill"]` is one array, `["0.0@5:kill"],[]` are two of them, and
+    `"a, b"` is one string.
+
+    Raises:
+        ConfigError: a value is missing, or there twice.
+    """
+    values = tuple(part.strip() for part in _parts(text))
+    if len(values) > 1 and "" in values:
+        raise ConfigError(f"--{key}: a value is missing in {text}")
+    if repeated := {value for value in values if values.count(value) > 1}:
+        raise ConfigError(f"--{key}: {min(repeated)} is there twice")
+    return values
+
+
+def label(values: Mapping[str, str]) -> str:
+    """Values with their keys, as short as they can be told apart: `sync_every 5, outer_lr 0.7`."""
+    return ", ".join(f"{name} {text}" for name, text in zip(short_names(tuple(values)), values.values(), strict=True))
+
+
+def short_names(keys: tuple[str, ...]) -> tuple[str, ...]:
+    """The last part of each key, or all of it where two have the same."""
+    last = [key.rpartition(".")[2] for key in keys]
+    return tuple(name if last.count(name) == 1 else key for key, name in zip(keys, last, strict=True))
+
+
+def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> Loaded:
+    """The config of a point. It evaluates the global model at its end, unless a flag forbids it.
+
+    What replicas log while they train is the loss of their own parameters, which says little of what comes out of the
+    outer step: it can be the same for two intervals of which one learns and the other does not.
+    """
+    loaded = load_config(path, chosen, environ)
+    if loaded.config.validation.enable or _EVALUATE in chosen:
+        return loaded
+    training = loaded.config.training
+    data = {"dataset": training.dataset, "dataset_path": training.dataset_path}
+    given = {"enable": True, **data, "steps": _BATCHES, "freq": training.steps}
+    evaluated = load_config(path, {**chosen, **{f"validation.{k}": value_text(v) for k, v in given.items()}}, environ)
+    note = (
+        f"the models are compared on {_BATCHES} batches of training.dataset, since {_EVALUATE} is not set; "
+        "validation.dataset names held-out data"
+    )
+    return Loaded(evaluated.config, (*loaded.notes, note))
+
+
+def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> RunConfig:
+    lasting = {key: text for key, text in chosen.items() if not key.startswith(_OF_THE_TRIAL)}
+    config = load_config(path, lasting | _WITHOUT_FAULTS, environ).config
+    return dataclasses.replace(config, faults=FaultsConfig())
+
+
+def _with_seed(config: RunConfig) -> RunConfig:
+    if config.debug.seed is not None:
+        return config
+    return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=_SEED_IF_NONE))
+
+
+def _parts(text: str) -> Iterator[str]:
+    begin, quote, open_brackets, escaped = 0, "", list[str](), False
+    for place, letter in enumerate(text):
+        if quote:
+            # A backslash escapes in double quotes alone.
+            ends = letter == quote and not escaped
+            escaped = letter == "\\" and quote == '"' and not escaped
+            quote = "" if ends else quote
+        elif letter in "\"'":
+            quote = letter
+        elif letter in _CLOSING:
+            open_brackets.append(_CLOSING[letter])
+        elif open_brackets:
+            if letter == open_brackets[-1]:
+                open_brackets.pop()
+        elif letter == ",":
+            yield text[begin:place]
+            begin = place + 1
+    yield text[begin:]
+
+
+def _folder_name(number: int, values: Mapping[str, str]) -> str:
+    """The number keeps names apart whose values differ only in what a name cannot hold, and keeps their order."""
+    return _NOT_IN_A_NAME.sub("-", f"{number:02} {label(values)}")[:_LONGEST_NAME].rstrip("-")

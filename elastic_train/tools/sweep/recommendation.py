@@ -1,0 +1,266 @@
+"""Which setting to take, and why, in words.
+
+What counts is the loss that a setting reaches in a given time: it has the price of syncs, of waiting and of failures in
+it as well as what longer intervals do to learning. Runs end after the same steps, not at the same time, so each loss is
+taken back to the moment at which the fastest setting was through, by what the last doubling of tokens had brought.
+
+Losses that are within the tolerance of the lowest count as equal. Among those the setting that sends the fewest bytes
+for a token is taken, since it will suffer least from a slower network, and among those that send as few the one with
+the lowest loss. The scatter of repeated runs makes no setting eligible; it makes the reason more careful.
+
+What a sweep found, as a table, as plain values and as a config to use.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from rich.table import Table
+
+from elastic_train.config import RunConfig
+from elastic_train.config.keys import changed, sections, value_text
+from elastic_train.events import plain
+from elastic_train.observe import messages
+from elastic_train.tools.sweep.grid import SEED, Grid, Point, label, short_names
+from elastic_train.tools.sweep.results import Trial, TrialFigures, figures_of, mean
+
+_AS_FEW_BYTES = 1.1
+"""Headers, retries and returning replicas make so much of a difference between runs that send the same."""
+_STANDARD_ERRORS = 2.0
+
+_WIDTH = 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setting:
+    """One combination of values, run once or with several seeds."""
+
+    name: str
+    values: Mapping[str, str]
+    runs: tuple[TrialFigures, ...]
+
+    @property
+    def mean(self) -> TrialFigures:
+        return mean(self.runs)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recommendation:
+    """The setting to take."""
+
+    setting: Setting
+    reason: str
+
+
+def recommend(settings: Sequence[Setting], tolerance: float) -> Recommendation | None:
+    """The setting to take; None if no run ended with a loss.
+
+    Args:
+        tolerance: by what part of the lowest loss another may be higher and still count as equal.
+    """
+    known = [setting for setting in settings if math.isfinite(setting.mean.loss)]
+    if not known:
+        return None
+    time_s = least_time(known)
+    losses = {setting.name: loss_after(setting.mean, time_s) for setting in known}
+    best = min(known, key=lambda setting: losses[setting.name])
+    equal = [setting for setting in known if losses[setting.name] <= losses[best.name] * (1 + tolerance)]
+    fewest = min(setting.mean.bytes_per_token for setting in equal)
+    light = [setting for setting in equal if setting.mean.bytes_per_token <= fewest * _AS_FEW_BYTES]
+    chosen = min(light, key=lambda setting: losses[setting.name])
+    sentences = [
+        _why(chosen, best, losses, tolerance),
+        _how_sure(chosen, known, losses, time_s),
+        *_at_the_edge(chosen, known),
+    ]
+    return Recommendation(setting=chosen, reason=" ".join(sentences))
+
+
+def least_time(settings: Sequence[Setting]) -> float:
+    """Seconds after which the fastest setting was through."""
+    return min(setting.mean.seconds for setting in settings)
+
+
+def loss_after(figures: TrialFigures, time_s: float) -> float:
+    """The loss that a run had so many seconds after its start, taken back from its end.
+
+    An estimate: the loss falls by about as much with each doubling of the tokens.
+    """
+    if not 0 < time_s < figures.seconds or math.isnan(figures.gain):
+        return figures.loss
+    return figures.loss + max(0.0, figures.gain) * math.log2(figures.seconds / time_s)
+
+
+def seed_std(settings: Sequence[Setting], time_s: float) -> float | None:
+    """The standard deviation of the loss between runs that differ in their seed alone; None if there are none."""
+    squares, free = 0.0, 0
+    for setting in settings:
+        if len(setting.runs) > 1:
+            losses = [loss_after(run, time_s) for run in setting.runs]
+            squares += statistics.variance(losses) * (len(losses) - 1)
+            free += len(losses) - 1
+    return math.sqrt(squares / free) if free else None
+
+
+def _why(chosen: Setting, best: Setting, losses: Mapping[str, float], tolerance: float) -> str:
+    loss, lowest = losses[chosen.name], losses[best.name]
+    if chosen is best:
+        return f"{chosen.name} has the lowest loss after the same time, {loss:.4f}."
+    fewer = best.mean.bytes_per_token / chosen.mean.bytes_per_token
+    said = (
+        f"After the same time {best.name} has the lowest loss, {lowest:.4f}; that of {chosen.name} is {loss:.4f}, "
+        f"{loss / lowest - 1:.2%} higher, which counts as equal (tolerance {tolerance:.2%}), and it sends "
+        f"{fewer:.1f} times fewer bytes for a token."
+    )
+    if chosen.mean.gain > 0:
+        more = 2 ** ((loss - lowest) / chosen.mean.gain) - 1
+        said += f" The price: {more:.1%} more training for the same loss."
+    return said
+
+
+def _how_sure(chosen: Setting, known: Sequence[Setting], losses: Mapping[str, float], time_s: float) -> str:
+    others = [setting for setting in known if setting is not chosen]
+    if not others:
+        return "There is nothing to compare it with: no other setting has a loss."
+    deviation = seed_std(known, time_s)
+    if deviation is None:
+        return "Each setting ran once, so how much of the differences is chance is not known: sweep debug.seed as well."
+    alike = [
+        other.name
+        for other in others
+        if abs(losses[other.name] - losses[chosen.name])
+        <= _STANDARD_ERRORS * deviation * math.sqrt(1 / len(other.runs) + 1 / len(chosen.runs))
+    ]
+    runs = f"runs that differ in their seed alone scatter by {deviation:.4f}"
+    if alike:
+        return f"Its difference to {'; '.join(alike)} may be chance: {runs}."
+    return f"Its difference to every other setting is more than chance: {runs}."
+
+
+def _at_the_edge(chosen: Setting, known: Sequence[Setting]) -> list[str]:
+    """A value at the end of what was tried may have a better one beyond it."""
+    said = []
+    for key, text in chosen.values.items():
+        tried = {number for setting in known if (number := _number(setting.values[key])) is not None}
+        value = _number(text)
+        if value is None or len(tried) < 2 or min(tried) < value < max(tried):
+            continue
+        end, beyond = ("smallest", "smaller") if value == min(tried) else ("largest", "larger")
+        said.append(f"{text} is the {end} {key} that was tried: {beyond} ones may be better.")
+    return said
+
+
+def _number(text: str) -> float | None:
+    try:
+        return float(text)
+    except ValueError:
+        return None
+
+
+def settings_of(grid: Grid, trials: Mapping[str, Trial]) -> list[Setting]:
+    """Runs by what was set in them; those that differ in their seed alone are one setting.
+
+    Args:
+        trials: by the name of their point.
+    """
+    figures = dict(zip(trials, figures_of(list(trials.values())), strict=True))
+    return [
+        Setting(name=name, values=setting_values(points[0]), runs=runs)
+        for name, points in by_setting(grid).items()
+        if (runs := tuple(figures[point.name] for point in points if point.name in figures))
+    ]
+
+
+def by_setting(grid: Grid) -> dict[str, list[Point]]:
+    """Points by the name of their setting."""
+    found: dict[str, list[Point]] = {}
+    for point in grid.points:
+        found.setdefault(label(setting_values(point)) or grid.name, []).append(point)
+    return found
+
+
+def setting_values(point: Point) -> dict[str, str]:
+    return {key: text for key, text in point.values.items() if key != SEED}
+
+
+def table(settings: Sequence[Setting], recommendation: Recommendation | None, what: str) -> Table:
+    """A row for each setting, the recommended one marked.
+
+    Args:
+        what: which loss it is.
+    """
+    keys = tuple(settings[0].values) if settings else ()
+    made = Table(box=None, pad_edge=False, header_style="dim", caption=_caption(settings, what), caption_justify="left")
+    made.add_column("")
+    for name in short_names(keys):
+        made.add_column(name, justify="right")
+    for name in ("loss", "in time", "tokens", "tokens/s", "bytes/token", "sync+wait", "efficiency", "failures", "wall"):
+        made.add_column(name, justify="right", no_wrap=True)
+    time_s = least_time(settings) if settings else 0.0
+    for setting in settings:
+        mean, chosen = setting.mean, recommendation is not None and setting is recommendation.setting
+        made.add_row(
+            ">" if chosen else "",
+            *setting.values.values(),
+            f"{mean.loss:.4f}",
+            f"{loss_after(mean, time_s):.4f}",
+            f"{mean.tokens:,.0f}",
+            f"{mean.tokens_per_s:,.0f}",
+            f"{mean.bytes_per_token:,.1f}",
+            f"{mean.waiting:.1%}",
+            f"{mean.efficiency:.1%}",
+            f"{mean.failures:g}",
+            messages.seconds(mean.wall_s),
+            style="bold" if chosen else None,
+        )
+    return made
+
+
+def as_dict(settings: Sequence[Setting], recommendation: Recommendation | None, **more: Any) -> dict[str, Any]:
+    """The same as plain values; `more` is put beside them."""
+    time_s = least_time(settings) if settings else 0.0
+    found: dict[str, Any] = plain(
+        {
+            "settings": [
+                {
+                    "name": setting.name,
+                    "values": setting.values,
+                    "runs": len(setting.runs),
+                    **dataclasses.asdict(setting.mean),
+                    "tokens_per_s": setting.mean.tokens_per_s,
+                    "loss_in_time": loss_after(setting.mean, time_s),
+                }
+                for setting in settings
+            ],
+            "recommended": None if recommendation is None else recommendation.setting.values,
+            "reason": None if recommendation is None else recommendation.reason,
+            **more,
+        }
+    )
+    return found
+
+
+def config_text(config: RunConfig, reason: str) -> str:
+    """A config as a person would write it: what is not as the default has it, under the reason for it."""
+    comment = textwrap.wrap(reason, _WIDTH, break_on_hyphens=False)
+    return "\n".join([*(f"# {line}" for line in comment), *_told(config)]) + "\n"
+
+
+def _told(config: RunConfig) -> Iterator[str]:
+    values = changed(config)
+    for section in sections().values():
+        told = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
+        if told:
+            yield from ("", f"[{section.path}]", *told)
+
+
+def _caption(settings: Sequence[Setting], what: str) -> str:
+    repeated = max((len(setting.runs) for setting in settings), default=1)
+    means = f"; means of up to {repeated} runs" if repeated > 1 else ""
+    return f"loss: {what}{means}; in time: what it was when the fastest setting was through"

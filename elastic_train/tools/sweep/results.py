@@ -1,0 +1,281 @@
+"""What one run of a sweep came to, read from its folder: what it learned, how fast, and what it sent for that.
+
+Time counts from the first inner step to the last outer step. Starting processes takes as long in a trial of minutes
+as in a training of weeks, and would drown everything else here.
+
+Where a sweep keeps its runs, so that it can go on where it was broken off.
+
+sweep.json                      which sweep this is
+<point>/<point>.toml            the whole config of a point
+<point>/run-<n>/                its n-th run, a run folder like any other
+<point>/run-<n>.log             what that run printed
+sweep.png, recommended.toml     what it found
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+
+from elastic_train.atomic_file import write_atomically
+from elastic_train.config import EnvironmentProblem, to_toml
+from elastic_train.events import read_all
+from elastic_train.observe.history import RunHistory
+from elastic_train.timeline import BUCKETS
+from elastic_train.tools.sweep.grid import Grid, Point
+
+LEAST_WINDOW = 0.1
+"""Part of a run's tokens over which the training loss is averaged at least."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class IntervalFigures:
+    """What came into the global model by one outer step."""
+
+    tokens: int
+    """Of all replicas and all outer steps up to this one."""
+    loss: float
+    """Mean over what was trained for this outer step; NaN where nobody knows it."""
+    seconds: float
+    """From the first inner step of the run."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trial:
+    """One run, over all its replicas."""
+
+    intervals: tuple[IntervalFigures, ...]
+    validation_loss: float | None
+    """The last one of the global model on held-out data, if the run evaluated."""
+    bytes: int
+    """Sent by all ranks for the outer sync."""
+    shares: Mapping[str, float]
+    """Of the replicas' time, by bucket."""
+    failures: int
+    wall_s: float
+    """With start and end."""
+
+    @property
+    def tokens(self) -> int:
+        """That came into the global model."""
+        return self.intervals[-1].tokens
+
+    @property
+    def seconds(self) -> float:
+        return self.intervals[-1].seconds
+
+    @property
+    def longest_interval(self) -> float:
+        """The largest part of all tokens that came in by one outer step."""
+        before = [0, *(interval.tokens for interval in self.intervals)]
+        return max(after - ahead for ahead, after in pairwise(before)) / self.tokens
+
+    def training_loss(self, begin: float, end: float) -> float:
+        """The mean loss while the model went from one part of all tokens to another: `0.9, 1.0` is the last tenth."""
+        first, last = begin * self.tokens, end * self.tokens
+        weighted, weight, before = 0.0, 0.0, 0
+        for interval in self.intervals:
+            inside = min(last, interval.tokens) - max(first, before)
+            if inside > 0 and not math.isnan(interval.loss):
+                weighted += inside * interval.loss
+                weight += inside
+            before = interval.tokens
+        return weighted / weight if weight else math.nan
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrialFigures:
+    """What is compared of a run."""
+
+    loss: float
+    """At the end."""
+    gain: float
+    """By how much the training loss fell while the tokens doubled for the last time."""
+    tokens: float
+    seconds: float
+    wall_s: float
+    bytes_per_token: float
+    waiting: float
+    """Share of the replicas' time that went into the outer sync and into waiting for it."""
+    efficiency: float
+    """Share of the replicas' time that went into inner steps."""
+    failures: float
+
+    @property
+    def tokens_per_s(self) -> float:
+        """Tokens that count: those that came into the global model."""
+        return self.tokens / self.seconds if self.seconds > 0 else 0.0
+
+
+def read_trial(run_dir: Path) -> Trial | None:
+    """What the folder of a run tells; None if nothing came into its global model."""
+    return trial_of(RunHistory.of(run_dir))
+
+
+def trial_of(history: RunHistory) -> Trial | None:
+    """The same from the history of the run."""
+    commits = history.commits
+    if not commits or not sum(commit.tokens for commit in commits):
+        return None
+    validation = history.fold.validation
+    began = min((steps[0].t for steps in history.steps.values() if steps), default=commits[0].t)
+    return Trial(
+        intervals=tuple(_intervals(history, began)),
+        validation_loss=None if validation is None else validation.loss,
+        bytes=sum(commit.bytes for commit in commits),
+        shares=_shares(history, began, commits[-1].t),
+        failures=len(history.fold.recoveries),
+        wall_s=history.fold.wall_s(),
+    )
+
+
+def figures_of(trials: Sequence[Trial]) -> list[TrialFigures]:
+    """The figures of runs that are to be compared.
+
+    The training loss of all is averaged over the same part of their tokens, no less than the longest interval of any.
+    It falls within an interval and rises after the sync, so parts of intervals could not be compared. The loss on
+    held-out data is taken in its place if all runs have it.
+    """
+    window = max([LEAST_WINDOW, *(trial.longest_interval for trial in trials)])
+    evaluated = all(trial.validation_loss is not None for trial in trials)
+    return [_figures(trial, window, evaluated) for trial in trials]
+
+
+def mean(runs: Sequence[TrialFigures]) -> TrialFigures:
+    """The means of runs of the same setting."""
+    return TrialFigures(
+        **{name: statistics.fmean(getattr(run, name) for run in runs) for name in TrialFigures.__annotations__}
+    )
+
+
+def _figures(trial: Trial, window: float, evaluated: bool) -> TrialFigures:
+    trained = trial.training_loss(1 - window, 1.0)
+    return TrialFigures(
+        loss=trial.validation_loss if evaluated and trial.validation_loss is not None else trained,
+        gain=trial.training_loss((1 - window) / 2, 0.5) - trained,
+        tokens=trial.tokens,
+        seconds=trial.seconds,
+        wall_s=trial.wall_s,
+        bytes_per_token=trial.bytes / trial.tokens,
+        waiting=trial.shares["sync"] + trial.shares["wait"],
+        efficiency=trial.shares["train"],
+        failures=trial.failures,
+    )
+
+
+def _intervals(history: RunHistory, began: float) -> Iterator[IntervalFigures]:
+    total, before = 0, 0
+    for commit in history.commits:
+        total += commit.tokens
+        loss = _logged_loss(history, before, commit.inner_step) if commit.loss is None else commit.loss
+        yield IntervalFigures(tokens=total, loss=loss, seconds=commit.t - began)
+        before = commit.inner_step
+
+
+def _logged_loss(history: RunHistory, after: int, upto: int) -> float:
+    """The mean over logged steps, for an engine whose outer steps do not tell it."""
+    logged = [
+        step.loss
+        for steps in history.steps.values()
+        for step in steps
+        if after < step.step <= upto and step.loss is not None
+    ]
+    return statistics.fmean(logged) if logged else math.nan
+
+
+def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]:
+    """Of the time of all replicas between the two, by bucket."""
+    spent = dict.fromkeys(BUCKETS, 0.0)
+    for replica in history.fold.replicas:
+        for stretch in history.fold.stretches(replica):
+            spent[stretch.bucket] += max(0.0, min(ended, stretch.end) - max(began, stretch.start))
+    total = sum(spent.values())
+    return {name: seconds / total if total > 0 else 0.0 for name, seconds in spent.items()}
+
+
+class SweepFolder:
+    """The folder of one grid."""
+
+    def __init__(self, path: Path, grid: Grid) -> None:
+        """
+        Raises:
+            EnvironmentProblem: the folder belongs to another grid, or cannot be written.
+        """
+        self.path = path
+        self._described = path / "sweep.json"
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+            if self._described.exists():
+                self._check(grid)
+            elif any(path.iterdir()):
+                raise EnvironmentProblem(f"{path} is not empty and holds no sweep: choose another --out")
+            else:
+                self._describe(grid)
+            for point in grid.points:
+                self._of(point).mkdir(exist_ok=True)
+                self.config(point).write_text(to_toml(point.config))
+        except OSError as error:
+            raise EnvironmentProblem(f"cannot write the sweep's folder {path}: {error.strerror}") from error
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Keep other sweeps out.
+
+        Raises:
+            EnvironmentProblem: another one is at work here.
+        """
+        try:
+            with FileLock(self.path / "sweep.lock", timeout=0):
+                yield
+        except Timeout:
+            raise EnvironmentProblem(f"another elastic-train sweep is at work in {self.path}") from None
+
+    def config(self, point: Point) -> Path:
+        """The config file that its runs are started with."""
+        return self._of(point) / f"{point.name}.toml"
+
+    def succeeded(self, point: Point) -> Path | None:
+        """Its run that trained to the end, if there is one."""
+        return next((run for run in self._runs(point) if _has_succeeded(run)), None)
+
+    def next_run(self, point: Point) -> Path:
+        """A folder for its next run, which is not there yet. What an earlier one left stays where it is."""
+        return self._of(point) / f"run-{len(self._runs(point)) + 1}"
+
+    def _of(self, point: Point) -> Path:
+        return self.path / point.name
+
+    def _runs(self, point: Point) -> list[Path]:
+        return sorted(path for path in self._of(point).glob("run-*") if path.is_dir())
+
+    def _check(self, grid: Grid) -> None:
+        try:
+            found = json.loads(self._described.read_text())["digest"]
+        except (ValueError, KeyError, TypeError):
+            found = None
+        if found != grid.digest:
+            raise EnvironmentProblem(
+                f"{self.path} holds another sweep (see {self._described.name}): repeat that one as it was, or choose "
+                "another --out"
+            )
+
+    def _describe(self, grid: Grid) -> None:
+        described = {
+            "name": grid.name,
+            "digest": grid.digest,
+            "points": {point.name: dict(point.values) for point in grid.points},
+        }
+        write_atomically(self._described, f"{json.dumps(described, indent=2)}\n".encode())
+
+
+def _has_succeeded(run_dir: Path) -> bool:
+    ends = [event for event in read_all(run_dir / "events.jsonl") if event.get("event") == "run_finished"]
+    return bool(ends) and ends[-1]["status"] == "succeeded"

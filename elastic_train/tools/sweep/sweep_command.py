@@ -1,0 +1,132 @@
+"""`elastic-train sweep`: a grid to its runs, its table, its picture and the config to use."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import click
+import psutil
+from rich.console import Console
+from rich.text import Text
+
+from elastic_train.orchestrator import visible_devices
+from elastic_train.tools.sweep import plot
+from elastic_train.tools.sweep import recommendation as report
+from elastic_train.tools.sweep.grid import Grid
+from elastic_train.tools.sweep.recommendation import Recommendation, Setting, recommend
+from elastic_train.tools.sweep.results import SweepFolder, Trial, read_trial
+from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, conduct, places, runs_that_fit
+
+_LEAST_WIDTH = 120
+"""Of a table that goes to a file."""
+
+
+def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, as_json: bool) -> int:
+    """Run what is missing of the grid, and tell what it found.
+
+    Args:
+        out: the sweep's folder; None: one of its own below ``job.dump_folder``.
+        jobs: runs at a time; None: as many as this machine can carry.
+
+    Returns:
+        Exit code: 0 if every point has run, 1 if one failed, 130 if the sweep was interrupted.
+
+    Raises:
+        EnvironmentProblem: the folder or this machine is not as it must be.
+    """
+    errors = Console(stderr=True)
+    folder = SweepFolder(out or _folder_of(grid), grid)
+    for note in grid.notes:
+        errors.print(Text(f"note: {note}"), soft_wrap=True)
+    conducted = conduct(grid, folder, _places(grid, jobs), errors)
+    trials = {name: trial for name, run in conducted.runs.items() if (trial := read_trial(run)) is not None}
+    missing = [point.name for point in grid.points if point.name not in trials]
+    _tell(grid, folder, trials, missing, tolerance, as_json)
+    if missing:
+        errors.print(Text(_how_to_go_on(missing, conducted, folder)), soft_wrap=True)
+    return INTERRUPTED if conducted.interrupted else int(bool(missing))
+
+
+def _tell(
+    grid: Grid,
+    folder: SweepFolder,
+    trials: Mapping[str, Trial],
+    missing: Sequence[str],
+    tolerance: float,
+    as_json: bool,
+) -> None:
+    settings = report.settings_of(grid, trials)
+    recommendation = recommend(settings, tolerance)
+    evaluated = all(trial.validation_loss is not None for trial in trials.values())
+    loss = "on held-out data" if evaluated else "of training, mean over the last intervals"
+    picture = _draw(grid, folder, settings, trials, recommendation, loss) if settings else None
+    config = _write_config(grid, folder, recommendation) if recommendation else None
+    if as_json:
+        written = {"picture": picture, "config": config, "folder": folder.path}
+        more = {"loss": loss, "tolerance": tolerance, "missing": missing, **written}
+        click.echo(json.dumps(report.as_dict(settings, recommendation, **more)))
+        return
+    console = Console()
+    if not console.is_terminal:
+        console.width = max(console.width, _LEAST_WIDTH)
+    if settings:
+        console.print(report.table(settings, recommendation, loss))
+    if recommendation:
+        console.print(Text(f"\nrecommended: {recommendation.setting.name}\n{recommendation.reason}\n"), soft_wrap=True)
+        console.print(Text(f"to use it: elastic-train run {config}"), soft_wrap=True)
+    if picture:
+        console.print(Text(f"picture: {picture}"), soft_wrap=True)
+
+
+def _draw(
+    grid: Grid,
+    folder: SweepFolder,
+    settings: Sequence[Setting],
+    trials: Mapping[str, Trial],
+    recommendation: Recommendation | None,
+    loss: str,
+) -> Path:
+    path = folder.path / "sweep.png"
+    by_setting = {
+        name: [trials[point.name] for point in points if point.name in trials]
+        for name, points in report.by_setting(grid).items()
+    }
+    plot.draw(settings, by_setting, recommendation, path, title=_title(grid), loss=loss)
+    return path
+
+
+def _title(grid: Grid) -> str:
+    config = grid.points[0].config
+    replicas = f"{config.orchestrator.replicas} replicas x {config.orchestrator.procs_per_replica}"
+    faults = f", a fault every {config.faults.every_s:g} s" if config.faults.every_s else ""
+    return f"{grid.name}: {replicas}, {config.training.steps} steps{faults}"
+
+
+def _write_config(grid: Grid, folder: SweepFolder, recommendation: Recommendation) -> Path:
+    path = folder.path / "recommended.toml"
+    point = report.by_setting(grid)[recommendation.setting.name][0]
+    path.write_text(report.config_text(point.to_use, recommendation.reason))
+    return path
+
+
+def _folder_of(grid: Grid) -> Path:
+    """The same for the same grid, so that the same command finds what it has left."""
+    return Path(grid.points[0].config.job.dump_folder) / f"sweep-{grid.name}-{grid.digest[:8]}"
+
+
+def _places(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
+    configs, found = [point.config for point in grid.points], visible_devices.find(os.environ)
+    cores, memory = len(os.sched_getaffinity(0)), psutil.virtual_memory().available
+    wanted = jobs or runs_that_fit(configs, found, cores=cores, memory=memory)
+    return places(configs, found, min(wanted, len(configs)))
+
+
+def _how_to_go_on(missing: Sequence[str], conducted: SweepResult, folder: SweepFolder) -> str:
+    why = "interrupted" if conducted.interrupted else "not complete"
+    return (
+        f"{why}: {len(missing)} points are missing ({', '.join(missing)}); to go on, repeat the command, "
+        f"which finds what is there in {folder.path}"
+    )

@@ -1,0 +1,154 @@
+"""A replica of one rank with a large state: the real engine and optimizer, and a sleep in place of an accelerator."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from elastic_train.clock import SystemClock
+from elastic_train.diloco.elastic import ElasticEngine
+from elastic_train.diloco.engine import Trained
+from elastic_train.diloco.outer_state import flatten
+from elastic_train.diloco.peers import EngineSettings
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.events import EventWriter, LineFile
+from elastic_train.exchange.group import Group
+from elastic_train.exchange.store import open_store
+from elastic_train.peer_ckpt.shards import load_optimizer
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.process_setup import redirect_output
+from elastic_train.replica.sync_events import SyncEvents
+from scripts.faults.sync.rank import make_seat
+from scripts.faults.sync.spec import HOST, Place, WorldSpec
+
+LOG = "events.jsonl"
+_PARAMETER_NUMEL = 5_000_000
+_BOUND_S = 60.0
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scale:
+    """What both replicas share."""
+
+    spec: WorldSpec
+    numel: int
+    folder: Path
+
+
+class ScaleHooks:
+    """``TrainerHooks`` with AdamW's moments, and without data."""
+
+    def __init__(self, numel: int) -> None:
+        sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
+        self.model = nn.ParameterList(torch.zeros(size) for size in sizes)
+        gradient = torch.randn(sizes[0], generator=torch.Generator().manual_seed(os.getpid()))
+        for parameter in self.model:
+            parameter.grad = gradient[: parameter.numel()]
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
+
+    def at_point(self, point: str) -> None: ...
+
+    def alive(self) -> None: ...
+
+    def waiting(self) -> None: ...
+
+    def follow(self, snapshot: Snapshot, *, included: bool) -> None: ...
+
+    def progress(self) -> torch.Tensor:
+        return torch.zeros(1, 1, dtype=torch.int64)
+
+    def counters(self) -> dict[str, Any]:
+        return {}
+
+    def moments(self) -> Mapping[str, torch.Tensor]:
+        states = (self.optimizer.state[parameter] for parameter in self.model)
+        return {f"{index}.{key}": value for index, state in enumerate(states) for key, value in state.items()}
+
+    def take(self, snapshot: Snapshot) -> None:
+        states: list[dict[str, Any]] = [{} for _ in self.model]
+        for name, tensor in snapshot.sections["inner"].items():
+            index, key = name.split(".")
+            states[int(index)][key] = tensor
+        load_optimizer(self.optimizer, states)
+
+
+def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
+    """Train until the process is killed. Its events ``built`` and ``interval`` tell what took how long."""
+    redirect_output(scale.folder / f"replica_{place.slot}.log")
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    log, took = LineFile(scale.folder / LOG), dict[str, float]()
+
+    def timed(name: str, act: Callable[[], T]) -> T:
+        began = time.monotonic()
+        outcome = act()
+        took[name] = took.get(name, 0.0) + time.monotonic() - began
+        return outcome
+
+    def tell(event: str, **fields: Any) -> None:
+        log.append({"event": event, "replica": place.slot, "incarnation": place.incarnation, **took, **fields})
+        took.clear()
+
+    trainee = timed("start_s", partial(ScaleHooks, scale.numel))
+    timed("throw_away_step_s", trainee.optimizer.step)
+    engine = timed("start_s", partial(_engine, scale, place, trainee, memory_path))
+    tell("built")
+    if place.joining:
+        engine.join()
+        engine.settled()
+    else:
+        engine.open_membership()
+        engine.enter()
+    # Both replicas work at once from here on.
+    torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // 2))
+    step_s = scale.spec.step_s[0]
+    while True:
+        while not engine.due:
+            time.sleep(step_s)
+            timed("blocked_s", engine.before_optimizer)
+            timed("blocked_s", partial(engine.step_ended, Trained(tokens=1, seconds=step_s)))
+        sync = timed("blocked_s", engine.sync)
+        timed("blocked_s", engine.settled)
+        tell("interval", outer_step=sync.outer_step, members=len(sync.participants), wait_s=sync.wait_s)
+
+
+def _engine(scale: Scale, place: Place, trainee: ScaleHooks, memory_path: str) -> ElasticEngine:
+    store = open_store(HOST, timedelta(seconds=_BOUND_S))
+    dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
+    control, group = ReplicaGroup(_BOUND_S), Group(connect_s=_BOUND_S, timeout_s=_BOUND_S)
+    memory = SharedMemory(memory_path)
+    events = EventWriter(scale.folder / LOG, SystemClock(), replica=place.slot, incarnation=place.incarnation)
+    return ElasticEngine(
+        EngineSettings(
+            slot=place.slot,
+            incarnation=place.incarnation,
+            host=HOST,
+            registry=place.registry,
+            token=place.token,
+            config_digest=0,
+            watchdog_s=_BOUND_S,
+            snapshots=1,
+        ),
+        config=scale.spec.diloco,
+        schedule=scale.spec.schedule,
+        fragments=flatten(
+            [trainee.model], device=torch.device("cpu"), pin_memory=False, allocate=memory.allocate, blank=place.joining
+        ),
+        control=control,
+        group=group,
+        make_seat=partial(make_seat, scale.spec, place, store, group),
+        trainee=trainee,
+        journal=SyncEvents(events, control),
+        memory=memory,
+    )

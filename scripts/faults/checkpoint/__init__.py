@@ -1,0 +1,1 @@
+"""Kills checkpoint writers, and checks what they leave."""

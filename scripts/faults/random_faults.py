@@ -1,0 +1,82 @@
+"""Faults that come by chance at a steady rate, whatever the run is doing: what they are, and how they are dealt."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.events import Record
+from elastic_train.orchestrator.control_socket import send_request
+from scripts.testbed.launched_run import process_of_rank
+
+OUTSIDE = "sigkill"
+"""SIGKILL from outside, which strikes a replica also on its way back. All other kinds are dealt by the run itself."""
+
+DEATHS = (OUTSIDE, "kill", "exit", "segfault", "exception")
+HANGS = ("hang", "stop")
+SUPERVISION = ("replica_actor", "lighthouse")
+HOSTS = ("host",)
+"""Where a replica has a host of its own, which may be lost."""
+
+_SHARES = (0.8, 0.1, 0.1)
+"""Of all faults: deaths, hangs, and what is around the processes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class FaultEvent:
+    """One fault to come."""
+
+    after_s: float
+    """Since the one before."""
+    kind: str
+    replica: int
+    rank: int
+
+
+def draw_faults(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: bool = False) -> Iterator[FaultEvent]:
+    """Faults without an end, the same for the same seed: the time between two is exponentially distributed.
+
+    Args:
+        mtbf_s: mean seconds from one fault to the next.
+        ranks: processes of each replica.
+        hosts: whether those may fail too.
+    """
+    chance = random.Random(seed)
+    groups = (DEATHS, HANGS, SUPERVISION + HOSTS if hosts else SUPERVISION)
+    while True:
+        (kinds,) = chance.choices(groups, _SHARES)
+        yield FaultEvent(
+            after_s=chance.expovariate(1 / mtbf_s),
+            kind=chance.choice(kinds),
+            replica=chance.randrange(replicas),
+            rank=chance.randrange(ranks),
+        )
+
+
+def inject_fault(gust: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:
+    """Let a fault strike the run; None if it did, else why it did not."""
+    if gust.kind == OUTSIDE:
+        return _kill(gust, events)
+    request = {"op": "inject", "replica": gust.replica, "rank": gust.rank, "kind": gust.kind, "point": "step"}
+    try:
+        reply: Mapping[str, Any] = send_request(run_dir, request)
+    except EnvironmentProblem as error:
+        return str(error)
+    return None if reply["ok"] else str(reply["text"])
+
+
+def _kill(gust: FaultEvent, events: Sequence[Record]) -> str | None:
+    process = process_of_rank(events, gust.replica, gust.rank)
+    if process is None:
+        return f"replica {gust.replica} has no processes yet"
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(process[0], signal.SIGKILL)
+        return None
+    return f"replica {gust.replica} is between two lives"

@@ -1,0 +1,1 @@
+"""Disturbs state transfers, and checks what arrives."""

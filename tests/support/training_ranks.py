@@ -1,0 +1,107 @@
+"""The ranks of one replica, which train a few steps in one layout after another: no supervision, no other replicas.
+
+The layouts come as JSON on the standard input, ``[[ranks, flags], ...]``. A line of JSON comes back for each: losses
+and gradient norms of the inner steps, and the loss of an evaluation between them.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import sys
+import tempfile
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+import torch.distributed as dist
+from torch.distributed.fsdp import FSDPModule
+from torchtitan.trainer import Trainer
+
+from elastic_train.config import load_config
+from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.titan.step_metrics import logging_rank
+from elastic_train.replica.titan.steps import throw_away_step
+from elastic_train.replica.titan.translate import translate
+from elastic_train.replica.trainer_state import load_moments, moments
+
+CONFIG = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
+STEPS = 3
+
+
+def warm_up_as_a_joiner(trainer: Trainer) -> None:
+    """A throw-away step on weights that are NaN, and then the state of the start: it must leave no trace."""
+    shards = [local(p.detach()) for part in trainer.model_parts for p in part.parameters()]
+    weights = [shard.clone() for shard in shards]
+    for shard in shards:
+        shard.fill_(float("nan"))
+    throw_away_step(trainer)
+    assert moments(trainer)
+    load_moments(trainer, {name: tensor.new_zeros(tensor.shape) for name, tensor in moments(trainer).items()})
+    for shard, weight in zip(shards, weights, strict=True):
+        shard.copy_(weight)
+
+
+def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: Any) -> None:
+    """One rank. The one that logs puts what it logged into ``results``."""
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks))
+    dist.init_process_group(
+        "gloo", store=dist.FileStore(store, ranks), rank=rank, world_size=ranks, timeout=timedelta(seconds=60)
+    )
+    given = {"orchestrator.replicas": "1", "orchestrator.procs_per_replica": str(ranks), "debug.seed": "7"}
+    validation = {"validation.enable": "true", "validation.dataset": "stdlib", "validation.steps": "1"}
+    config = load_config(CONFIG, given | validation | flags, {}).config
+    trainer = Trainer(translate(config, slot=0, run_dir=Path(store).parent))
+    if ranks > 1:
+        warm_up_as_a_joiner(trainer)
+    logged: dict[str, list[float]] = {"losses": [], "grad_norms": [], "evaluated": []}
+
+    def log(step: int, loss: float, max_loss: float, grad_norm: float, extra_metrics: object = None) -> None:
+        logged["losses"].append(loss)
+        logged["grad_norms"].append(grad_norm)
+
+    metrics: Any = trainer.metrics_processor
+    metrics.log = log
+    metrics.log_validation = lambda loss, step, extra_metrics=None: logged["evaluated"].append(loss)
+    batches = trainer.batch_generator(trainer.dataloader)
+    for step in range(1, STEPS + 1):
+        trainer.step = step
+        trainer.train_step(batches)
+        if step == STEPS - 1:
+            trainer.validator.validate(trainer.model_parts, step)
+            for part in trainer.model_parts:
+                for module in part.modules():
+                    if isinstance(module, FSDPModule):
+                        module.reshard()
+    if rank == logging_rank(trainer.parallel_dims, trainer.config.parallelism.pipeline_parallel_schedule):
+        results.put(logged)
+        results.close()
+        results.join_thread()
+    dist.barrier()
+    os._exit(0)
+
+
+def main() -> None:
+    # Children that are forked have torchtitan imported already.
+    context = multiprocessing.get_context("fork")
+    for ranks, flags in json.load(sys.stdin):
+        results = context.Queue()
+        with tempfile.TemporaryDirectory() as folder:
+            processes = [
+                context.Process(target=train, args=(rank, ranks, flags, f"{folder}/store", results))
+                for rank in range(ranks)
+            ]
+            for process in processes:
+                process.start()
+            for process in processes:
+                process.join()
+            failed = [process.exitcode for process in processes if process.exitcode]
+            sys.stdout.write(json.dumps({"failed": failed} if failed else results.get()) + "\n")
+
+
+if __name__ == "__main__":
+    main()

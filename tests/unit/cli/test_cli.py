@@ -1,0 +1,373 @@
+import subprocess
+import sys
+import types
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
+from elastic_train.cli import main, train_commands
+from elastic_train.config import EnvironmentProblem
+from elastic_train.config.keys import keys, sections
+from elastic_train.orchestrator.run_end import RunResult
+
+HEAVY = ("torch", "torchft", "torchtitan", "monarch", "datasets", "tokenizers", "numpy", "rich")
+
+# Runs the command line and fails if it imported anything that takes long.
+PROGRAM = f"""
+import sys
+from elastic_train.cli import main
+try:
+    main(sys.argv[1:])
+finally:
+    heavy = [name for name in {HEAVY!r} if name in sys.modules]
+    assert not heavy, heavy
+"""
+
+
+@pytest.fixture
+def config(tmp_path):
+    file = tmp_path / "run.toml"
+    file.write_text('[model]\nflavor = "tiny"\n')
+    return file
+
+
+def command(*arguments: object) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-c", PROGRAM, *map(str, arguments)], capture_output=True, text=True, check=False
+    )
+
+
+@pytest.fixture
+def call(capsys):
+    """Runs the command line in this process; gives exit code, stdout and stderr."""
+
+    def call(*arguments: object) -> tuple[int, str, str]:
+        with pytest.raises(SystemExit) as caught:
+            main([str(argument) for argument in arguments])
+        captured = capsys.readouterr()
+        assert isinstance(caught.value.code, int)
+        return caught.value.code, captured.out, captured.err
+
+    return call
+
+
+def stand_in(monkeypatch, name: str, **functions: object) -> None:
+    module = types.ModuleType(name)
+    for attribute, function in functions.items():
+        setattr(module, attribute, function)
+    monkeypatch.setitem(sys.modules, name, module)
+
+
+class Runs(list):
+    """What `run` was called with: config, notes, run_dir, name, resume."""
+
+    end = RunResult(status="succeeded")
+
+    def run(self, config, notes, *, name, run_dir, resume, view):
+        self.append((config, notes, run_dir, name, resume))
+        return self.end
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    calls = Runs()
+    stand_in(monkeypatch, "elastic_train.orchestrator.run", run=calls.run)
+    stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda fold: [])
+    return calls
+
+
+def test_help_comes_without_heavy_imports():
+    done = command("run", "--help")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "--diloco.sync_every VALUE" in done.stdout
+
+
+def test_a_config_error_comes_without_heavy_imports(config):
+    config.write_text("[diloco]\nsync_step = 5\n")
+    done = command("run", config)
+    assert done.returncode == 2
+    assert done.stdout == ""
+    assert done.stderr == (
+        f"elastic-train: {config}:2: diloco.sync_step is no known key, did you mean diloco.sync_every?\n"
+    )
+
+
+def test_a_sweep_is_checked_before_anything_heavy_is_imported(config):
+    done = command("sweep", config, "--diloco.sync_every", "5,0", "--diloco.outer_lr", "0.4,0.7")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr == ("elastic-train: --diloco.sync_every wants an integer of at least 1, got 0 (integer)\n")
+
+
+def test_help_shows_every_key_with_meaning_and_default(call):
+    code, out, _ = call("run", "-h")
+    text = " ".join(out.split())
+    assert code == 0
+    for key in keys().values():
+        assert f"--{key.path} VALUE" in text
+    assert "Inner steps from one outer sync to the next. An integer of at least 1. [default: 20]" in text
+
+
+def test_help_is_grouped_by_section(call):
+    _, out, _ = call("run", "--help")
+    heads = [line for line in out.splitlines() if line.startswith("[")]
+    assert [head[1:].split("]")[0] for head in heads] == [
+        section.path for section in sections().values() if section.keys
+    ]
+
+
+def test_flags_reach_the_config(call, config, runs):
+    arguments = [
+        "--diloco.sync_every",
+        "50",
+        "--training.steps=200",
+        "--faults.at",
+        '["0.0@70:kill"]',
+        "--job.description=a b",
+    ]
+    assert call("run", config, *arguments) == (0, "", "")
+    ((loaded, notes, run_dir, name, resume),) = runs
+    assert loaded.diloco.sync_every == 50
+    assert loaded.training.steps == 200
+    assert loaded.faults.at == ("0.0@70:kill",)
+    assert loaded.job.description == "a b"
+    assert loaded.model.flavor == "tiny"
+    assert notes == ()
+    assert (run_dir, resume) == (None, None)
+    assert name == "run"
+
+
+def test_a_dry_run_needs_nothing_and_imports_nothing_heavy(config, tmp_path):
+    there = sorted(tmp_path.iterdir())
+    config.write_text(
+        '[model]\nflavor = "8B"\nhf_assets_path = "/no/tokenizer"\n[training]\ndataset = "/no/data"\n'
+        '[orchestrator]\nprocs_per_replica = 8\n[scheduler]\nkind = "ssh"\nhosts = ["10.0.0.1", "10.0.0.2"]\n'
+        '[job]\ndump_folder = "/no/outputs"\n[fault_tolerance]\nenable = true\nsemi_sync_method = "diloco"\n'
+    )
+    done = command("run", config, "--dry_run")
+
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "2 replicas of 8 ranks: 16 processes" in done.stdout
+    assert "ssh -o BatchMode=yes 10.0.0.1 'exec env " in done.stdout
+    assert "note: fault_tolerance.sync_steps is not set" in done.stdout
+    assert sorted(tmp_path.iterdir()) == there
+
+
+def test_a_dry_run_of_a_wrong_config_says_what_is_wrong(call, config):
+    code, out, err = call("run", config, "--dry-run", "--orchestrator.replicas", "0")
+    assert (code, out) == (2, "")
+    assert "orchestrator.replicas" in err
+
+
+@pytest.mark.parametrize("flag", ["--diloco.sync-every", "--diloco.sync_every"])
+def test_dashes_and_underscores_are_equal(call, config, runs, flag):
+    assert call("run", flag, "50", config) == (0, "", "")
+    assert runs[0][0].diloco.sync_every == 50
+
+
+def test_a_negative_number_is_a_value(call, config, runs):
+    assert call("run", config, "--training.global_batch_size", "-1") == (0, "", "")
+
+
+@pytest.mark.parametrize("flag", ["--run_dir", "--run-dir"])
+def test_the_run_folder_may_be_named(call, config, runs, flag):
+    call("run", config, flag, "some/folder")
+    assert runs[0][2] == Path("some/folder")
+
+
+def test_a_run_may_go_on_from_another(call, config, runs):
+    call("run", config, "--resume", "some/folder")
+    assert runs[0][4] == Path("some/folder")
+
+
+def test_notes_reach_the_run(call, config, runs, monkeypatch):
+    monkeypatch.setenv("TORCHFT_TIMEOUT_SEC", "30")
+    call("run", config)
+    assert runs[0][0].diloco.timeout_s == 30.0
+    assert len(runs[0][1]) == 1
+
+
+@pytest.mark.parametrize(
+    ("end", "code", "last_line"),
+    [
+        (RunResult(status="succeeded"), 0, ""),
+        (RunResult(status="interrupted"), 130, ""),
+        (RunResult(status="failed", cause="signal", reason="killed"), 1, "elastic-train: signal: killed\n"),
+        (RunResult(status="failed", cause="config_error", reason="no"), 2, "elastic-train: config_error: no\n"),
+    ],
+)
+def test_the_exit_code_is_the_runs(call, config, runs, end, code, last_line):
+    runs.end = end
+    assert call("run", config) == (code, "", last_line)
+
+
+@pytest.mark.parametrize(("status", "told"), [("interrupted", True), ("failed", True), ("succeeded", False)])
+def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch, status, told):
+    def run(*_, view, **__):
+        view.fold.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "some/run"})
+        view.fold.apply({"t": 1.0, "event": "checkpoint_saved", "outer_step": 1, "path": "p"})
+        return RunResult(status=status)
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
+    line = "to go on: elastic-train run some/run/config.toml --resume some/run\n"
+    assert call("run", config)[1] == (line if told else "")
+
+
+def test_a_run_has_succeeded_even_if_there_is_no_room_for_a_second_format(call, config, monkeypatch, tmp_path):
+    def run(*_, view, **__):
+        view.fold.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(tmp_path)})
+        return RunResult(status="succeeded")
+
+    def export(*_, **__):
+        raise EnvironmentProblem("no space left")
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
+    stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda fold: [])
+    stand_in(monkeypatch, "elastic_train.replica.weights.export", export=export)
+    # It would leave a handler behind that writes to what pytest has closed.
+    monkeypatch.setattr(train_commands, "stderr_to", nullcontext)
+    told = f"elastic-train: no space left; to try again: elastic-train export {tmp_path} --out DIR\n"
+    assert call("run", config, "--checkpoint.last_save_in_hf", "true") == (0, "", told)
+
+
+def test_an_environment_problem_is_one_line(call, config, monkeypatch):
+    def run(*_: object, **__: object) -> int:
+        raise EnvironmentProblem("port 80 is in use:\nset lighthouse.port = 0")
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
+    assert call("run", config) == (2, "", "elastic-train: port 80 is in use: set lighthouse.port = 0\n")
+
+
+def test_an_interrupt_has_its_own_exit_code(call, config, monkeypatch):
+    def run(*_: object, **__: object) -> int:
+        raise KeyboardInterrupt
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
+    assert call("run", config)[0] == 130
+
+
+WRONG = {
+    "no config": (["run"], "Missing argument 'CONFIG'."),
+    "a misspelt flag": (
+        ["run", "x.toml", "--diloco.sync-evry", "5"],
+        "--diloco.sync_evry is no known flag, did you mean --diloco.sync_every?",
+    ),
+    "a flag without its section": (
+        ["run", "x.toml", "--sync_every=5"],
+        "--sync_every is no known flag, did you mean --diloco.sync_every?",
+    ),
+    "a flag like no other": (
+        ["run", "x.toml", "--xyzzy_plugh", "5"],
+        "--xyzzy_plugh is no known flag; see elastic-train run --help",
+    ),
+    "a flag at the end without a value": (
+        ["run", "x.toml", "--diloco.sync_every"],
+        "Option '--diloco.sync_every' requires an argument.",
+    ),
+    "a flag before another without a value": (
+        ["run", "x.toml", "--compile.enable", "--training.steps", "5"],
+        "Invalid value for '--compile.enable': a value is missing before --training.steps",
+    ),
+    "an argument too many": (["run", "x.toml", "y.toml"], "Got unexpected extra argument (y.toml)"),
+    "a command that does not exist": (["rnu"], "No such command 'rnu'."),
+    "a file that does not exist": (
+        ["run", "x.toml"],
+        "x.toml: there is no such file; name a TOML config, such as configs/llama3_debug.toml",
+    ),
+    "a run folder that does not exist": (
+        ["status", "nowhere"],
+        "nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+    ),
+    "a sweep with as many jobs as none": (
+        ["sweep", "x.toml", "--jobs", "0"],
+        "Invalid value for '--jobs': 0 is not in the range x>=1.",
+    ),
+    "a report of nothing": (["report"], "Missing argument 'RUN_DIR...'."),
+    "a report of a run that does not exist": (
+        ["report", ".", "nowhere"],
+        "nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+    ),
+    "a fault for a run that does not exist": (
+        ["inject", "nowhere", "--replica", "0", "--rank", "0", "--kind", "kill"],
+        "nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+    ),
+    "a fault without a kind": (
+        ["inject", ".", "--replica", "0", "--rank", "0"],
+        "Missing option '--kind'. Choose from:",
+    ),
+    "a fault at no replica": (
+        ["inject", ".", "--replica", "-1", "--rank", "0", "--kind", "kill"],
+        "Invalid value for '--replica': -1 is not in the range x>=0.",
+    ),
+}
+
+
+@pytest.mark.parametrize(("arguments", "said"), WRONG.values(), ids=WRONG.keys())
+def test_what_is_wrong_is_one_line_and_exit_code_2(call, tmp_path, monkeypatch, arguments, said):
+    monkeypatch.chdir(tmp_path)
+    code, out, err = call(*arguments)
+    assert (code, out, err.count("\n")) == (2, "", 1)
+    assert err.startswith(f"elastic-train: {said}")
+
+
+def test_without_a_command_the_help_is_shown(call):
+    code, out, err = call()
+    assert (code, err) == (2, "")
+    assert "inject" in out
+
+
+def test_status_shows_the_folder(call, tmp_path, monkeypatch):
+    shown: list[tuple[object, ...]] = []
+    stand_in(monkeypatch, "elastic_train.observe.status", show=lambda *given: shown.append(given))
+    assert call("status", tmp_path) == (0, "", "")
+    assert call("status", tmp_path, "--json") == (0, "", "")
+    assert shown == [(tmp_path, False), (tmp_path, True)]
+
+
+def test_report_draws_the_folders(call, tmp_path, monkeypatch):
+    drawn: list[tuple[object, ...]] = []
+    stand_in(monkeypatch, "elastic_train.observe.report.page", report=lambda *given: drawn.append(given))
+    assert call("report", tmp_path, tmp_path, "--json") == (0, "", "")
+    assert drawn == [((tmp_path, tmp_path), True)]
+
+
+@pytest.mark.parametrize(("ok", "code"), [(True, 0), (False, 1)])
+def test_inject_and_drain_ask_the_run_and_print_its_answer(call, tmp_path, monkeypatch, ok, code):
+    asked: list[tuple[object, ...]] = []
+
+    def ask(run_dir: Path, request: dict[str, object]) -> dict[str, object]:
+        asked.append((run_dir, request))
+        return {"ok": ok, "text": "said"}
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.control_socket", ask=ask)
+    # A folder of runs stands for its latest one.
+    run = tmp_path / "latest"
+    run.mkdir()
+    (run / "events.jsonl").touch()
+    assert call("inject", tmp_path, "--replica", 1, "--rank", 0, "--kind", "stop") == (code, "said\n", "")
+    assert call("inject", tmp_path, "--replica", 1, "--rank", 0, "--kind", "kill", "--point", "vote")[0] == code
+    assert call("drain", tmp_path, "--replica", 2) == (code, "said\n", "")
+    wanted = {"op": "inject", "replica": 1, "rank": 0}
+    assert asked == [
+        (run, wanted | {"kind": "stop", "point": "step"}),
+        (run, wanted | {"kind": "kill", "point": "vote"}),
+        (run, {"op": "drain", "replica": 2}),
+    ]
+
+
+@pytest.mark.parametrize("looks", ["watch", "dashboard"])
+def test_a_folder_without_a_run_cannot_be_watched(call, tmp_path, looks):
+    code, out, err = call(looks, tmp_path)
+    assert (code, out) == (2, "")
+    assert err.startswith(f"elastic-train: {tmp_path}: no events.jsonl, so no run; ")
+
+
+def test_version(call):
+    assert call("--version") == (0, "elastic-train, version 0.1.0\n", "")
+
+
+def test_a_file_that_cannot_be_read_is_said_in_a_line(call, tmp_path):
+    (tmp_path / "events.jsonl").write_text("")
+    (tmp_path / "metrics.jsonl").mkdir()
+    code, out, err = call("status", tmp_path)
+    assert (code, out, err) == (2, "", f"elastic-train: {tmp_path / 'metrics.jsonl'}: Is a directory\n")

@@ -1,0 +1,52 @@
+import pytest
+
+from elastic_train.cli import cli
+from elastic_train.cli.config_flags import load
+from elastic_train.config import ConfigError
+from elastic_train.config.keys import keys
+from elastic_train.orchestrator import visible_devices
+from elastic_train.orchestrator.visible_devices import Accelerators
+
+NOTHING = {key.replace(".", "__"): None for key in keys()}
+PINNED = {"training__dataloader__pin_memory": "true"}
+
+
+@pytest.fixture
+def file(tmp_path):
+    file = tmp_path / "run.toml"
+    file.write_text("")
+    return file
+
+
+@pytest.mark.parametrize(
+    ("found", "scheduler", "notes"),
+    [
+        ((), {}, ("set, but not in force on a CPU: training.dataloader.pin_memory",)),
+        (("0", "1"), {}, ()),
+        # What other hosts have shows there.
+        ((), {"scheduler__kind": "ssh", "scheduler__hosts": '["a"]'}, ()),
+    ],
+    ids=["no accelerator", "accelerators", "other hosts"],
+)
+def test_what_a_cpu_passes_over_is_noted_where_one_trains(file, monkeypatch, found, scheduler, notes):
+    monkeypatch.setattr(visible_devices, "find", lambda environ: Accelerators("CUDA_VISIBLE_DEVICES", found))
+    assert load(file, NOTHING | PINNED | scheduler).notes == notes
+
+
+@pytest.mark.parametrize(
+    ("flag", "said"),
+    [
+        ("--training.compile", "--training.compile: training.compile is compile.enable now"),
+        ("--profiler.profile-freq", "--profiler.profile_freq: profiler.profile_freq is profiling.profile_freq now"),
+        ("--model.norm_type", "--model.norm_type: model.norm_type is gone: leave it out, as Llama 3 "),
+    ],
+)
+def test_a_flag_of_another_torchtitan_release_is_answered_with_todays(file, flag, said):
+    with pytest.raises(ConfigError) as caught:
+        cli.main(["run", str(file), flag, "1"], standalone_mode=False)
+    assert str(caught.value).startswith(said)
+
+
+def test_the_help_of_a_flag_says_what_it_needs():
+    (flag,) = (param for param in cli.commands["run"].params if param.name == "checkpoint__interval")
+    assert "Only with checkpoint.enable = true." in flag.help

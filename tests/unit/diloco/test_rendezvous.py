@@ -1,0 +1,37 @@
+"""Members meet before they set up a group. A timeout of an hour shows that it is not what ends a wait."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from elastic_train.diloco.quorum import Quorum, QuorumFailed, await_members
+from elastic_train.exchange.store import open_store
+from elastic_train.orchestrator.addresses import ReservedPort
+
+HOST = "127.0.0.1"
+
+
+def arrive(port, place, *, key=1, rank=0, dead=(), timeout_s=3600.0):
+    formed = Quorum(key=key, number=1, replica_ids=("a", "b"), rank=place)
+    await_members(formed, f"{HOST}:{port}", rank=rank, ended=lambda members: dead, timeout_s=timeout_s)
+
+
+@pytest.mark.parametrize("other", [{"key": 2}, {"rank": 1}])
+def test_members_meet_and_that_counts_for_no_other_group(other):
+    store = open_store(HOST)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda place: arrive(store.port, place), (0, 1)))
+    with pytest.raises(QuorumFailed, match=r"^b did not come"):
+        arrive(store.port, 0, timeout_s=0.5, **other)
+
+
+def test_a_known_death_ends_the_wait():
+    store = open_store(HOST)
+    with pytest.raises(QuorumFailed, match=r"^b ended"):
+        arrive(store.port, 0, dead=["b"])
+
+
+def test_a_store_that_died_with_its_member_is_not_waited_for():
+    with closing(ReservedPort(HOST, 0)) as port, pytest.raises(ConnectionRefusedError):
+        arrive(port.number, 0)

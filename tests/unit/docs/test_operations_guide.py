@@ -1,0 +1,17 @@
+import re
+
+import pytest
+
+from elastic_train.event_types import CAUSES, EVENTS
+from elastic_train.observe import messages
+from scripts.docs_site import ROOT
+
+
+@pytest.mark.parametrize(
+    ("section", "names", "known"), [("Causes", CAUSES, CAUSES), ("Events", messages.TOLD, EVENTS.keys())]
+)
+def test_the_guide_says_what_to_do_about_everything_that_a_person_is_told(section, names, known):
+    page = (ROOT / "docs" / "operations.md").read_text()
+    text = page.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+    explained = set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
+    assert names <= explained <= known

@@ -1,0 +1,38 @@
+"""Stores: each at a port of its own, and at no address but the one that it was given."""
+
+import subprocess
+import sys
+
+import pytest
+
+from elastic_train.exchange.store import open_store
+
+
+def test_stores_of_several_replicas_never_share_a_port() -> None:
+    program = (
+        "from elastic_train.exchange.store import open_store\n"
+        "stores = [open_store('127.0.0.1') for _ in range(20)]\n"
+        "print(len({store.port for store in stores}))\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.split() == ["20"], done.stderr
+
+
+def test_it_listens_at_its_address_alone_and_answers_there() -> None:
+    program = (
+        "import psutil\n"
+        "from torch.distributed import TCPStore\n"
+        "from elastic_train.exchange.store import open_store\n"
+        "store = open_store('127.0.0.1')\n"
+        "found = [c.laddr for c in psutil.Process().net_connections() if c.status == psutil.CONN_LISTEN]\n"
+        "TCPStore('127.0.0.1', store.port, is_master=False, wait_for_workers=False).set('key', 'value')\n"
+        "print([address.ip for address in found], found[0].port == store.port, store.get('key').decode())\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.split() == ["['127.0.0.1']", "True", "value"], done.stderr
+
+
+def test_an_address_of_another_host_is_refused() -> None:
+    # An address for documentation (RFC 5737).
+    with pytest.raises(OSError, match="assign requested address"):
+        open_store("192.0.2.77")

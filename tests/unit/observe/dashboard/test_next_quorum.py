@@ -1,0 +1,68 @@
+"""Why the next quorum is there, or what it waits for, at moments of one small run."""
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+
+from elastic_train.config import RunConfig
+from elastic_train.observe.dashboard.next_quorum import NextQuorum, next_quorum
+from elastic_train.observe.history import RunHistory
+from tests.support import walkthrough
+from tests.support.walkthrough import START, metrics
+
+CONFIG = dataclasses.replace(RunConfig(), training=dataclasses.replace(RunConfig().training, steps=60))
+
+
+def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least: int = 1) -> NextQuorum:
+    """After so many seconds, when those replicas have done the last step of their interval."""
+    history = RunHistory.of(walkthrough.write(run_dir, upto=seconds))
+    for replica in at_the_end:
+        history.apply_metrics(metrics(seconds, replica, 20 * (1 + history.fold.outer_step), 6.0))
+    lighthouse = dataclasses.replace(CONFIG.lighthouse, min_replicas=least)
+    return next_quorum(history, dataclasses.replace(CONFIG, lighthouse=lighthouse), START + seconds)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "at_the_end", "text"),
+    [
+        (1.0, (), "Training has not begun."),
+        (7.5, (), "Not yet: it comes at step 40, and replicas 0 1 2 train towards it, the last at step 20."),
+        (
+            7.5,
+            (1,),
+            "Not yet: it comes at step 40, and replicas 0 2 train towards it, the last at step 20. Replica 1 waits.",
+        ),
+        (7.5, (0, 1, 2), "Ready: replicas 0 1 2 are there."),
+        (
+            8.25,
+            (1, 2),
+            "Not yet: replica 0 has failed, and may still be alive to the Lighthouse. Replicas 1 2 wait.",
+        ),
+        (
+            11.2,
+            (1,),
+            "Not yet: it comes at step 60, and replica 2 trains towards it, the last at step 40. Replica 1 waits. "
+            "The quorum does not wait for replica 0.",
+        ),
+        (9.0, (1, 2), "Ready: replicas 1 2 are there. The quorum does not wait for replica 0."),
+        (12.0, (1, 2), "Ready: replicas 1 2 are there."),
+        (20.0, (), "No quorum follows: the run has succeeded."),
+    ],
+)
+def test_what_it_waits_for(run_dir: Path, seconds: float, at_the_end: tuple[int, ...], text: str) -> None:
+    told = at(run_dir, seconds, at_the_end=at_the_end)
+    assert told.text == text
+    assert told.ready is text.startswith("Ready")
+
+
+def test_too_few(run_dir: Path) -> None:
+    told = at(run_dir, 11.2, at_the_end=(1, 2), least=3)
+    assert told.text.startswith("Not ready: 2 replicas are there, and lighthouse.min_replicas asks for 3.")
+    assert not told.ready
+
+
+def test_since_when(run_dir: Path) -> None:
+    away, waits, _ = at(run_dir, 11.2, at_the_end=(1,)).replicas
+    assert (away.part, away.text) == ("away", "fetches its state")
+    assert (waits.part, waits.since) == ("there", START + 11.2)

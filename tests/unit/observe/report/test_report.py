@@ -1,0 +1,139 @@
+"""The report as it is written: a page that needs nothing else, and pictures that show something."""
+
+import json
+from html.parser import HTMLParser
+from pathlib import Path
+
+import pytest
+from matplotlib.figure import Figure
+from matplotlib.image import imread
+
+from elastic_train.clock import ManualClock
+from elastic_train.config import EnvironmentProblem
+from elastic_train.events import LineFile
+from elastic_train.observe.report.page import Written, as_dict, report, write
+from elastic_train.observe.report.reported_run import Run, told_apart
+from elastic_train.observe.report.style import INKS, picture
+from tests.support import walkthrough
+from tests.support.walkthrough import START
+
+NAME = "<b>one</b> & $two_$"
+
+
+class Page(HTMLParser):
+    """What a browser would make of the page: its text, and whatever it points to."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.text, self.targets, self.tags = "", list[str](), set[str]()
+        self.source = path.read_text()
+        self.feed(self.source)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.add(tag)
+        self.targets += [value or "" for name, value in attrs if name in ("href", "src", "xlink:href", "srcset")]
+
+    def handle_data(self, data: str) -> None:
+        self.text += data
+
+
+@pytest.fixture(scope="module")
+def written(tmp_path_factory: pytest.TempPathFactory) -> Written:
+    """The report of the small run beside one that nothing has struck yet, both under names that HTML must not read."""
+    folder = tmp_path_factory.mktemp("runs")
+    struck, calm = folder / "<i>struck<i>", folder / "calm"
+    walkthrough.write(struck)
+    walkthrough.write(calm, upto=7.5)
+    events = LineFile(struck / "events.jsonl")
+    events.append({**walkthrough.events()[0], "name": NAME, "t": START + 14.0})
+    events.close()
+    return write([struck, calm], ManualClock(START + 100))
+
+
+@pytest.fixture(scope="module")
+def page(written: Written) -> Page:
+    return Page(written.page)
+
+
+def test_the_page_needs_nothing_else(page: Page) -> None:
+    assert {"svg", "style", "table"} <= page.tags
+    assert not page.tags & {"script", "link", "img", "iframe"}
+    assert all(target.startswith(("#", "data:")) for target in page.targets)
+    assert "http" not in page.source
+    assert page.source.count("url(") == page.source.count("url(#")
+
+
+def test_names_are_text_and_no_markup(page: Page) -> None:
+    assert not page.tags & {"b", "i"}
+    assert NAME in page.text
+    assert page.text.count("<i>struck<i>") >= 3  # the legends of two pictures, and the table
+
+
+def test_every_colour_of_a_picture_follows_the_page(page: Page) -> None:
+    drawings = page.source[page.source.index("<main>") :]
+    assert "var(--down)" in drawings
+    assert not [name for name, (light, _) in INKS.items() if light in drawings]
+    assert len({light for light, _ in INKS.values()}) == len(INKS)
+
+
+def test_the_run_without_failures_is_the_reference(written: Written, page: Page) -> None:
+    told = as_dict(written)
+    assert [run["is_reference"] for run in told["runs"]] == [False, True]
+    assert "calm, without failures" in page.text
+    assert told["runs"][0]["failures"] == 1
+    json.dumps(told, allow_nan=False)
+
+
+def test_runs_are_told_apart_by_name_and_colour(tmp_path: Path) -> None:
+    def run(folder: str, upto: float = 14.0) -> Run:
+        return Run.read(walkthrough.write(tmp_path / folder, upto=upto), ManualClock(START))
+
+    calm, struck, again, other = run("calm", 7.5), run("one/run"), run("two/run"), run("calm too", 7.5)
+    told = [(run.name, run.ink) for run in told_apart([calm, struck, again, other])]
+    assert told == [
+        ("calm, without failures", "reference"),
+        (str(struck.folder), "run"),
+        (str(again.folder), "other-1"),
+        ("calm too", "other-2"),
+    ]
+    assert [run.name for run in told_apart([calm, other])] == ["calm", "calm too"]
+    assert [run.ink for run in told_apart([calm])] == ["run"]
+
+
+def test_pictures_show_something(written: Written) -> None:
+    assert [path.name for path in written.pictures] == [
+        "loss.png",
+        "participants.png",
+        "replicas.png",
+        "time.png",
+        "recoveries.png",
+    ]
+    inks = {"loss.png": "run", "participants.png": "failure", "replicas.png": "down", "recoveries.png": "phase-3"}
+    for path in written.pictures:
+        assert _has_colour(path, INKS[inks.get(path.name, "train")][0])
+
+
+@pytest.mark.parametrize("moment", [0.0, 8.2])
+def test_a_run_can_be_drawn_from_its_first_event_on(tmp_path: Path, moment: float) -> None:
+    assert write([walkthrough.write(tmp_path, upto=moment)], ManualClock(START + 100)).page.is_file()
+
+
+@pytest.mark.filterwarnings("error")
+def test_letters_that_the_font_lacks_are_no_warning() -> None:
+    def paint(figure: Figure) -> None:
+        figure.suptitle("\N{SLIGHTLY SMILING FACE}")
+
+    picture(1.0, paint)
+
+
+def test_where_nothing_has_happened_there_is_nothing_to_report(tmp_path: Path) -> None:
+    with pytest.raises(EnvironmentProblem, match=r"no events\.jsonl"):
+        report([tmp_path])
+    (tmp_path / "events.jsonl").touch()
+    with pytest.raises(EnvironmentProblem, match="the log is still empty"):
+        report([tmp_path])
+
+
+def _has_colour(path: Path, colour: str) -> bool:
+    wanted = [int(colour[place : place + 2], 16) / 255 for place in (1, 3, 5)]
+    return bool((abs(imread(path)[:, :, :3] - wanted).max(axis=2) < 0.01).any())

@@ -1,0 +1,90 @@
+"""What pictures of a run are drawn from equals what the fold of its log says."""
+
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.observe.history import LoggedStep, LoggedSteps, RunHistory, active
+from tests.support import walkthrough
+from tests.support.walkthrough import START, event, sync
+
+
+@pytest.fixture
+def history(tmp_path: Path) -> RunHistory:
+    return RunHistory.of(walkthrough.write(tmp_path))
+
+
+def test_an_outer_step_is_one_over_all_who_took_it(history: RunHistory) -> None:
+    assert [(c.outer_step, c.participants, c.tokens, c.bytes) for c in history.commits] == [
+        (1, (0, 1, 2), 300, 12288),
+        (2, (1, 2), 200, 8192),
+        (3, (0, 1, 2), 300, 12288),
+    ]
+    assert [c.wait_s for c in history.commits] == [0.2, 1.5, 0.05]
+    assert sum(c.tokens for c in history.commits) == history.fold.tokens_committed
+
+
+def test_commits_above_a_restored_snapshot_do_not_count(history: RunHistory) -> None:
+    history.apply(event(15.0, "run_restored", outer_step=1, path="outputs/tiny/checkpoint"))
+    assert [c.outer_step for c in history.commits] == [1]
+    history.apply(sync(16.0, 2, 2, [2], 0.0))
+    assert [(c.outer_step, c.participants) for c in history.commits] == [(1, (0, 1, 2)), (2, (2,))]
+
+
+def test_what_replicas_did_when_adds_up_to_the_buckets(history: RunHistory) -> None:
+    for slot in history.fold.replicas:
+        stretches = history.fold.stretches(slot)
+        assert (stretches[0].start, stretches[-1].end) == (START, START + 14.0)
+        assert all(before.end == after.start for before, after in pairwise(stretches))
+        for bucket, seconds in history.fold.buckets(slot).items():
+            assert sum(s.seconds for s in stretches if s.bucket == bucket) == pytest.approx(seconds)
+
+
+def test_a_replica_is_active_from_when_it_trains_until_it_is_down(history: RunHistory) -> None:
+    assert active(history) == [(START + 5.0, 3), (START + 8.0, 2), (START + 11.8, 3)]
+
+
+def test_a_quorum_is_told_once_and_steps_are_kept_by_replica(history: RunHistory) -> None:
+    assert [h.text for h in history.happenings if h.event == "quorum_changed"] == [
+        "quorum 1: replicas 0 1 2",
+        "quorum 2: replicas 1 2",
+        "quorum 3: replicas 0 1 2",
+    ]
+    assert [(s.step, s.loss) for s in history.steps[0]] == [(1, 8.0), (20, 7.0), (60, 5.4)]
+
+
+def test_kept_steps_are_what_was_logged() -> None:
+    logged = [LoggedStep(START + n, 10 * n, None if n == 1 else 1 / (n + 1), 5.0 if n else None) for n in range(4)]
+    kept = LoggedSteps()
+    for step in logged:
+        kept.append(step)
+    assert list(kept) == logged
+    assert (kept[-1], kept[1:3], kept[4:]) == (logged[-1], logged[1:3], [])
+
+
+@pytest.mark.parametrize("damaged", [{"tps": "many"}, {"step": float("nan")}, {"t": float("inf")}])
+def test_a_damaged_step_leaves_no_trace(damaged: dict[str, Any]) -> None:
+    kept = LoggedSteps()
+    with pytest.raises((TypeError, ValueError)):
+        kept.append(LoggedStep(START, 1, 8.0, 5.0)._replace(**damaged))
+    assert len(kept) == 0
+
+
+def test_a_living_run_is_read_on(tmp_path: Path) -> None:
+    history = RunHistory()
+    log = history.log_of(tmp_path)
+    assert not log.read()
+    walkthrough.write(tmp_path)
+    assert log.read()
+    assert history.fold.status == "succeeded"
+    assert not log.read()
+
+
+def test_a_record_that_cannot_be_understood_hides_no_other(run_dir: Path) -> None:
+    whole = RunHistory.of(walkthrough.write(run_dir)).happenings
+    first, *others = (run_dir / "events.jsonl").read_text().splitlines()
+    strange = ('{"a": 1}', '{"t": 1000, "event": "sync_committed"}', '{"t": "soon", "event": "note"}')
+    (run_dir / "events.jsonl").write_text("\n".join([first, *strange, *others, ""]))
+    assert RunHistory.of(run_dir).happenings == whole

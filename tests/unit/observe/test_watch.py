@@ -1,0 +1,82 @@
+"""`watch` follows a run that another terminal drives, to its end."""
+
+import io
+import json
+import os
+import threading
+from pathlib import Path
+
+from rich.console import Console
+
+from elastic_train.clock import ManualClock
+from elastic_train.events import LineFile
+from elastic_train.observe.live import watch
+from tests.support import walkthrough
+from tests.support.walkthrough import START
+from tests.unit.observe.test_status import dead_pid, name_controller
+
+
+def watched(run_dir: Path) -> tuple[bool, str]:
+    console = Console(file=io.StringIO(), width=100)
+    ended = watch(run_dir, console=console, clock=ManualClock(START + 12.0))
+    assert isinstance(console.file, io.StringIO)
+    return ended, console.file.getvalue()
+
+
+def test_a_run_that_is_over_is_told_to_its_end(run_dir: Path) -> None:
+    ended, text = watched(walkthrough.write(run_dir))
+    assert ended
+    assert "replica 0 trains again at step 41, 3.80 s after its failure" in text
+    assert "run tiny succeeded: 60 of 60 steps" in text
+
+
+def test_it_ends_when_the_run_does(run_dir: Path) -> None:
+    walkthrough.write(run_dir, upto=12.0)
+    name_controller(run_dir, os.getpid())
+    seen: list[tuple[bool, str]] = []
+    looking = threading.Thread(target=lambda: seen.append(watched(run_dir)))
+    looking.start()
+    log = LineFile(run_dir / "events.jsonl")
+    for event in walkthrough.events():
+        if event["t"] > START + 12.0:
+            log.append(event)
+    log.close()
+    looking.join(60)
+    assert not looking.is_alive()
+    ((ended, text),) = seen
+    assert ended
+    assert text.count("run succeeded") == 1
+
+
+def test_a_killed_controller_is_told(run_dir: Path) -> None:
+    walkthrough.write(run_dir, upto=12.0)
+    pid = dead_pid()
+    name_controller(run_dir, pid)
+    ended, text = watched(run_dir)
+    assert not ended
+    assert f"the controller (process {pid}) is gone" in text
+
+
+def test_a_controller_on_another_machine_is_not_looked_for_here(run_dir: Path) -> None:
+    walkthrough.write(run_dir)
+    (run_dir / "controller.json").write_text(json.dumps({"pid": dead_pid(), "host": "elsewhere", "socket": ""}))
+    assert watched(run_dir)[0]
+
+
+class Deaf(Console):
+    """Its reader is gone. What rich does then, without turning off the standard output of the tests."""
+
+    def print(self, *_: object, **__: object) -> None:
+        if not self.quiet:
+            self.on_broken_pipe()
+
+    def on_broken_pipe(self) -> None:
+        self.quiet = True
+        raise SystemExit(1)
+
+
+def test_it_ends_when_nobody_reads_on(run_dir: Path) -> None:
+    """As in `watch | head`, of a run that goes on."""
+    walkthrough.write(run_dir, upto=12.0)
+    name_controller(run_dir, os.getpid())
+    assert watch(run_dir, console=Deaf(file=io.StringIO()), clock=ManualClock(START + 12.0))

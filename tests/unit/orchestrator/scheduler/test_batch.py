@@ -1,0 +1,366 @@
+"""What is made of a batch system's answers; its hosts are connections that say what a worker says."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.schema import OrchestratorConfig, SchedulerConfig
+from elastic_train.orchestrator.scheduler import batch, interface, worker_link
+from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler, FailedHosts
+from elastic_train.orchestrator.scheduler.queue import (
+    BatchQueue,
+    JobLook,
+    JobPhase,
+    JobRefused,
+    JobRequest,
+    QueueUnreachable,
+)
+
+TIMEOUT_S = 60.0
+PENDING = JobLook(phase=JobPhase.PENDING, reason="Priority")
+RUNNING = JobLook(phase=JobPhase.RUNNING, hosts=("node0",))
+ENDED = JobLook(phase=JobPhase.ENDED, reason="CANCELLED")
+
+Answer = JobLook | Exception
+
+
+class Scripted(BatchQueue):
+    """Answers as it was told to, the last thing for ever; its hosts call at the first look that says RUNNING."""
+
+    part_variable = "PART"
+
+    def __init__(self, *answers: Answer, refusals: list[Exception] | None = None, calls: int = 1) -> None:
+        self.answers = list(answers)
+        self.refusals = refusals or []
+        self.calls = calls
+        """From which job on hosts call."""
+        self.requests: list[JobRequest] = []
+        self.cancelled: list[str] = []
+        self.cancel_failures = 0
+        self.says = "listening 7\n"
+        """What a host says once it has called."""
+        self.slow = threading.Event()
+        """Not set: a submission is not answered."""
+        self.slow.set()
+        self.mute = threading.Event()
+        """Not set: a look is not answered, though hosts may have called since."""
+        self.mute.set()
+        self.loop = asyncio.get_running_loop()
+        self.hosts: list[asyncio.StreamWriter] = []
+        self.serving: set[asyncio.Task[None]] = set()
+
+    def submit(self, request: JobRequest) -> str:
+        self.requests.append(request)
+        assert self.slow.wait(TIMEOUT_S)
+        if self.refusals:
+            raise self.refusals.pop(0)
+        return str(len(self.requests))
+
+    def look(self, job: str) -> JobLook:
+        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if isinstance(answer, Exception):
+            raise answer
+        if answer.phase is JobPhase.RUNNING and int(job) >= self.calls:
+            asyncio.run_coroutine_threadsafe(self._call(self.requests[-1]), self.loop).result(TIMEOUT_S)
+        assert self.mute.wait(TIMEOUT_S)
+        return answer
+
+    def cancel(self, job: str) -> None:
+        if self.cancel_failures:
+            self.cancel_failures -= 1
+            raise QueueUnreachable("away")
+        self.cancelled.append(job)
+
+    def describe(self, request: JobRequest) -> str:
+        return request.name
+
+    async def _call(self, request: JobRequest) -> None:
+        words = dict(zip(request.command, request.command[1:], strict=False))
+        for part in reversed(range(request.hosts)):
+            host, _, port = words["--call"].rpartition(":")
+            reader, writer = await asyncio.open_connection(host, int(port))
+            token = request.environment["ELASTIC_TRAIN_CALL_TOKEN"]
+            writer.write(f"call {token} {words['--job']} {part} 127.0.0.{part + 1} node{part}\n{self.says}".encode())
+            self.hosts.append(writer)
+            self.serving.add(asyncio.ensure_future(self._serve(reader, writer)))
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read()
+        writer.write(b"ended\n")
+        writer.close()
+
+
+@pytest.fixture(autouse=True)
+def meshes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The addresses that were attached."""
+    attached: list[str] = []
+
+    def attach(*, name: str, ca: str, workers: list[str]) -> str:
+        attached.extend(workers)
+        return f"mesh of {workers[0]}"
+
+    monkeypatch.setattr(worker_link, "attach_to_workers", attach)
+    monkeypatch.setattr(interface, "PAUSE_S", 0.01)
+    return attached
+
+
+@asynccontextmanager
+async def scheduler_of(
+    queue: Scripted, notes: list[str], *, hosts: int = 1, **settings: Any
+) -> AsyncIterator[BatchScheduler]:
+    config = RunConfig(
+        orchestrator=OrchestratorConfig(procs_per_replica=hosts, hosts_per_replica=hosts, advertise_host="127.0.0.1"),
+        scheduler=SchedulerConfig(kind="slurm", poll_s=0.01, **settings),
+    )
+    scheduler = BatchScheduler(config, queue, notes.append)
+    try:
+        yield scheduler
+    finally:
+        for writer in queue.hosts:
+            writer.close()
+        await scheduler.close()
+
+
+def test_hosts_come_in_the_order_of_their_parts_and_go_when_they_say_so(meshes: list[str]) -> None:
+    async def scene() -> tuple[Scripted, BatchAllocation, list[str]]:
+        queue, notes = Scripted(PENDING, PENDING, RUNNING), list[str]()
+        async with scheduler_of(queue, notes, hosts=2) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_1"), TIMEOUT_S)
+            assert isinstance(allocation, BatchAllocation)
+            await asyncio.wait_for(scheduler.release(allocation, within_s=600), TIMEOUT_S)
+        return queue, allocation, notes
+
+    queue, allocation, notes = asyncio.run(scene())
+    assert allocation.host_names == ["node0", "node1"]
+    assert [host.address for host in allocation.hosts] == ["127.0.0.1", "127.0.0.2"]
+    assert meshes == ["tcp://127.0.0.1:7", "tcp://127.0.0.2:7"]
+    assert len({host.place for host in allocation.hosts}) == 2
+    assert not allocation.is_here
+    assert notes == ["replica_1: job 1 waits for hosts: Priority"]
+    (request,) = queue.requests
+    assert (request.hosts, request.avoid) == (2, ())
+    assert request.environment["ELASTIC_TRAIN_CALL_TOKEN"] not in request.command
+    assert request.environment["ELASTIC_TRAIN_CALL_TOKEN"] not in repr(request)
+    assert queue.cancelled == ["1"]
+
+
+def test_a_question_without_an_answer_costs_nobody_his_hosts() -> None:
+    async def scene() -> Scripted:
+        away = QueueUnreachable("squeue printed nothing")
+        queue, notes = Scripted(away, PENDING, away, away, RUNNING), list[str]()
+        async with scheduler_of(queue, notes) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return queue
+
+    queue = asyncio.run(scene())
+    assert len(queue.requests) == 1
+    # By the end of the scene, which nobody gave its hosts back before.
+    assert queue.cancelled == ["1"]
+
+
+def test_hosts_that_have_called_do_not_wait_for_the_batch_system_to_answer() -> None:
+    async def scene() -> Scripted:
+        queue, notes = Scripted(RUNNING), list[str]()
+        queue.mute.clear()
+        async with scheduler_of(queue, notes) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S / 2)
+            queue.mute.set()
+        return queue
+
+    assert len(asyncio.run(scene()).requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("answers", "settings", "calls", "said"),
+    [
+        ([ENDED, RUNNING], {}, 1, "job 1 ended before its hosts called: CANCELLED"),
+        ([RUNNING], {"start_timeout_s": 0.05}, 2, "job 1 runs, but its hosts did not call within"),
+    ],
+    ids=["cancelled", "mute"],
+)
+def test_a_job_that_comes_to_nothing_is_followed_by_another(
+    answers: list[Answer], settings: dict[str, Any], calls: int, said: str
+) -> None:
+    async def scene() -> tuple[Scripted, list[str]]:
+        queue, notes = Scripted(*answers, calls=calls), list[str]()
+        async with scheduler_of(queue, notes, **settings) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return queue, notes
+
+    queue, notes = asyncio.run(scene())
+    assert len(queue.requests) == 2
+    assert queue.cancelled == ["1", "2"]
+    assert len({request.name for request in queue.requests}) == 2
+    assert said in notes[0]
+
+
+def test_a_refusal_stops_a_run_that_never_had_hosts_and_no_other() -> None:
+    async def scene() -> list[str]:
+        queue, notes = Scripted(RUNNING, refusals=[JobRefused("invalid partition specified")]), list[str]()
+        async with scheduler_of(queue, notes) as scheduler:
+            with pytest.raises(EnvironmentProblem, match="replica_0 gets no hosts: invalid partition specified"):
+                await scheduler.allocate("replica_0")
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            queue.refusals = [JobRefused("job violates a limit")]
+            await asyncio.wait_for(scheduler.allocate("replica_1"), TIMEOUT_S)
+        return notes
+
+    assert asyncio.run(scene()) == ["replica_1: no hosts: job violates a limit"]
+
+
+def test_a_host_that_failed_is_avoided_unless_there_is_no_other() -> None:
+    async def scene() -> list[tuple[str, ...]]:
+        queue, notes = Scripted(RUNNING), list[str]()
+        async with scheduler_of(queue, notes) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            await scheduler.release(allocation, failed=True)
+            queue.refusals = [JobRefused("requested node configuration is not available")]
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return [request.avoid for request in queue.requests]
+
+    assert asyncio.run(scene()) == [(), ("node0",), ()]
+
+
+def test_a_job_that_waits_for_hosts_that_are_avoided_is_asked_for_anew_when_they_may_serve_again() -> None:
+    async def scene() -> Scripted:
+        queue, notes = Scripted(RUNNING), list[str]()
+        async with scheduler_of(queue, notes, cool_down_s=0.2) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            await scheduler.release(allocation, failed=True)
+            queue.answers, queue.calls = [PENDING], 3
+            again = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            while len(queue.requests) < 3:
+                await asyncio.sleep(0.01)
+            queue.answers = [RUNNING]
+            await asyncio.wait_for(again, TIMEOUT_S)
+        return queue
+
+    queue = asyncio.run(scene())
+    assert [request.avoid for request in queue.requests] == [(), ("node0",), ()]
+    assert queue.cancelled == ["1", "2", "3"]
+
+
+def test_a_job_is_cancelled_when_nobody_waits_for_it_any_more() -> None:
+    async def scene() -> tuple[list[str], list[str]]:
+        queue, notes = Scripted(PENDING), list[str]()
+        queue.cancel_failures = 2
+        async with scheduler_of(queue, notes) as scheduler:
+            asking = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            while not notes:
+                await asyncio.sleep(0.01)
+            asking.cancel()
+            await asyncio.wait({asking})
+            assert asking.cancelled()
+        return queue.cancelled, notes
+
+    assert asyncio.run(scene()) == (["1"], ["replica_0: job 1 waits for hosts: Priority"])
+
+
+def test_a_job_that_is_being_submitted_is_cancelled_however_often_somebody_gives_up() -> None:
+    async def scene() -> list[str]:
+        queue, notes = Scripted(PENDING), list[str]()
+        queue.slow.clear()
+        async with scheduler_of(queue, notes) as scheduler:
+            asking = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            while not queue.requests:
+                await asyncio.sleep(0.01)
+            for _ in range(3):
+                asking.cancel()
+                await asyncio.sleep(0)
+            await asyncio.wait({asking})
+            queue.slow.set()
+        return queue.cancelled
+
+    assert asyncio.run(scene()) == ["1"]
+
+
+def test_a_job_that_cannot_be_cancelled_is_tried_again_and_in_the_end_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(failures: int, within_s: float) -> tuple[list[str], list[str]]:
+        monkeypatch.setattr(batch, "_CANCEL_S", within_s)
+        queue, notes = Scripted(RUNNING), list[str]()
+        async with scheduler_of(queue, notes) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            queue.cancel_failures = failures
+            await scheduler.release(allocation)
+        return queue.cancelled, notes
+
+    assert asyncio.run(scene(3, TIMEOUT_S)) == (["1"], [])
+    assert asyncio.run(scene(1000, 0.05)) == (
+        [],
+        ["job 1 could not be cancelled: look whether it has ended, or cancel it by hand"],
+    )
+
+
+def test_a_host_that_calls_and_then_says_nothing_costs_its_job_and_no_more() -> None:
+    async def scene() -> list[str]:
+        queue, notes = Scripted(RUNNING), list[str]()
+        queue.says = ""
+        async with scheduler_of(queue, notes, start_timeout_s=0.2) as scheduler:
+            asking = asyncio.ensure_future(scheduler.allocate("replica_0"))
+            while not notes:
+                await asyncio.sleep(0.01)
+            queue.says = "listening 7\n"
+            await asyncio.wait_for(asking, TIMEOUT_S)
+        return notes
+
+    assert asyncio.run(scene()) == ["replica_0: no hosts: node0 called, but did not start a worker: see logs/hosts"]
+
+
+def test_a_batch_system_that_cannot_leave_hosts_out_is_not_asked_to() -> None:
+    async def scene() -> list[tuple[str, ...]]:
+        queue, notes = Scripted(RUNNING), list[str]()
+        queue.can_avoid = False
+        async with scheduler_of(queue, notes) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            await scheduler.release(allocation, failed=True)
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return [request.avoid for request in queue.requests]
+
+    assert asyncio.run(scene()) == [(), ()]
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        (ENDED, "its connection ended (slurm: CANCELLED)"),
+        (QueueUnreachable("away"), "its connection ended"),
+    ],
+    ids=["said", "unsaid"],
+)
+def test_a_host_is_lost_with_its_connection(answer: Answer, said: str) -> None:
+    async def scene() -> tuple[str, float]:
+        queue, notes = Scripted(RUNNING), list[str]()
+        async with scheduler_of(queue, notes) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            losing = asyncio.ensure_future(allocation.hosts[0].lost())
+            await asyncio.sleep(0)
+            assert not losing.done()
+            queue.answers = [answer]
+            for serving in queue.serving:
+                serving.cancel()
+            queue.hosts[0].close()
+            how = await asyncio.wait_for(losing, TIMEOUT_S)
+            began = asyncio.get_running_loop().time()
+            # It cannot say that nothing is left, so that is waited for.
+            await scheduler.release(allocation, failed=True, within_s=0.3)
+            return how, asyncio.get_running_loop().time() - began
+
+    how, waited_s = asyncio.run(scene())
+    assert how == said
+    assert waited_s >= 0.3
+
+
+def test_a_failure_counts_for_a_while() -> None:
+    avoidance = FailedHosts(cool_down_s=10)
+    avoidance.failed(["b", "a"], now=0)
+    avoidance.failed(["c"], now=5)
+    names: Callable[[float], tuple[str, ...]] = avoidance.names
+    assert (names(6), names(10), names(15)) == (("a", "b", "c"), ("c",), ())
+    avoidance.failed(["d"], now=20)
+    avoidance.forget()
+    assert names(20) == ()

@@ -1,0 +1,105 @@
+"""Where the workers of a job call, by real connections."""
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from elastic_train.orchestrator.scheduler.worker_link import ConnectedWorker, WorkerRendezvous, reached_at
+
+TIMEOUT_S = 60.0
+
+
+async def call(reception: WorkerRendezvous, line: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await asyncio.open_connection("127.0.0.1", reception.port)
+    writer.write(line.encode())
+    return reader, writer
+
+
+async def opened() -> WorkerRendezvous:
+    reception = WorkerRendezvous()
+    await reception.open("127.0.0.1", 0)
+    return reception
+
+
+def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
+    async def scene() -> list[ConnectedWorker]:
+        reception = await opened()
+        party = reception.expect("job-1", 2)
+        writers = []
+        for part in (1, 0):
+            _, writer = await call(reception, f"call {reception.token} job-1 {part} 10.0.0.{part} node{part}\n")
+            writers.append(writer)
+        callers = await asyncio.wait_for(party.complete(), TIMEOUT_S)
+        for writer, caller in zip(writers, callers, strict=True):
+            writer.close()
+            caller.link.close()
+        reception.close()
+        return callers
+
+    assert [(caller.host, caller.address) for caller in asyncio.run(scene())] == [
+        ("node0", "10.0.0.0"),
+        ("node1", "10.0.0.1"),
+    ]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        lambda token: "call wrong job-1 0 10.0.0.1 node\n",
+        lambda token: f"call {token} job-2 0 10.0.0.1 node\n",
+        lambda token: f"call {token} job-1 1 10.0.0.1 node\n",
+        lambda token: f"call {token} job-1 0 nowhere node\n",
+        lambda token: "GET / HTTP/1.1\n",
+        lambda token: "x" * 5000,
+    ],
+    ids=["secret", "job", "part", "address", "stranger", "endless"],
+)
+def test_who_is_not_expected_is_turned_away(line: Callable[[str], str]) -> None:
+    async def scene() -> tuple[bytes, list[ConnectedWorker]]:
+        reception = await opened()
+        party = reception.expect("job-1", 1)
+        reader, writer = await call(reception, line(reception.token))
+        try:
+            said = await asyncio.wait_for(reader.read(), TIMEOUT_S)
+        except ConnectionResetError:
+            # What was left unread ends a connection like this.
+            said = b""
+        writer.close()
+        reception.close()
+        return said, party.callers
+
+    assert asyncio.run(scene()) == (b"", [])
+
+
+def test_a_part_has_one_host() -> None:
+    async def scene() -> list[ConnectedWorker]:
+        reception = await opened()
+        party = reception.expect("job-1", 1)
+        _, first = await call(reception, f"call {reception.token} job-1 0 10.0.0.1 first\n")
+        await asyncio.wait_for(party.complete(), TIMEOUT_S)
+        reader, second = await call(reception, f"call {reception.token} job-1 0 10.0.0.2 second\n")
+        assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
+        for writer in (first, second):
+            writer.close()
+        party.callers[0].link.close()
+        reception.close()
+        return party.callers
+
+    assert [caller.host for caller in asyncio.run(scene())] == ["first"]
+
+
+def test_an_address_of_another_machine_is_served_at_every_address_of_this_one() -> None:
+    async def scene() -> int:
+        reception = WorkerRendezvous()
+        await reception.open("203.0.113.1", 0)
+        _, writer = await call(reception, "")
+        writer.close()
+        reception.close()
+        return reception.port
+
+    assert asyncio.run(scene()) > 0
+
+
+def test_a_caller_is_told_the_address_as_a_url_has_it() -> None:
+    assert reached_at("fe80::1", 7) == "[fe80::1]:7"

@@ -1,0 +1,340 @@
+"""The ReplicaActors of a replica on two hosts as one. The test plays the actors."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.orchestrator import actor_group as module
+from elastic_train.orchestrator.actor_group import ReplicaActorGroup
+from elastic_train.orchestrator.actor_handle import ReplicaActorLost
+from elastic_train.replica.actor import SegmentPart
+from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
+from elastic_train.replica.incarnation import Incarnation, TrainResult
+
+END_S = 60
+PORT = 4711
+KILLED = ReplicaFailure(cause="signal", rank=1, step=9, error="killed by SIGKILL", signal="SIGKILL")
+CUT = ReplicaFailure(cause="comm_error", rank=0, step=9, error="connection reset", doubt=2)
+LOST = ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host b"), "lost")
+
+
+class Actor:
+    """One ReplicaActor. What it answers to an endpoint is set beforehand, or comes when the test says so."""
+
+    def __init__(self, name: str, told: list[str]) -> None:
+        self.name = name
+        self.heard_at: float | None = 1.0
+        self.closes = True
+        self.asked: list[tuple[Any, ...]] = []
+        self._told = told
+        self._answers: dict[str, asyncio.Future[Any]] = {}
+
+    def answers(self, endpoint: str, answer: Any) -> None:
+        future = self._answers.setdefault(endpoint, asyncio.get_running_loop().create_future())
+        if isinstance(answer, Exception):
+            future.set_exception(answer)
+        else:
+            future.set_result(answer)
+
+    async def ask(self, endpoint: str, *arguments: Any) -> Any:
+        self.asked.append((endpoint, *arguments))
+        if endpoint in ("make_room", "end_incarnation", "make_standby"):
+            self._told.append(f"{self.name} {endpoint}")
+            self._answers.setdefault(endpoint, asyncio.get_running_loop().create_future())
+            if not self._answers[endpoint].done():
+                return None
+        waiting = self._answers.setdefault(endpoint, asyncio.get_running_loop().create_future())
+        return await asyncio.shield(waiting)
+
+    async def ask_soon(self, endpoint: str, *arguments: Any) -> Any:
+        self.asked.append((endpoint, *arguments))
+        if endpoint == "read_segment":
+            return SegmentPart(events=[], metrics=[], offsets=arguments[0])
+        return True
+
+    async def ask_often(self, method: str, *arguments: Any, takes_s: float = 0.0) -> Any:
+        return await (self.ask if takes_s else self.ask_soon)(method, *arguments)
+
+    async def prepare(self, incarnation: Incarnation) -> Any:
+        return await self.ask("prepare", incarnation.number)
+
+    async def close(self, grace_s: float) -> bool:
+        self._told.append(f"{self.name} close")
+        return self.closes
+
+    async def stop(self) -> None:
+        self._told.append(f"{self.name} stop")
+
+    def was_asked(self, endpoint: str) -> list[tuple[Any, ...]]:
+        return [question[1:] for question in self.asked if question[0] == endpoint]
+
+
+class Scene:
+    """A replica of four ranks on two hosts, or on one."""
+
+    def __init__(self, hosts: int = 2) -> None:
+        self.told: list[str] = []
+        """What was told and asked, in order."""
+        self.said: list[dict[str, Any]] = []
+        self.actors = [Actor(name, self.told) for name in "ab"[:hosts]]
+        parts: Any = self.actors
+        self.troupe = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, say=self._say, tell_end=self._tell_end)
+        self.incarnation = Incarnation(
+            config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=hosts)),
+            run_dir=Path("run"),
+            slot=0,
+            number=3,
+            joining=True,
+            lighthouse="http://127.0.0.1:1",
+            hosts=tuple("ab"[:hosts]),
+            fired=frozenset(),
+        )
+
+    async def started(self) -> None:
+        for actor in self.actors:
+            actor.answers("prepare", PORT if actor.name == "a" else 0)
+            actor.answers("build", None)
+        assert await self.troupe.start(self.incarnation) is None
+        self.told.clear()
+        self.said.clear()
+
+    async def _say(self, name: str, **fields: Any) -> None:
+        self.told.append(name)
+        self.said.append({"event": name, **fields})
+
+    async def _tell_end(self, number: int) -> None:
+        self.told.append(f"ended {number}")
+
+
+def play(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def bounded() -> None:
+        async with asyncio.timeout(END_S):
+            await scenario()
+
+    asyncio.run(bounded())
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+def test_all_parts_build_at_the_meeting_place_of_the_first_once_all_are_prepared() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        first, second = scene.actors
+        starting = asyncio.ensure_future(scene.troupe.start(scene.incarnation))
+        first.answers("prepare", PORT)
+        await until(lambda: bool(second.was_asked("prepare")))
+        assert first.was_asked("build") == []
+        second.answers("prepare", 0)
+        await until(lambda: bool(first.was_asked("build")) and bool(second.was_asked("build")))
+        assert first.was_asked("build") == second.was_asked("build") == [(3, PORT)]
+        first.answers("build", None)
+        await asyncio.sleep(0)
+        assert not scene.said
+        second.answers("build", None)
+        assert await starting is None
+        assert scene.said == [{"event": "replica_ready"}]
+
+    play(scenario)
+
+
+def test_those_before_are_gone_from_all_hosts_before_anybody_hears_it_and_the_next_one_starts() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        asking = asyncio.ensure_future(scene.troupe.start(scene.incarnation))
+        await until(lambda: bool(scene.actors[1].was_asked("prepare")))
+        assert scene.told == ["a make_room", "b make_room", "ended 2"]
+        asking.cancel()
+        await asyncio.wait({asking})
+
+    play(scenario)
+
+
+def test_one_failure_is_told_once_and_ends_all_parts() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.started()
+        scene.actors[1].answers("train", KILLED)
+        assert await scene.troupe.train() == KILLED
+        assert scene.told == ["failure_detected", "a end_incarnation", "b end_incarnation", "ended 3"]
+        assert scene.said == [{"event": "failure_detected", **KILLED.fields()}]
+        assert scene.actors[0].was_asked("end_incarnation") == [(3, KILLED)]
+
+    play(scenario)
+
+
+def test_what_another_failure_explains_waits_for_that() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.started()
+        training = asyncio.ensure_future(scene.troupe.train())
+        scene.actors[0].answers("train", CUT)
+        await asyncio.sleep(0.01)
+        assert not training.done()
+        scene.actors[1].answers("train", KILLED)
+        assert await training == KILLED
+
+    play(scenario)
+
+
+def test_what_nobody_explains_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_SETTLE_S", 0.01)
+
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.started()
+        scene.actors[0].answers("train", CUT)
+        assert await scene.troupe.train() == CUT
+
+    play(scenario)
+
+
+def test_a_host_that_is_lost_explains_what_the_others_report_and_what_they_have_is_ended() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.started()
+        scene.actors[1].heard_at = 5.0
+        training = asyncio.ensure_future(scene.troupe.train())
+        scene.actors[0].answers("train", CUT)
+        scene.actors[1].answers("train", LOST)
+        with pytest.raises(ReplicaActorLost) as caught:
+            await training
+        assert caught.value is LOST
+        assert scene.told == []
+        assert scene.troupe.lost_heard_at == 5.0
+
+        await scene.troupe.end_others()
+        assert scene.told == ["a close"]
+        # The other one has said that nothing is left.
+        scene.actors[0].heard_at = 9.0
+        assert scene.troupe.heard_at == 5.0
+
+    play(scenario)
+
+
+def test_the_end_is_not_told_while_a_part_may_live() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.started()
+        scene.actors[0].answers("train", KILLED)
+        scene.actors[1].answers("end_incarnation", LOST)
+        assert await scene.troupe.train() == KILLED
+        assert scene.told == ["failure_detected", "a end_incarnation", "b end_incarnation"]
+
+        scene.told.clear()
+        scene.actors[1].closes = False
+        scene.actors[1].heard_at = 2.0
+        await scene.troupe.close(0.0)
+        assert scene.told == ["a close", "b close"]
+        assert scene.troupe.heard_at == 2.0
+
+        scene.told.clear()
+        scene.actors[1].closes = True
+        await scene.troupe.close(0.0)
+        assert scene.told == ["a close", "b close", "ended 3"]
+
+        scene.told.clear()
+        await scene.troupe.close(0.0)
+        assert scene.told == ["a close", "b close"]
+        assert scene.troupe.heard_at is None
+
+    play(scenario)
+
+
+def test_all_parts_leave_alike_and_a_warning_on_any_host_reaches_rank_0() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.started()
+        training = asyncio.ensure_future(scene.troupe.train())
+        scene.actors[1].answers("warned", 3)
+        await until(lambda: bool(scene.actors[0].was_asked("leave")))
+        assert scene.actors[0].was_asked("leave") == [(7.0,)]
+        assert scene.actors[1].was_asked("leave") == []
+        assert scene.said == [{"event": "drain_started", "rank": 3, "within_s": 7.0, "cause": "preempted"}]
+        scene.actors[0].answers("train", TrainResult.LEFT)
+        await asyncio.sleep(0)
+        assert not training.done()
+        scene.actors[1].answers("train", TrainResult.LEFT)
+        assert await training is TrainResult.LEFT
+
+    play(scenario)
+
+
+def test_a_fault_goes_to_the_host_of_its_rank() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        for rank in range(4):
+            assert await scene.troupe.inject(FaultSpec(replica=0, rank=rank, step=0, kind="kill"))
+        asked = [[question[0].rank for question in actor.was_asked("inject")] for actor in scene.actors]
+        assert asked == [[0, 1], [2, 3]]
+
+    play(scenario)
+
+
+def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_again() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        written = await scene.troupe.read_segment(1, (10, 20))
+        assert written.offsets == (10, 20)
+        assert scene.actors[0].was_asked("read_segment") == []
+
+        for round_ in range(3):
+            growing = asyncio.ensure_future(scene.troupe.segment_grows([(round_, 0), (0, 0)], 5.0))
+            await until(lambda round_=round_: len(scene.actors[0].was_asked("segment_grows")) > round_)  # type: ignore[misc]
+            assert not growing.done()
+            scene.actors[0].answers("segment_grows", None)
+            await growing
+            del scene.actors[0]._answers["segment_grows"]
+        assert scene.actors[0].was_asked("segment_grows") == [((0, 0), 5.0), ((1, 0), 5.0), ((2, 0), 5.0)]
+        assert scene.actors[1].was_asked("segment_grows") == [((0, 0), 5.0)]
+        await scene.troupe.stop()
+        assert scene.told == ["a stop", "b stop"]
+
+    play(scenario)
+
+
+def test_who_waits_for_news_outlives_the_actors_that_would_have_told_it() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        growing = asyncio.ensure_future(scene.troupe.segment_grows([(0, 0), (0, 0)], 5.0))
+        await until(lambda: bool(scene.actors[1].was_asked("segment_grows")))
+        await scene.troupe.stop()
+        await asyncio.wait_for(growing, END_S)
+
+    play(scenario)
+
+
+def test_a_standby_is_gone_when_that_on_one_host_is() -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        await scene.troupe.make_standby(0)
+        assert scene.told == ["a make_standby", "b make_standby"]
+        waiting = asyncio.ensure_future(scene.troupe.standby_gone(0))
+        scene.actors[1].answers("standby_gone", False)
+        assert await waiting is False
+
+    play(scenario)
+
+
+def test_on_a_single_host_the_actor_says_everything_itself() -> None:
+    async def scenario() -> None:
+        scene = Scene(hosts=1)
+        (actor,) = scene.actors
+        actor.answers("prepare", PORT)
+        actor.answers("build", None)
+        assert await scene.troupe.start(scene.incarnation) is None
+        actor.answers("train", CUT)
+        assert await scene.troupe.train() == CUT
+        await scene.troupe.close(0.0)
+        assert [question[0] for question in actor.asked] == ["prepare", "build", "train"]
+        assert scene.told == ["a close"]
+        assert scene.said == []
+
+    play(scenario)

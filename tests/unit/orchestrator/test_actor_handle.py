@@ -1,0 +1,71 @@
+"""What the controller concludes from a call to a ReplicaActor that fails."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+
+import psutil
+import pytest
+from monarch.actor import ActorError
+
+from elastic_train.clock import SystemClock
+from elastic_train.config import RunConfig
+from elastic_train.orchestrator import actor_handle
+from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+
+KILLED = "the process this actor was running on failed: Killed(sig=9)"
+
+
+class QueueChannel:
+    def __class_getitem__(cls, _):
+        return cls
+
+    @staticmethod
+    def open():
+        queue = asyncio.Queue()
+        return queue, SimpleNamespace(recv=queue.get)
+
+
+def host_whose_actor_raises(error):
+    async def identity():
+        return os.getpid(), psutil.Process().create_time()
+
+    async def inject():
+        raise error
+
+    actor = SimpleNamespace(
+        identity=SimpleNamespace(call_one=identity),
+        inject=SimpleNamespace(call_one=inject),
+        reply_at=SimpleNamespace(broadcast=lambda port, number, method: port.put_nowait((number, "events"))),
+    )
+    procs = SimpleNamespace(spawn=lambda *_: actor, stop=lambda _: asyncio.sleep(0))
+    return SimpleNamespace(
+        name="here", place="", is_here=True, mesh=SimpleNamespace(spawn_procs=lambda *_, **__: procs)
+    )
+
+
+@pytest.fixture
+def after(monkeypatch, tmp_path):
+    """The end that a failed call reports, and what comes of reading events afterwards."""
+    monkeypatch.setattr(actor_handle, "Channel", QueueChannel)
+
+    async def scene(error):
+        host = host_whose_actor_raises(error)
+        part = ReplicaActorHandle(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
+        with pytest.raises(ReplicaActorLost) as lost:
+            await part.ask("inject")
+        (events,) = await asyncio.gather(part.ask_often("read_segment"), return_exceptions=True)
+        await part.stop()
+        return lost.value.end, events
+
+    return lambda error: asyncio.run(scene(error))
+
+
+def test_events_are_still_read_after_an_actor_has_passed_on_the_death_of_a_rank(after):
+    assert after(ActorError(RuntimeError(KILLED))) == (None, "events")
+
+
+def test_reading_ends_at_once_when_monarch_reports_the_death_of_the_actor(after):
+    end, events = after(RuntimeError(KILLED))
+    assert end.signal == "SIGKILL"
+    assert isinstance(events, ReplicaActorLost)

@@ -1,0 +1,126 @@
+"""What `elastic-train manifests` writes, against the cluster's schemas and what the controller really asks."""
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from elastic_train import cli
+from elastic_train.config import load_config
+from elastic_train.orchestrator.manifests import manifests, rules
+from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
+from elastic_train.orchestrator.scheduler.queue import JobRequest
+from tests.support.kube_api import SCHEMA, kube_api
+
+FLAGS = {
+    "scheduler.kind": "kubernetes",
+    "scheduler.kubernetes.image": "registry.example/elastic:1",
+    "scheduler.kubernetes.namespace": "train",
+    "scheduler.kubernetes.volumes": '["runs:/runs"]',
+    "scheduler.kubernetes.kubeconfig": "/home/me/.kube/config",
+    "scheduler.kubernetes.context": "prod",
+    "scheduler.kubernetes.labels": '["team=a"]',
+    "scheduler.kubernetes.environment_from": '["s3"]',
+    "job.dump_folder": "/runs",
+}
+KINDS = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "NetworkPolicy", "ConfigMap", "Job"]
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    made = tmp_path / "Llama3_Tiny.toml"
+    made.write_text("")
+    return made
+
+
+def made_of(file: Path, **changes: str) -> list[dict[str, Any]]:
+    return manifests(load_config(file, FLAGS | changes, {}).config, file.stem)
+
+
+@pytest.mark.parametrize("provision", ["pods", "monarchmesh"])
+def test_all_objects_fit_the_schema(file, provision):
+    made = made_of(file, **{"scheduler.kubernetes.provision": provision, "scheduler.kubernetes.host_network": "true"})
+    assert [each["kind"] for each in made] == KINDS
+    for each in made:
+        kubernetes_validate.validate(each, SCHEMA, strict=True)
+
+
+def test_they_belong_together(file):
+    _, account, role, binding, policy, config_map, job = made_of(file)
+    spec = job["spec"]["template"]["spec"]
+    name = "elastic-train-llama3-tiny"
+    assert {each["metadata"]["name"] for each in (account, role, binding, policy, config_map, job)} == {name}
+    assert {each["metadata"]["namespace"] for each in (account, role, binding, policy, config_map, job)} == {"train"}
+    assert binding["roleRef"]["name"] == binding["subjects"][0]["name"] == spec["serviceAccountName"] == name
+    assert spec["volumes"][-1]["configMap"]["name"] == name
+    chosen = policy["spec"]["podSelector"]["matchLabels"]
+    assert chosen.items() <= job["spec"]["template"]["metadata"]["labels"].items()
+    assert policy["spec"]["ingress"] == [{"from": [{"podSelector": {"matchLabels": chosen}}]}]
+    assert spec["containers"][0]["envFrom"] == [{"secretRef": {"name": "s3"}}]
+
+
+def test_the_config_in_the_cluster_is_the_same_but_for_how_the_cluster_is_reached(file, tmp_path):
+    made = made_of(file)
+    inside = tmp_path / "run.toml"
+    inside.write_text(made[5]["data"]["run.toml"])
+    loaded = load_config(inside, {}, {}).config
+    settings = loaded.scheduler.kubernetes
+    assert (settings.kubeconfig, settings.context) == ("", "")
+    assert settings.labels == ("team=a", "app.kubernetes.io/instance=elastic-train-llama3-tiny")
+    assert loaded.job.dump_folder == "/runs"
+    command = made[6]["spec"]["template"]["spec"]["containers"][0]["command"]
+    mount = made[6]["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][-1]["mountPath"]
+    assert command[-1] == f"{mount}/run.toml"
+
+
+def test_the_default_namespace_is_not_made(file):
+    assert [each["kind"] for each in made_of(file, **{"scheduler.kubernetes.namespace": "default"})] == KINDS[1:]
+
+
+@pytest.mark.parametrize("provision", ["pods", "monarchmesh"])
+def test_the_role_has_the_rights_that_are_used_and_no_others(file, tmp_path, provision):
+    flags = FLAGS | {"scheduler.kubernetes.provision": provision, "scheduler.kubernetes.context": "here"}
+    with kube_api() as api:
+        flags["scheduler.kubernetes.kubeconfig"] = str(api.kubeconfig(tmp_path / "kubeconfig"))
+        config = load_config(file, flags, {}).config
+        queue = KubernetesQueue(config.scheduler.kubernetes, run="run", logs=tmp_path / "logs", environ={})
+        queue.check()
+        request = JobRequest(name="replica-0-abc123-1", hosts=1, command=("python3",), environment={"TOKEN": "s3cret"})
+        job = queue.submit(request)
+        if provision == "monarchmesh":
+            labels = {"monarch.pytorch.org/mesh-name": "replica0abc1231"}
+            api.put("pods", {"metadata": {"name": "replica0abc1231-0", "labels": labels}, "spec": {}})
+        queue.look(job)
+        queue.cancel(job)
+        used = set(api.used)
+    allowed = {(verb, resource) for rule in rules(config) for resource in rule["resources"] for verb in rule["verbs"]}
+    assert used == allowed
+
+
+def test_the_command_prints_them_or_writes_a_file_for_each(file, tmp_path, capsys):
+    flags = [word for key, value in FLAGS.items() for word in (f"--{key}", value)]
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["manifests", str(file), *flags])
+    assert ended.value.code == 0
+    printed = list(yaml.safe_load_all(capsys.readouterr().out))
+    assert printed == made_of(file)
+    with pytest.raises(SystemExit):
+        cli.main(["manifests", str(file), *flags, "--out", str(tmp_path / "out")])
+    files = [Path(line) for line in capsys.readouterr().out.split()]
+    assert [yaml.safe_load(each.read_text()) for each in files] == printed
+    assert files == sorted(files)
+
+
+def test_another_scheduler_and_a_missing_package_are_one_line_each(file, capsys, monkeypatch):
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["manifests", str(file)])
+    assert ended.value.code == 2
+    assert 'set scheduler.kind = "kubernetes"' in capsys.readouterr().err
+    monkeypatch.setitem(sys.modules, "yaml", None)
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["manifests", str(file), *(word for key, value in FLAGS.items() for word in (f"--{key}", value))])
+    assert ended.value.code == 2
+    assert "pip install 'elastic_train[kubernetes]'" in capsys.readouterr().err

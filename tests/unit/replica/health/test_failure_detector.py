@@ -1,0 +1,207 @@
+"""Which failure explains the others, of all that shows when a rank fails."""
+
+import asyncio
+import signal
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.observe.messages import failure_message
+from elastic_train.replica.health import failure_detector as module
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.health.failure_detector import FailureDetector
+from elastic_train.replica.health.heartbeat import Heartbeat, Phase
+from elastic_train.replica.incarnation import Incarnation, heartbeat_path
+from elastic_train.run_state import RunState
+
+TIMEOUT_S = 60.0
+
+
+class Process:
+    """Stands for the watch of a process: whether it has ended, and its wait status where the kernel tells."""
+
+    def __init__(self, status: int | None = None, *, ended: bool = False) -> None:
+        self._status = status
+        self.descriptor = -1
+        self.ended = ended or status is not None
+
+    def status(self) -> int | None:
+        return self._status
+
+
+@pytest.fixture
+def incarnation(tmp_path: Path) -> Incarnation:
+    """The second host's part of a replica of four ranks on two hosts: ranks 2 and 3."""
+    return Incarnation(
+        config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=2)),
+        run_dir=tmp_path,
+        slot=1,
+        number=0,
+        joining=False,
+        lighthouse="http://127.0.0.1:1",
+        hosts=("a", "b"),
+        part=1,
+        fired=frozenset(),
+    )
+
+
+def found(
+    incarnation: Incarnation,
+    *processes: Process,
+    tell: Callable[[FailureDetector], None] = lambda witness: None,
+    errors: dict[int, Exception] | None = None,
+) -> ReplicaFailure:
+    """The cause, when the calls of these ranks have failed with ``errors`` and the others' have not ended."""
+
+    async def scene() -> ReplicaFailure:
+        witness = FailureDetector(incarnation)
+        witness.watch(processes)  # type: ignore[arg-type]
+        tell(witness)
+        first = asyncio.ensure_future(witness.first_failure())
+        await asyncio.sleep(0)
+
+        async def call(rank: int) -> Any:
+            if errors and rank in errors:
+                raise errors[rank]
+            await asyncio.Event().wait()
+
+        calls = {asyncio.ensure_future(call(rank)): rank for rank in incarnation.ranks}
+        try:
+            await asyncio.sleep(0)
+            return await asyncio.wait_for(witness.cause(calls, first), TIMEOUT_S)
+        finally:
+            for task in (*calls, first):
+                task.cancel()
+            await asyncio.gather(*calls, first, return_exceptions=True)
+
+    return asyncio.run(scene())
+
+
+def test_a_signal_explains_why_the_other_rank_lost_its_peer(incarnation: Incarnation) -> None:
+    failure = found(
+        incarnation,
+        Process(),
+        Process(signal.SIGSEGV),
+        tell=lambda witness: witness.report(2, "comm_error", "Traceback\nConnection closed by peer\n"),
+    )
+    assert (failure.cause, failure.rank, failure.signal, failure.doubt) == ("signal", 3, "SIGSEGV", 0)
+
+
+def test_an_exception_that_was_reported_explains_an_end_that_nobody_saw(incarnation: Incarnation) -> None:
+    failure = found(
+        incarnation,
+        Process(ended=True),
+        Process(),
+        tell=lambda witness: witness.report(2, "exception", "Traceback (most recent call last)\nValueError: odd\n"),
+    )
+    assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "ValueError: odd")
+    assert failure.traceback is not None
+
+
+def test_supervision_tells_how_a_process_ended_where_the_kernel_does_not(incarnation: Incarnation) -> None:
+    failure = found(
+        incarnation,
+        Process(),
+        Process(ended=True),
+        tell=lambda witness: witness.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
+    )
+    assert (failure.rank, failure.signal) == (3, "SIGKILL")
+
+
+def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarnation) -> None:
+    failure = found(
+        incarnation,
+        Process(),
+        Process(),
+        tell=lambda witness: witness.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
+        errors={2: RuntimeError("the mesh is gone")},
+    )
+    assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "RuntimeError: the mesh is gone")
+    assert failure.doubt == 3
+
+
+def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnation) -> None:
+    failure = found(
+        incarnation,
+        Process(),
+        Process(),
+        tell=lambda witness: witness.report(3, "comm_error", "Connection reset\n"),
+    )
+    # Those of the other host may know better.
+    assert (failure.cause, failure.rank, failure.doubt) == ("comm_error", 3, 2)
+
+
+def test_an_end_without_an_exit_status_is_one_all_the_same(
+    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "TOLD_S", 0.1)
+    failure = found(incarnation, Process(ended=True), Process())
+    assert (failure.cause, failure.rank, failure.doubt) == ("proc_exit", 2, 1)
+    assert failure.error == "its process ended with an unknown exit status"
+
+
+def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
+    """Its beacon is the one that a process has left which was stopped long ago."""
+    beacon = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, 2))
+    beacon.record_progress(Phase.STEP, 7)
+    beacon.close()
+    impatient = replace(incarnation.config, recovery=replace(incarnation.config.recovery, silence_timeout_s=0.05))
+
+    async def scene() -> tuple[ReplicaFailure, int, float]:
+        witness = FailureDetector(replace(incarnation, config=impatient))
+        failure = await asyncio.wait_for(witness.first_failure(), TIMEOUT_S)
+        return failure, witness.last_step(), witness.silence_s(2)
+
+    failure, step, silence_s = asyncio.run(scene())
+    assert (failure.cause, failure.rank, failure.step, step) == ("hang", 2, 7, 7)
+    assert "ran no Python code" in failure.error
+    assert silence_s >= 0.05
+
+
+def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(incarnation: Incarnation) -> None:
+    for rank, record in ((2, ""), (3, "a.jsonl, record 17")):
+        beacon = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, rank))
+        beacon.reading(record)
+        beacon.close()
+    witness = FailureDetector(incarnation)
+    assert [witness.record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
+
+
+def test_what_an_earlier_run_has_left_is_forgotten(incarnation: Incarnation) -> None:
+    path = heartbeat_path(incarnation.run_dir, 1, 0, 3)
+    Heartbeat(path).close()
+    witness = FailureDetector(incarnation)
+    witness.forget()
+    assert not path.exists()
+    assert (witness.last_step(), witness.silence_s(None)) == (0, 0.0)
+
+
+def test_an_exit_status_that_comes_late_is_waited_for(
+    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_SETTLE_S", 0.0)
+    dying = Process(ended=True)
+    dying.status = iter([None, None, None, signal.SIGKILL]).__next__
+    assert found(incarnation, Process(), dying).signal == "SIGKILL"
+
+
+@pytest.mark.parametrize(
+    ("status", "counted", "words"),
+    [
+        (signal.SIGKILL, True, "SIGKILL (out of memory)"),
+        (signal.SIGKILL, False, "SIGKILL"),
+        (signal.SIGSEGV, True, "SIGSEGV"),
+    ],
+)
+def test_a_kill_for_want_of_memory_is_told_as_that(
+    incarnation: Incarnation, monkeypatch: pytest.MonkeyPatch, status: int, counted: bool, words: str
+) -> None:
+    monkeypatch.setattr(module.OomWatch, "look", lambda watch: counted)
+    failure = found(incarnation, Process(), Process(status))
+    fold = RunState.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
+    assert failure_message(fold.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
+    assert failure.error == f"killed by {words}"

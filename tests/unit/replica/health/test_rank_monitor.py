@@ -1,0 +1,101 @@
+"""What a rank's data layer reports reaches the beacon and the log."""
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from elastic_train.clock import ManualClock
+from elastic_train.events import EventWriter, read_all
+from elastic_train.replica.health.heartbeat import BeaconReader, Heartbeat, Phase
+from elastic_train.replica.health.wait_log import RankMonitor, WaitLog
+from tests.support.waiting import wait_until
+
+RECORD = "a.jsonl, record 17"
+HUB = "the data hub"
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+def events(tmp_path: Path, clock: ManualClock) -> EventWriter:
+    return EventWriter(tmp_path / "events.jsonl", clock)
+
+
+@pytest.fixture
+def beacon(tmp_path: Path) -> Iterator[Heartbeat]:
+    beacon = Heartbeat(tmp_path / "beacon")
+    yield beacon
+    beacon.close()
+
+
+def told(folder: Path) -> list[dict[str, object]]:
+    return [
+        {name: value for name, value in event.items() if name != "t"} for event in read_all(folder / "events.jsonl")
+    ]
+
+
+def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
+    tmp_path: Path, beacon: Heartbeat, events: EventWriter, clock: ManualClock
+) -> None:
+    monitor, reader = RankMonitor(beacon, events, clock, frozenset()), BeaconReader(tmp_path / "beacon")
+
+    def seen() -> tuple[Phase, str]:
+        sample = reader.read()
+        assert sample is not None
+        return sample.phase, reader.record()
+
+    for phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.STEP, Phase.EVALUATE):
+        beacon.record_progress(phase)
+        monitor.reading(RECORD)
+        assert seen() == (phase, RECORD)
+        with contextlib.suppress(ConnectionError), monitor.remote(HUB):
+            assert seen() == (Phase.DATA, "")
+            raise ConnectionError
+        assert seen() == (phase, "")
+    assert told(tmp_path) == []
+
+
+def test_a_record_that_is_skipped_is_told_once(
+    tmp_path: Path, beacon: Heartbeat, events: EventWriter, clock: ManualClock
+) -> None:
+    monitor = RankMonitor(beacon, events, clock, frozenset({RECORD}))
+    for _ in range(2):
+        monitor.passed_over(RECORD)
+    assert told(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
+
+
+def test_a_wait_is_told_once_it_lasts_and_again_when_there_is_news(
+    tmp_path: Path, events: EventWriter, clock: ManualClock
+) -> None:
+    waits = WaitLog(events, clock)
+
+    def after(seconds: float, news: str = "") -> int:
+        clock.advance(seconds)
+        if news:
+            waits.news(news)
+        waits.look()
+        return len(told(tmp_path))
+
+    with waits.waiting(HUB):
+        assert after(4.0) == 0
+    with waits.waiting(HUB), waits.waiting("a part of it"):
+        assert [after(4.0), after(1.0), after(60.0)] == [0, 1, 1]
+        assert [after(1.0, "503"), after(1.0, "429"), after(30.0), after(60.0)] == [2, 2, 3, 3]
+    assert told(tmp_path) == [
+        {"event": "wait_started", "what": HUB, "reason": "", "waited_s": 5.0},
+        {"event": "wait_started", "what": HUB, "reason": "503", "waited_s": 66.0},
+        {"event": "wait_started", "what": HUB, "reason": "429", "waited_s": 97.0},
+        {"event": "wait_ended", "what": HUB, "duration_s": 157.0},
+    ]
+
+
+def test_a_wait_is_told_while_its_thread_is_busy(tmp_path: Path, events: EventWriter, clock: ManualClock) -> None:
+    waits = WaitLog(events, clock)
+    with waits.waiting(HUB):
+        clock.advance(5.0)
+        wait_until(lambda: told(tmp_path))

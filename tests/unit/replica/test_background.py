@@ -1,0 +1,25 @@
+"""Work in the background steps back, and nothing else does."""
+
+import os
+import sys
+
+import pytest
+
+from elastic_train.replica.trainer_actor import run_at_low_priority
+
+
+def priority() -> int:
+    return os.getpriority(os.PRIO_PROCESS, 0)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no priority of its own")
+def test_only_its_own_thread_steps_back() -> None:
+    before, found = priority(), []
+    run_at_low_priority(lambda: found.append(priority()))
+    assert found == [19]
+    assert priority() == before
+
+
+def test_what_it_raises_is_raised() -> None:
+    with pytest.raises(ZeroDivisionError):
+        run_at_low_priority(lambda: 1 / 0)

@@ -1,0 +1,67 @@
+"""A rank refuses to train on the wrong device, waits for its memory, and tells its peers how it rounds."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from elastic_train.config import DilocoConfig, RunConfig, load_config
+from elastic_train.device import Device
+from elastic_train.replica.accelerator_checks import AcceleratorMissing, MemoryNeed, require_accelerator, rounding_of
+from elastic_train.replica.health.causes import of_exception
+from scripts.testbed.launched_run import config_path
+
+
+@pytest.mark.parametrize(
+    ("name", "backend", "key"),
+    [
+        ("llama3_8b_slurm_h100.toml", "auto", "gpus_per_node"),
+        ("llama3_8b_k8s_mi355x.toml", "auto", "kubernetes.resources"),
+        ("llama3_tiny.toml", "nccl", "diloco.backend"),
+    ],
+)
+def test_a_host_without_the_accelerators_of_its_config_is_refused(name, backend, key):
+    config = replace(load_config(config_path(name), {}, {}).config, diloco=DilocoConfig(backend=backend))
+    require_accelerator(config, Device("cuda"), {})
+    with pytest.raises(AcceleratorMissing, match=f"{key} asks for accelerators") as refused:
+        require_accelerator(config, Device("cpu"), {})
+    # Only that host is to blame, so the run goes on.
+    assert of_exception(refused.value) == "device_error"
+
+
+def test_accelerators_that_the_launcher_saw_must_be_seen_by_torch(monkeypatch):
+    monkeypatch.setattr(torch.version, "cuda", None)
+    require_accelerator(RunConfig(), Device("cpu"), {"CUDA_VISIBLE_DEVICES": "0"})
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    require_accelerator(RunConfig(), Device("cpu"), {"CUDA_VISIBLE_DEVICES": ""})
+    with pytest.raises(AcceleratorMissing, match="CUDA_VISIBLE_DEVICES"):
+        require_accelerator(RunConfig(), Device("cpu"), {"CUDA_VISIBLE_DEVICES": "0"})
+
+
+def test_rounding_depends_on_device_and_versions(monkeypatch):
+    def rounding(kind="cuda", version="2.14.1", capability=(9, 0), nccl=(2, 28), backend="nccl"):
+        monkeypatch.setattr(torch, "__version__", version)
+        monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: capability)
+        monkeypatch.setattr(torch.cuda.nccl, "version", lambda: nccl)
+        return rounding_of(DilocoConfig(backend=backend), Device(kind))
+
+    for other in ({"kind": "cpu"}, {"kind": "rocm"}, {"version": "2.15.0"}, {"capability": (8, 0)}, {"nccl": (2, 30)}):
+        assert rounding(**other) != rounding()
+    # With gloo the hosts compute the outer step.
+    assert rounding(backend="gloo", capability=(8, 0)) == rounding(backend="gloo")
+
+
+def test_the_next_incarnation_waits_for_the_memory_of_the_last(tmp_path):
+    answers = [100, 10, RuntimeError("out of memory")]
+
+    def free():
+        if isinstance(answer := answers.pop(), Exception):
+            raise answer
+        return answer
+
+    assert MemoryNeed(tmp_path / "need").wait(free)
+    assert len(answers) == 3
+    MemoryNeed(tmp_path / "need").record(100)
+    assert MemoryNeed(tmp_path / "need").wait(free)
+    assert not answers
+    assert not MemoryNeed(tmp_path / "need").wait(lambda: 99, within_s=0.0)

@@ -1,0 +1,187 @@
+"""The weights of a new model, as one rank of any layout draws them: a fake process group needs no peers."""
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.testing._internal.distributed.fake_pg import FakeStore
+from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.distributed import ParallelDims
+from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
+from torchtitan.models.llama3 import llama3_configs
+
+from elastic_train.config import (
+    ActivationCheckpointConfig,
+    DebugConfig,
+    ModelConfig,
+    ParallelismConfig,
+    RunConfig,
+    TrainingConfig,
+)
+from elastic_train.replica.titan.models import Normal, draw_by_place, model_spec, normal_part
+from elastic_train.replica.titan.translate import translate
+
+SEED = 7
+STANDARD = Normal(mean=0.0, std=1.0)
+
+
+@contextlib.contextmanager
+def drawn(ranks: int, rank: int, seed: int = SEED, **settings: Any) -> Iterator[dict[str, torch.Tensor]]:
+    """The parameters of the tiny model that a rank has, by name."""
+    sections = {
+        "parallelism": ParallelismConfig(**{k: v for k, v in settings.items() if k.endswith("_degree")}),
+        "training": TrainingConfig(dtype=settings.get("dtype", "float32"), local_batch_size=2, seq_len=64),
+        "activation_checkpoint": ActivationCheckpointConfig(mode=settings.get("checkpointing", "none")),
+    }
+    config = RunConfig(model=ModelConfig(flavor="tiny", hf_assets_path="/x"), debug=DebugConfig(seed=seed), **sections)
+    titan = translate(config, slot=0, run_dir=Path("/x"), new_weights=settings.get("new_weights", True))
+    backend_before = get_spmd_backend()
+    dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
+    try:
+        set_spmd_backend(titan.parallelism.spmd_backend)
+        dims = ParallelDims.from_config(titan.parallelism, ranks)
+        titan.model_spec.model.update_from_config(config=titan)
+        with torch.device("meta"):
+            model = titan.model_spec.model.build().to(getattr(torch, settings.get("dtype", "float32")))
+        how = {
+            "parallel_dims": dims,
+            "training": titan.training,
+            "parallelism": titan.parallelism,
+            "compile_config": titan.compile,
+            "ac_config": titan.activation_checkpoint,
+            "dump_folder": "/x",
+        }
+        parts = [model]
+        if dims.pp_enabled:
+            _, parts, _, _ = titan.model_spec.pipelining_fn(
+                model,
+                **how,
+                device=torch.device("cpu"),
+                model_config=titan.model_spec.model,
+                parallelize_fn=titan.model_spec.parallelize_fn,
+                loss_fn=nn.functional.cross_entropy,
+            )
+        else:
+            titan.model_spec.parallelize_fn(model, **how)
+        for part in parts:
+            part.to_empty(device="cpu")
+            with torch.no_grad():
+                part.init_weights()
+        yield {canonical_fqn(name): value.detach() for part in parts for name, value in part.named_parameters()}
+    finally:
+        set_spmd_backend(backend_before)
+        dist.destroy_process_group()
+
+
+@pytest.fixture(scope="module")
+def whole() -> dict[str, torch.Tensor]:
+    """All weights, as the only rank has them."""
+    with drawn(1, 0) as parameters:
+        return {name: value.to_local().clone() for name, value in parameters.items() if isinstance(value, DTensor)}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "rank", "settings"),
+    [
+        (2, 1, {}),
+        (5, 4, {}),
+        (4, 3, {"data_parallel_replicate_degree": 2}),
+        (6, 5, {"tensor_parallel_degree": 2}),
+        (2, 1, {"pipeline_parallel_degree": 2}),
+        (8, 7, {"pipeline_parallel_degree": 2, "tensor_parallel_degree": 2}),
+        (3, 2, {"checkpointing": "full"}),
+        (7, 2, {"dtype": "bfloat16"}),
+    ],
+)
+def test_a_rank_has_its_part_of_the_same_weights(
+    whole: dict[str, torch.Tensor], ranks: int, rank: int, settings: dict[str, Any]
+) -> None:
+    with drawn(ranks, rank, **settings) as parameters:
+        assert parameters.keys() <= whole.keys()
+        if "pipeline_parallel_degree" in settings:
+            assert "lm_head.weight" in parameters
+            assert "tok_embeddings.weight" not in parameters
+        else:
+            assert parameters.keys() == whole.keys()
+        for name, value in parameters.items():
+            assert isinstance(value, DTensor)
+            expected = distribute_tensor(whole[name], value.device_mesh, value.placements, src_data_rank=None)
+            assert torch.equal(value.to_local(), expected.to_local().to(value.dtype)), name
+
+
+def test_another_seed_gives_other_weights(whole: dict[str, torch.Tensor]) -> None:
+    with drawn(1, 0, seed=SEED + 1) as parameters:
+        same = {name for name, value in parameters.items() if torch.equal(value.full_tensor(), whole[name])}
+
+    assert same == {name for name in whole if "norm" in name}
+
+
+def test_no_two_rows_are_equal(whole: dict[str, torch.Tensor]) -> None:
+    rows = torch.cat([value for value in whole.values() if value.dim() == 2 and value.shape[1] == 64])
+
+    assert len(rows) > 2 * 2048
+    assert len(torch.unique(rows, dim=0)) == len(rows)
+
+
+def test_weights_that_come_from_elsewhere_cannot_be_trained_on_before() -> None:
+    with drawn(2, 1, new_weights=False) as parameters:
+        assert all(value.to_local().isnan().all() for value in parameters.values())
+
+
+def test_weights_are_distributed_as_torchtitans_own() -> None:
+    theirs = llama3_configs["debugmodel"]("flex").build()
+    theirs.init_weights()
+    ours = model_spec("debugmodel").model.build()
+    draw_by_place(ours, SEED)
+    ours.init_weights()
+
+    for (name, value), (_, expected) in zip(ours.named_parameters(), theirs.named_parameters(), strict=True):
+        spread = expected.std().item()
+        assert value.std().item() == pytest.approx(spread, rel=0.02), name
+        assert value.mean().item() == pytest.approx(expected.mean().item(), abs=0.02 * spread), name
+        assert value.abs().max().item() == pytest.approx(expected.abs().max().item(), rel=0.3), name
+
+
+def test_a_part_is_cut_out_of_the_whole() -> None:
+    """Places before, on and behind the borders of the tiles that are drawn together."""
+    whole = normal_part(STANDARD, (1, 2), (0, 0), (300, 2100))
+
+    for first, last in (((0, 0), (1, 1)), ((127, 1023), (129, 1025)), ((128, 1024), (256, 2048)), ((5, 0), (300, 7))):
+        size = tuple(np.subtract(last, first))
+        assert np.array_equal(normal_part(STANDARD, (1, 2), first, size), whole[first[0] : last[0], first[1] : last[1]])
+    assert normal_part(STANDARD, (1, 2), (300, 0), (0, 64)).shape == (0, 64)
+
+
+def test_tiles_and_keys_have_numbers_of_their_own() -> None:
+    whole = normal_part(STANDARD, (1, 2), (0, 0), (256, 2048))
+    others = [normal_part(STANDARD, key, (0, 0), (128, 1024)) for key in ((1, 3), (2, 2))]
+    tiles = [*others, whole[:128, :1024], whole[128:, :1024], whole[:128, 1024:], whole[128:, 1024:]]
+
+    assert len({tile.tobytes() for tile in tiles}) == len(tiles)
+
+
+def test_what_lies_outside_is_drawn_again() -> None:
+    part = normal_part(Normal(mean=1.0, std=2.0, low=-1.0, high=3.0), (1,), (0, 0), (128, 1024))
+
+    assert -1.0 <= part.min() < -0.99
+    assert 2.99 < part.max() <= 3.0
+    # Of a normal distribution that is cut off one standard deviation from its mean.
+    assert part.std() == pytest.approx(2 * 0.5396, rel=0.01)
+
+
+def test_an_initialiser_that_is_not_known_is_refused() -> None:
+    model = model_spec("tiny").model.build()
+    model.lm_head._param_init = {"weight": partial(nn.init.uniform_, a=-1.0)}
+
+    with pytest.raises(TypeError, match=r"lm_head\.weight has an initialiser that cannot be drawn by place"):
+        draw_by_place(model, SEED)

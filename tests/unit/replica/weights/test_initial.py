@@ -1,0 +1,167 @@
+"""What is said of weights that a run cannot begin from, before it begins."""
+
+import json
+import struct
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig
+from elastic_train.config.flavors import SHAPES
+from elastic_train.config.torchtitan_schema import ModelConfig
+from elastic_train.replica.weights.initial import IncompatibleWeights, check_folder, find_beginning
+from elastic_train.replica.weights.llama import config_of, tensors_of
+
+TINY = SHAPES["tiny"]
+
+
+def write_weights(file: Path, tensors: dict[str, tuple[int, ...]], dtype: str = "BF16") -> None:
+    """A file of zeros that takes no room."""
+    header: dict[str, Any] = {}
+    end = 0
+    for name, shape in tensors.items():
+        start, size = end, 2
+        for length in shape:
+            size *= length
+        end += size
+        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [start, end]}
+    text = json.dumps(header).encode()
+    with file.open("wb") as opened:
+        opened.write(struct.pack("<Q", len(text)) + text)
+        opened.truncate(8 + len(text) + end)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """The tiny model in two files."""
+    tensors = list(tensors_of(TINY).items())
+    files = {"model-1.safetensors": dict(tensors[:5]), "model-2.safetensors": dict(tensors[5:])}
+    for name, part in files.items():
+        write_weights(tmp_path / name, part)
+    places = {tensor: name for name, part in files.items() for tensor in part}
+    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": places}))
+    write_config(tmp_path)
+    return tmp_path
+
+
+def write_config(folder: Path, **changes: Any) -> None:
+    (folder / "config.json").write_text(json.dumps(config_of(TINY) | changes))
+
+
+def config(path: Path | None, *, in_hf: bool = True, assets: str = "") -> RunConfig:
+    return RunConfig(
+        model=ModelConfig(flavor="tiny", hf_assets_path=assets),
+        checkpoint=CheckpointConfig(initial_load_path=None if path is None else str(path), initial_load_in_hf=in_hf),
+    )
+
+
+def test_a_whole_folder_is_found_by_every_process(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (folder.parent / "latest").symlink_to(folder.name)
+    monkeypatch.chdir(folder.parent)
+
+    found, notes = find_beginning(config(Path("latest")))
+
+    assert found.checkpoint.initial_load_path == str(folder)
+    assert notes == [f"the run begins from the weights in {folder}"]
+
+
+def test_without_a_path_the_weights_lie_beside_the_tokenizer(folder: Path) -> None:
+    assert find_beginning(config(None, assets=str(folder)))[0].checkpoint.initial_load_path == str(folder)
+
+
+def test_tokens_that_mean_something_else_are_told(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    other = tmp_path_factory.mktemp("other")
+    (folder / "tokenizer.json").write_text("{}")
+    (other / "tokenizer.json").write_text('{"version": "2"}')
+
+    assert len(find_beginning(config(folder, assets=str(folder)))[1]) == 1
+    note = find_beginning(config(folder, assets=str(other)))[1][-1]
+    assert f'set model.hf_assets_path = "{folder}", unless that is meant' in note
+
+
+def test_most_runs_begin_from_nothing() -> None:
+    nothing = config(None, in_hf=False)
+    assert find_beginning(nothing) == (nothing, [])
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"rope_scaling": None}, "rope_type is None there and 'llama3' here"),
+        ({"rope_scaling": {**config_of(TINY)["rope_scaling"], "factor": 32.0}}, "factor is 32.0 there and 8.0 here"),
+        ({"rms_norm_eps": 1e-6}, "rms_norm_eps is 1e-06 there and 1e-05 here"),
+    ],
+)
+def test_slight_differences_are_told(folder: Path, changes: dict[str, Any], text: str) -> None:
+    write_config(folder, **changes)
+    assert check_folder(folder, "tiny") == [text]
+
+
+def test_positions_as_newer_files_tell_them_are_the_same(folder: Path) -> None:
+    told = config_of(TINY)
+    scaling = {**told.pop("rope_scaling"), "rope_theta": told.pop("rope_theta")}
+    (folder / "config.json").write_text(json.dumps({**told, "rope_parameters": scaling}))
+    assert check_folder(folder, "tiny") == []
+
+
+def test_another_model_is_refused(folder: Path) -> None:
+    with pytest.raises(
+        IncompatibleWeights, match=r"is of another model than 8B: head_dim is 16 and not 128, and \d more"
+    ):
+        check_folder(folder, "8B")
+    write_config(folder, model_type="mistral")
+    with pytest.raises(IncompatibleWeights, match=r"another model than tiny: model_type is 'mistral' and not 'llama'$"):
+        check_folder(folder, "tiny")
+
+
+def test_another_model_shows_without_a_config_too(folder: Path) -> None:
+    (folder / "config.json").unlink()
+    with pytest.raises(
+        IncompatibleWeights, match=r"lacks weights of the model debugmodel: model\.layers\.2\.input_layernorm"
+    ):
+        check_folder(folder, "debugmodel")
+    write_weights(folder / "model-1.safetensors", {"model.embed_tokens.weight": (4096, 64)})
+    (folder / "model.safetensors.index.json").unlink()
+    write_weights(folder / "model-2.safetensors", dict(list(tensors_of(TINY).items())[1:]))
+    with pytest.raises(IncompatibleWeights, match=r"embed_tokens\.weight is \(4096, 64\) and not \(2048, 64\)$"):
+        check_folder(folder, "tiny")
+
+
+def test_a_download_that_is_not_whole_is_refused(folder: Path) -> None:
+    file = folder / "model-2.safetensors"
+    whole = file.read_bytes()
+    file.write_bytes(whole[:-1])
+    with pytest.raises(IncompatibleWeights, match=r"model-2\.safetensors is damaged, or was not downloaded whole"):
+        check_folder(folder, "tiny")
+    file.unlink()
+    with pytest.raises(IncompatibleWeights, match=r"lacks files that its index names: model-2\.safetensors"):
+        check_folder(folder, "tiny")
+
+
+def test_quantized_weights_are_refused(folder: Path) -> None:
+    (folder / "model-2.safetensors").unlink()
+    (folder / "model.safetensors.index.json").unlink()
+    write_weights(folder / "model-1.safetensors", tensors_of(TINY), "I16")
+    with pytest.raises(IncompatibleWeights, match="is quantized"):
+        check_folder(folder, "tiny")
+
+
+def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    empty = tmp_path_factory.mktemp("empty")
+    for path, text in {
+        folder: "set checkpoint.initial_load_in_hf = true",
+        empty: "is no snapshot: name one of a run",
+        empty / "none": "there is no folder",
+    }.items():
+        with pytest.raises(EnvironmentProblem, match=f"cannot begin from checkpoint.initial_load_path: .*{text}"):
+            find_beginning(config(path, in_hf=False))
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("config.json", "[]"), ("model.safetensors.index.json", '{"weight_map": 3}')]
+)
+def test_json_of_another_kind_is_refused(folder: Path, name: str, text: str) -> None:
+    (folder / name).write_text(text)
+    with pytest.raises(IncompatibleWeights, match=f"{name} is not what"):
+        check_folder(folder, "tiny")

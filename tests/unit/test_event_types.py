@@ -1,0 +1,29 @@
+import ast
+from collections.abc import Iterator
+
+from elastic_train.event_types import EVENTS
+from scripts.docs_site import ROOT
+from tests.support import walkthrough
+
+EVERYWHERE = {"t", "seq", "event", "replica", "incarnation", "rank"}
+
+
+def emitted() -> Iterator[tuple[str, set[str]]]:
+    """Each event that the package writes by name, with the fields that stand there."""
+    for path in (ROOT / "elastic_train").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Call(func=ast.Attribute(attr="emit"), args=[ast.Constant(value=str(name))], keywords=fields):
+                    yield name, {field.arg for field in fields if field.arg is not None}
+
+
+def test_what_the_package_writes_is_in_the_vocabulary():
+    written = list(emitted())
+    assert len(written) > 30
+    unknown = {name: extra for name, fields in written if (extra := fields - EVENTS[name].fields.keys() - EVERYWHERE)}
+    assert unknown == {}
+
+
+def test_what_a_log_holds_is_in_the_vocabulary():
+    for event in walkthrough.events():
+        assert event.keys() <= EVENTS[event["event"]].fields.keys() | EVERYWHERE

@@ -1,0 +1,208 @@
+"""The examination as a whole: every check ends in findings, whatever happens in it."""
+
+import json
+import sys
+import threading
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from elastic_train import __version__
+from elastic_train.cli import main
+from elastic_train.clock import SystemClock
+from elastic_train.config import RunConfig, load_config
+from elastic_train.tools.doctor import diagnosis, probe
+from elastic_train.tools.doctor.batch_system import ask_hosts
+from elastic_train.tools.doctor.diagnosis import Check, Checked, as_dict, checks_of, lines, run_checks, without_config
+from elastic_train.tools.doctor.finding import Level, error, ok, warning
+from elastic_train.tools.doctor.probe import NoAnswer, Probe, ProbeFailed, ask, look
+
+
+@pytest.fixture
+def config(tmp_path):
+    file = tmp_path / "run.toml"
+    file.write_text(f'[model]\nflavor = "tiny"\n[job]\ndump_folder = "{tmp_path}"\n')
+    return file
+
+
+@pytest.fixture
+def probed(monkeypatch):
+    """No check asks the libraries, which takes seconds."""
+    monkeypatch.setattr(diagnosis, "look", lambda within_s: Probe(failures={}, torch="2.13.0+cpu"))
+
+
+@pytest.fixture
+def call(capsys):
+    def call(*arguments: object) -> tuple[int, str, str]:
+        with pytest.raises(SystemExit) as caught:
+            main([str(argument) for argument in arguments])
+        captured = capsys.readouterr()
+        assert isinstance(caught.value.code, int)
+        return caught.value.code, captured.out, captured.err
+
+    return call
+
+
+def test_a_sound_machine_ends_with_0(call, config, probed):
+    code, out, err = call("doctor", config, "--json")
+    result = json.loads(out)
+    assert (code, err, result["errors"]) == (0, "", 0)
+    assert result["config"] == str(config)
+    checks = {finding["check"] for finding in result["findings"]}
+    assert {"versions", "libraries", "accelerators", "host memory", "limits", "data", "run folder"} <= checks
+    assert all(finding.keys() == {"check", "level", "text", "remedy"} for finding in result["findings"])
+
+
+def test_an_error_of_the_config_ends_with_1(call, config, probed):
+    code, out, _ = call("doctor", config, "--training.dataset", "/no/data")
+    assert code == 1
+    assert "error    data" in out
+    assert out.splitlines()[-1].startswith("1 error")
+
+
+def test_without_a_config_nothing_is_an_error(call, monkeypatch):
+    failed = Probe(failures={"torch": "ImportError: no"})
+    monkeypatch.setattr(diagnosis, "look", lambda within_s: failed)
+    code, out, _ = call("doctor")
+    assert code == 0
+    assert "warning  libraries" in out
+    assert "error" not in {line.split()[0] for line in out.splitlines() if line.strip()}
+
+
+@pytest.mark.parametrize("arguments", [["/no/config.toml"], ["--diloco.sync_every", "5"]])
+def test_wrong_use_ends_with_2(call, arguments):
+    code, out, err = call("doctor", *arguments)
+    assert (code, out) == (2, "")
+    assert len(err.splitlines()) == 1
+
+
+def test_a_check_that_fails_is_an_error_line_of_that_check():
+    def fails():
+        raise ZeroDivisionError("by zero")
+
+    def begins_and_fails():
+        yield ok("so far")
+        raise OSError("gone")
+
+    found = run_checks(
+        [
+            Check(name="a", examine=fails),
+            Check(name="b", examine=begins_and_fails),
+            Check(name="c", examine=lambda: [ok("fine")]),
+        ]
+    )
+    assert [(each.check, each.finding.level) for each in found] == [
+        ("a", Level.ERROR),
+        ("b", Level.ERROR),
+        ("c", Level.OK),
+    ]
+    assert found[0].finding.text == "the check itself failed: ZeroDivisionError: by zero"
+
+
+def test_a_check_that_hangs_is_an_error_line_of_that_check():
+    let_go = threading.Event()
+
+    def hangs():
+        let_go.wait()
+        return []
+
+    try:
+        found = run_checks([Check(name="a", examine=hangs), Check(name="b", examine=lambda: [ok("fine")])], bound_s=1.0)
+    finally:
+        let_go.set()
+    assert [(each.check, each.finding.level) for each in found] == [("a", Level.ERROR), ("b", Level.OK)]
+    assert found[0].finding.text == "did not end within 1 s"
+
+
+def test_libraries_that_end_their_process_are_told_once(monkeypatch, tmp_path):
+    asked = []
+
+    def fails(within_s: float) -> Probe:
+        asked.append(within_s)
+        raise ProbeFailed("a process that imports the libraries ended with signal 11: it said nothing")
+
+    monkeypatch.setattr(diagnosis, "look", fails)
+    found = run_checks(checks_of(None))
+    told = [each for each in found if "signal 11" in each.finding.text]
+    assert [each.check for each in told] == ["libraries"]
+    assert len(asked) == 1
+
+
+def test_errors_become_warnings_without_a_config():
+    found = [Checked(check="a", finding=error("x", "y")), Checked(check="b", finding=ok("z"))]
+    changed = without_config(found)
+    assert [each.finding.level for each in changed] == [Level.WARNING, Level.OK]
+    assert (changed[0].finding.text, changed[0].finding.remedy) == ("x", "y")
+
+
+def test_findings_are_lines_with_what_to_do_below():
+    found = [Checked(check="ports", finding=ok("enough")), Checked(check="clock", finding=warning("runs", "stop it"))]
+    assert list(lines(found)) == [
+        "ok       ports  enough",
+        "warning  clock  runs",
+        "                -> stop it",
+        "1 warning",
+    ]
+    assert list(lines(found[:1]))[-1] == "nothing is wrong"
+    assert as_dict(found, None)["warnings"] == 1
+
+
+def test_the_libraries_of_this_machine_answer():
+    found = look(within_s=120.0)
+    assert found.failures == {}
+    assert found.torch.startswith(version("torch"))
+    assert found.build == "CPU" or found.accelerators
+
+
+def test_a_probe_that_hangs_is_ended(monkeypatch):
+    def silent(words, within_s: float):
+        raise NoAnswer(f"no answer within {within_s:g} s")
+
+    monkeypatch.setattr(probe, "ask", silent)
+    with pytest.raises(ProbeFailed, match="no answer within 7 s"):
+        look(within_s=7.0)
+
+
+def test_a_program_that_does_not_end_is_ended_with_all_it_has_started():
+    # The grandchild holds the output open, and would outlive a program that is ended alone.
+    with pytest.raises(NoAnswer, match=r"no answer within 0\.5 s"):
+        ask(["sh", "-c", "sleep 600 & sleep 600"], within_s=0.5)
+
+
+def test_a_program_that_is_not_there_gives_no_answer():
+    with pytest.raises(NoAnswer, match="cannot be started"):
+        ask(["/no/such/program"], within_s=5.0)
+
+
+def test_a_program_is_told_by_its_last_words():
+    said = ask(["sh", "-c", "echo out; echo first >&2; echo last >&2; exit 3"], within_s=20.0)
+    assert (said.code, said.output, said.end) == (3, "out\n", "code 3: last")
+
+
+class TestHosts:
+    def shell(self, folder: Path, script: str) -> str:
+        file = folder / "shell"
+        file.write_text(f"#!/bin/sh\n{script}\n")
+        file.chmod(0o755)
+        return str(file)
+
+    def config(self, folder: Path, script: str) -> RunConfig:
+        file = folder / "run.toml"
+        file.write_text(
+            '[orchestrator]\nreplicas = 2\n[scheduler]\nkind = "ssh"\nhosts = ["one", "two"]\n'
+            f'ssh_command = "{self.shell(folder, script)} -q"\npython = "{sys.executable}"\n'
+        )
+        return load_config(file, {}, {}).config
+
+    def test_each_says_its_time_and_version(self, tmp_path: Path) -> None:
+        # As ssh does: the host, then one command for the shell there.
+        config = self.config(tmp_path, 'test "$2" = two && exit 255; exec sh -c "$3"')
+        one, two = ask_hosts(config, SystemClock(), within_s=60.0)
+        assert (one.host, one.version, one.failure) == ("one", __version__, "")
+        assert abs(one.skew_s) < 1.0
+        assert (two.host, two.failure) == ("two", "code 255: it said nothing")
+
+    def test_one_that_hangs_is_given_up(self, tmp_path: Path) -> None:
+        answers = ask_hosts(self.config(tmp_path, "sleep 600"), SystemClock(), within_s=0.5)
+        assert [answer.failure for answer in answers] == ["no answer within 0.5 s"] * 2

@@ -1,0 +1,132 @@
+"""What a config comes to, and how it is told."""
+
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import RunConfig, load_config
+from elastic_train.tools.planning.plan import plan_lines, plan_of
+from elastic_train.tools.planning.traffic import Rates, sync_seconds
+
+CONFIGS = Path(__file__).parents[4] / "configs"
+
+
+def config(**overrides: str) -> RunConfig:
+    return load_config(CONFIGS / "llama3_8b.toml", overrides, {}).config
+
+
+def shown(config: RunConfig, requests: Any = ()) -> str:
+    return "\n".join(plan_lines(config, plan_of(config), requests))
+
+
+def test_the_8b_model_on_four_replicas_of_eight():
+    plan = plan_of(config())
+
+    assert [allocation.name for allocation in plan.allocations] == ["replica_0", "replica_1", "replica_2", "replica_3"]
+    assert plan.allocations[0].ranks == (range(8),)
+    assert plan.processes == 32
+    assert {degree.what: degree.ranks for degree in plan.degrees if degree.ranks > 1} == {"FSDP": 8}
+    assert plan.tokens.replica_step == 8 * 8192
+    assert plan.tokens.step == 4 * 8 * 8192
+    assert plan.tokens.sync == 20 * 4 * 8 * 8192
+    assert plan.tokens.run == 1000 * 4 * 8 * 8192
+    assert (plan.schedule.interval, plan.schedule.outer_steps) == (20, 50)
+
+
+def test_ranks_are_on_the_hosts_of_their_replica_in_order():
+    spread = {"scheduler.kind": "process", "orchestrator.hosts_per_replica": "2", "training.steps": "10"}
+    plan = plan_of(config(**spread))
+    assert plan.allocations[3].ranks == (range(4), range(4, 8))
+
+
+def test_a_larger_batch_takes_more_passes_and_not_more_ranks():
+    plan = plan_of(config(**{"training.global_batch_size": "32"}))
+    assert plan.tokens.passes == 4
+    assert plan.tokens.replica_step == 32 * 8192
+
+
+def test_ranks_that_share_a_sequence_read_it_once():
+    plan = plan_of(config(**{"parallelism.tensor_parallel_degree": "4"}))
+    assert plan.tokens.replica_step == 2 * 8192
+
+
+def test_fragments_sync_more_often_and_each_of_them_as_often():
+    plan = plan_of(config(**{"diloco.fragments": "4", "diloco.sync_every": "20"}))
+    assert plan.schedule.interval == 5
+    assert plan.tokens.sync == 5 * 4 * 8 * 8192
+    assert plan.schedule.outer_steps == 200 + 3
+
+
+def test_it_is_told_in_lines():
+    text = shown(config())
+
+    for told in (
+        "8,030,261,248 parameters; nothing was started",
+        "4 replicas of 8 ranks: 32 processes",
+        "replica_0 to replica_3: host 0 ranks 0 to 7",
+        "FSDP 8",
+        "an outer sync every 20 steps: 5,242,880 tokens; 50 in all",
+        "     4.0 GB  parameters",
+        "     8.0 GB  anchor and outer momentum",
+        "sends 6.0 GB from a rank, 48.2 GB from a replica (uncompressed)",
+        "takes 128.5 GB from its peers",
+    ):
+        assert told in text
+
+
+def test_what_takes_nothing_is_not_told():
+    text = shown(config(**{"recovery.standby": "false"}))
+    assert "standby" not in text
+    assert "error feedback" not in text
+
+
+def test_the_outer_state_is_told_where_it_is():
+    lines = shown(config(**{"diloco.anchor_device": '"device"'})).splitlines()
+    host = next(number for number, line in enumerate(lines) if line.startswith("memory of a rank on its host"))
+    assert "anchor and outer momentum" in "\n".join(lines[:host])
+    assert "anchor and outer momentum" not in "\n".join(lines[host:])
+
+
+def test_a_run_alone_sends_nothing():
+    alone = config(**{"orchestrator.replicas": "1"})
+    plan = plan_of(alone)
+    assert plan.traffic.sync_rank == 0
+    assert "Gbit/s" not in next(line for line in shown(alone).splitlines() if "an outer sync sends" in line)
+
+
+@pytest.mark.parametrize("file", sorted(CONFIGS.glob("llama3_*.toml")), ids=lambda file: file.stem)
+def test_every_config_has_a_plan(file):
+    loaded = load_config(file, {}, {}).config
+    plan = plan_of(loaded)
+    assert len(plan.allocations) == loaded.orchestrator.replicas
+    assert plan.memory.on_device > 0
+    assert dataclasses.asdict(plan)["parameters"] == plan.parameters
+
+
+@pytest.mark.parametrize(
+    ("settings", "seconds"),
+    [
+        ({"cores": 1}, 2 + 4 + 3 + 1),
+        ({"cores": 0.5}, 20),
+        ({"cores": 10}, 4 + 0.1),
+        ({"cores": 10, "gloo": False}, 0.6),
+        ({"cores": 1, "replicas": 4}, 2 + 6 + 3 + 1),
+        ({"cores": 1, "compression": "bf16"}, 2 + 5 + 2 + 3 + 1),
+    ],
+)
+def test_the_stages_of_a_sync_share_the_cores_and_gloo_has_one(settings, seconds):
+    rates = Rates(pseudo_gradient=2, gloo=4, codecs={"none": 0, "bf16": 5}, outer_step=3, new_parameters=1)
+
+    assert sync_seconds(10**9, **{"replicas": 2, "compression": "none"} | settings, rates=rates) == pytest.approx(
+        seconds
+    )
+
+
+def test_it_warns_when_a_state_cannot_arrive_within_two_intervals():
+    def plan(sync_every):
+        return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
+
+    assert "warning: below 26 Gbit/s it cannot arrive within two intervals (each 19.7 s" in plan(20)
+    assert "warning" not in plan(100)

@@ -1,0 +1,156 @@
+"""Memory by formula: activations against what autograd keeps of torchtitan's layers, the rest by docs/diloco.md."""
+
+import dataclasses
+from typing import Any
+
+import pytest
+import torch
+
+from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.config.flavors import SHAPES
+from elastic_train.config.torchtitan_schema import ActivationCheckpointConfig, ModelConfig, TrainingConfig
+from elastic_train.tools.planning.memory import activations_per_token, memory_of, share_of
+
+TOKENS = 1024
+
+
+def config(**sections: dict[str, Any]) -> RunConfig:
+    """Llama 3 8B on 8 ranks, one sequence of 8192 tokens each, with these keys."""
+    base = RunConfig(
+        model=ModelConfig(flavor="8B"),
+        orchestrator=OrchestratorConfig(procs_per_replica=8, replicas=4),
+        training=TrainingConfig(local_batch_size=1, seq_len=8192),
+    )
+    changed = {name: dataclasses.replace(getattr(base, name), **keys) for name, keys in sections.items()}
+    return dataclasses.replace(base, **changed)
+
+
+def size(config: RunConfig, what: str, place: str = "device") -> int:
+    return sum(item.size for item in getattr(memory_of(config), place) if item.what == what)
+
+
+def kept_by_autograd(mode: str, layers: int) -> int:
+    """Bytes of activations after the forward pass of so many layers of the 8B model, counted by torch's tracker of
+    tensors that have no memory."""
+    from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (before the rest of torchtitan)
+    from torch._subclasses.fake_tensor import FakeTensorMode
+    from torch.distributed._tools.mem_tracker import MemTracker
+    from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
+    from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
+
+    from elastic_train.replica.titan.models import model_spec
+
+    model_config = model_spec("8B").model
+    model_config.layers = model_config.layers[:layers]
+    backend, dtype = get_spmd_backend(), torch.get_default_dtype()
+    try:
+        set_spmd_backend("partial_dtensor")
+        torch.set_default_dtype(torch.bfloat16)
+        with FakeTensorMode(allow_non_fake_inputs=True):
+            model = model_config.build()
+            policy = {"full": FullAC, "selective": SelectiveAC}.get(mode)
+            if policy is not None:
+                policy.Config().build().apply(model)
+            tracker = MemTracker()
+            tracker.track_external(model)
+            with tracker:
+                out = model(torch.zeros(1, TOKENS, dtype=torch.long))
+                snapshot = tracker.get_tracker_snapshot("current")
+            assert out.shape == (1, TOKENS, SHAPES["8B"].vocabulary)
+    finally:
+        set_spmd_backend(backend)
+        torch.set_default_dtype(dtype)
+    (by_kind,) = snapshot.values()
+    return next(int(held) for kind, held in by_kind.items() if str(kind).endswith("ACT"))
+
+
+# On a CPU a norm also keeps its input and its output in their other type, and what attention gives is not among the
+# results that torchtitan's selective recomputation keeps.
+ON_CPU = {"none": 2 * 6 * 4096, "selective": -(2 * 4096 + 4 * 32), "full": 0}
+
+
+@pytest.mark.parametrize("mode", ON_CPU)
+def test_a_layer_keeps_what_autograd_keeps(mode):
+    of_layer = (kept_by_autograd(mode, layers=3) - kept_by_autograd(mode, layers=1)) // 2
+
+    assert of_layer == TOKENS * (activations_per_token(SHAPES["8B"], mode) + ON_CPU[mode])
+
+
+def test_states_of_adamw_in_float32_are_16_bytes_for_each_parameter():
+    shard = share_of(config()).numel
+    states = [size(config(), what) for what in ("parameters", "gradients", "moments of the inner optimizer")]
+    assert states == [4 * shard, 4 * shard, 8 * shard]
+
+
+def test_in_bfloat16_they_are_half():
+    halved = config(training={"dtype": "bfloat16"})
+    assert size(halved, "moments of the inner optimizer") * 2 == size(config(), "moments of the inner optimizer")
+
+
+def test_offloaded_states_are_on_the_host():
+    offloaded = config(training={"enable_cpu_offload": True})
+    assert size(offloaded, "parameters") == 0
+    assert size(offloaded, "parameters", "host") == size(config(), "parameters")
+
+
+@pytest.mark.parametrize(
+    ("keys", "on_host", "on_device"),
+    [
+        ({}, 32, 0),
+        ({"peer_ckpt": {"snapshots": 1}}, 24, 0),
+        ({"diloco": {"anchor_device": "device"}}, 32, 16),
+        ({"diloco": {"anchor_device": "device"}, "peer_ckpt": {"snapshots": 1}}, 16, 16),
+    ],
+)
+def test_the_outer_sync_takes_what_the_documentation_says(keys, on_host, on_device):
+    kinds = ("anchor and outer momentum", "candidate for both", "snapshots for peers")
+    shard = share_of(config()).numel
+    assert sum(size(config(**keys), what, "host") for what in kinds) == on_host * shard
+    assert sum(size(config(**keys), what, "device") for what in kinds) == on_device * shard
+
+
+def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
+    keys = {"overlap_steps": 2, "merge_alpha": 0.5, "fragments": 4, "compression": "int8", "backend": "nccl"}
+    shard = share_of(config()).numel
+    assert size(config(diloco=keys), "stored pseudo-gradient") == shard
+    assert size(config(diloco=keys), "error feedback") == 8 * shard + 8 * shard // 4
+    on_host = config(diloco={**keys, "backend": "gloo"})
+    assert size(on_host, "stored pseudo-gradient") == 0
+    assert size(on_host, "stored pseudo-gradient", "host") == shard
+
+
+@pytest.mark.parametrize(("snapshots", "per_parameter"), [(2, 8), (1, 0)])
+def test_a_donor_may_keep_one_more_outer_state(snapshots, per_parameter):
+    donor = config(peer_ckpt={"snapshots": snapshots})
+    assert memory_of(donor).spare == per_parameter * share_of(donor).numel
+
+
+def test_activations_grow_with_the_batch_and_shrink_with_the_ranks_that_share_them():
+    one = size(config(), "activations")
+    assert size(config(training={"local_batch_size": 2}), "activations") == 2 * one
+    for degrees in ({"tensor_parallel_degree": 2}, {"context_parallel_degree": 2}):
+        shared = config(parallelism={"data_parallel_shard_degree": 4, **degrees})
+        assert size(shared, "activations") == one // 2
+
+
+def test_recomputing_everything_keeps_the_inputs_of_layers_and_one_layer():
+    full = config(activation_checkpoint=dataclasses.asdict(ActivationCheckpointConfig(mode="full")))
+    shape = SHAPES["8B"]
+    layer = activations_per_token(shape, "none")
+    assert size(full, "activations") == 8192 * (shape.layers * 2 * shape.dim + layer - 2 * shape.dim)
+
+
+def test_the_first_stage_of_a_pipeline_has_a_micro_batch_for_each_stage_behind_it():
+    pipeline = {"data_parallel_shard_degree": 4, "pipeline_parallel_degree": 2}
+    one = size(config(parallelism=pipeline), "activations")
+    more = size(config(parallelism=pipeline, training={"local_batch_size": 8}), "activations")
+    assert config(parallelism=pipeline).parallelism.pipeline_parallel_microbatch_size == 1
+    kept = activations_per_token(SHAPES["8B"], "selective")
+    assert more - one == 8192 * kept * share_of(config(parallelism=pipeline)).layers
+
+
+def test_without_reshard_fsdp_keeps_the_whole_stage_gathered():
+    kept = config(parallelism={"fsdp_reshard_after_forward": "never"})
+    share = share_of(kept)
+    difference = size(kept, "gathered by FSDP") - size(config(), "gathered by FSDP")
+    assert difference == 2 * (share.gathered - share.largest_unit - share.largest_layer)

@@ -1,0 +1,106 @@
+"""The command as a whole: sizes, the three ways, and how they are told."""
+
+import json
+
+import pytest
+
+from elastic_train.cli import main
+from elastic_train.config import ConfigError, LighthouseConfig, OrchestratorConfig
+from elastic_train.tools.simulation.comparison import sized, slowest_of
+from tests.support.simulated import config
+
+TINY = '[model]\nflavor = "tiny"\n[orchestrator]\nreplicas = 3\n[training]\nsteps = 100\n[debug]\nmin_step_s = 1.0\n'
+
+
+@pytest.fixture
+def simulate(tmp_path, capsys):
+    """Simulates the tiny run with these flags; gives exit code, stdout and stderr."""
+    file = tmp_path / "tiny.toml"
+    file.write_text(TINY)
+
+    def simulate(*arguments: object) -> tuple[object, str, str]:
+        with pytest.raises(SystemExit) as caught:
+            main(["simulate", str(file), *map(str, arguments)])
+        out, err = capsys.readouterr()
+        return caught.value.code, out, err
+
+    return simulate
+
+
+def test_each_size_is_told_in_all_ways(simulate):
+    code, out, _ = simulate("--hosts", "4,1000", "--step_s", 1, "--hours", 1, "--mtbf_hours", 500, "--json")
+    assert code == 0
+    told = json.loads(out)
+    assert told["inputs"]["step_s"] == {"mean_s": 1.0, "least_s": 1.0, "most_s": 1.0, "source": "given"}
+    assert [size["replicas"] for size in told["sizes"]] == [4, 1000]
+    ways = told["sizes"][1]["ways"]
+    assert set(ways) == {"this program", "per-step elastic", "checkpoint and restart"}
+    for way in ways.values():
+        assert sum(way["shares"].values()) == pytest.approx(1)
+        assert way["failures"] > 0
+    assert ways["this program"]["useful"] > ways["checkpoint and restart"]["useful"]
+
+
+def test_without_hours_the_run_is_simulated_to_its_end(simulate):
+    _, out, _ = simulate("--step_s", 1, "--start_s", 10, "--mtbf_hours", 0, "--json")
+    ways = json.loads(out)["sizes"][0]["ways"]
+    assert ways["this program"]["steps"] == 100
+    assert ways["this program"]["seconds"] == pytest.approx(110, abs=1)
+
+
+def test_people_get_inputs_and_a_table(simulate):
+    code, out, _ = simulate("--restart_s", "60:1800", "--cost_per_hour", 2, "--hours", 1)
+    assert code == 0
+    assert "restart_s       15 min 30 s on average, 1 min 00 s to 30 min 00 s  given" in out
+    assert "3 hosts, 3 replicas, 3 accelerators, 1 h 00 min; 0 failures" in out
+    assert "h, costs " in out
+
+
+def test_a_picture_and_its_numbers(simulate, tmp_path):
+    code, _, _ = simulate("--hosts", "2,4", "--hours", 1, "--out", tmp_path / "made")
+    assert code == 0
+    assert (tmp_path / "made/simulation.png").read_bytes().startswith(b"\x89PNG")
+    assert len(json.loads((tmp_path / "made/simulation.json").read_text())["sizes"]) == 2
+
+
+def test_what_is_left_out_is_told(simulate):
+    code, _, err = simulate("--faults.at", '["0.0@5:kill"]', "--hours", 1)
+    assert code == 0
+    assert err == "note: faults.at is left out; faults.every_s is not\n"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "told"),
+    [
+        (("--hosts", "4,many"), "4,many are no numbers of hosts"),
+        (("--hosts", "0"), "--hosts 0"),
+        (("--hosts", 10**15), "too many to work out"),
+        (("--hours", "nan"), "nan is no finite number"),
+        (("--mtbf_hours", "inf"), "inf is no finite number"),
+        (("--host_share", 0.5, "--device_share", 0.6), "together at most 1"),
+        (("--restart_s", "soon"), "--restart_s soon: give seconds"),
+        (("--faults.every_s", 20, "--faults.kinds", '["nan"]'), '"nan" cannot be simulated'),
+        (("--from", "nowhere"), "nowhere: no such folder"),
+    ],
+)
+def test_what_is_wrong_is_said_in_a_line(simulate, arguments, told):
+    code, out, err = simulate(*arguments)
+    assert (code, out) == (2, "")
+    assert told in err
+    assert len(err.splitlines()) == 1
+
+
+def test_a_size_must_fit_the_replicas():
+    of = config(orchestrator=OrchestratorConfig(replicas=4, procs_per_replica=2, hosts_per_replica=2))
+    assert sized(of, 6).orchestrator.replicas == 3
+    with pytest.raises(ConfigError, match="a replica has 2 hosts"):
+        sized(of, 7)
+    with pytest.raises(ConfigError, match=r"fewer than lighthouse\.min_replicas = 3"):
+        sized(config(lighthouse=LighthouseConfig(min_replicas=3)), 2)
+
+
+def test_the_slowest_of_more_is_slower():
+    assert slowest_of(1) == 0
+    # Known means of the greatest of normal values.
+    assert slowest_of(2) == pytest.approx(0.564, abs=0.03)
+    assert slowest_of(100) == pytest.approx(2.508, abs=0.03)

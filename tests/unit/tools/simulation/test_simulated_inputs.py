@@ -1,0 +1,81 @@
+import random
+from pathlib import Path
+
+import pytest
+
+from elastic_train.config import ConfigError, EnvironmentProblem, load_config
+from elastic_train.tools.simulation.inputs import MEANING, Duration, Inputs, assumed, given
+from elastic_train.tools.simulation.measured import measured
+from tests.support import walkthrough
+from tests.support.simulated import inputs
+
+CONFIGS = Path(__file__).parents[4] / "configs"
+
+
+def test_every_input_has_its_meaning():
+    assert list(inputs().by_name()) == list(MEANING)
+
+
+def test_what_a_run_measured(tmp_path):
+    seen = measured(walkthrough.write(tmp_path))
+    assert {name: round(duration.mean, 6) for name, duration in seen.items()} == {
+        "start_s": 5.0,
+        "detect_s": 0.2,
+        "restart_s": 2.8,  # detected at 8.2 s, its trainers are built at 11.0 s
+        "cold_restart_s": 3.9,  # the first start of all three, for the only failure found a standby
+        "standby_s": 1.5,
+        "transfer_s": 0.692375,  # a step less than from there to the end of its first step, at 11.8 s
+        "step_s": 0.107625,  # 1.4, 1.5, 2.85 and 2.86 s for 20 each
+        "sync_s": 0.1,
+    }
+    assert seen["detect_s"].source == "measured once"
+    assert seen["sync_s"].source == "measured 4 times"
+
+
+def test_a_folder_without_a_run_has_measured_nothing(tmp_path):
+    with pytest.raises(EnvironmentProblem, match="no run"):
+        measured(tmp_path)
+
+
+def test_what_is_drawn_is_what_was_seen_or_lies_in_the_range():
+    chance = random.Random(0)
+    seen = Duration.measured([3.0, 1.0, 1.0], "here")
+    assert {seen.draw(chance) for _ in range(50)} == {1.0, 3.0}
+    assert (seen.least, seen.most) == (1.0, 3.0)
+    assert seen.mean == pytest.approx(5 / 3)
+    between = Duration.parse("60:1800", "here")
+    assert all(60 <= between.draw(chance) <= 1800 for _ in range(50))
+    assert between.mean == 930
+    assert Duration.parse("2.5", "here").draw(chance) == 2.5
+
+
+@pytest.mark.parametrize("text", ["", "soon", "2:1", "-1", "nan", "inf", "1:2:3"])
+def test_what_is_no_duration_is_refused(text):
+    with pytest.raises(ConfigError, match="give seconds, or a range"):
+        given({"restart_s": text})
+
+
+def test_a_step_takes_time():
+    with pytest.raises(ConfigError, match="more than 0 s"):
+        given({"step_s": "0:1"})
+
+
+def test_what_is_given_holds_over_what_is_assumed():
+    config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
+    both = assumed(config, 400).but(given({"restart_s": "7", "sync_s": None}))
+    assert isinstance(both, Inputs)
+    assert (both.restart_s.mean, both.restart_s.source) == (7, "given")
+    assert both.sync_s.source.startswith("assumed: 400 Gbit/s")
+
+
+def test_a_slow_link_shows_in_what_goes_over_it():
+    config = load_config(CONFIGS / "llama3_8b.toml", {}, {}).config
+    fast, slow = assumed(config, 400), assumed(config, 40)
+    assert slow.sync_s.mean == pytest.approx(10 * fast.sync_s.mean)
+    assert slow.transfer_s.mean == pytest.approx(10 * fast.transfer_s.mean)
+    assert slow.exchange_s.mean > fast.exchange_s.mean > assumed(config, 4000).exchange_s.mean == 0
+    assert slow.step_s == fast.step_s
+
+
+def test_a_clock_that_was_set_back_has_measured_no_time_below_zero():
+    assert Duration.measured([-5.0, 1.0], "here").least == 0.0

@@ -1,0 +1,27 @@
+import pytest
+
+from elastic_train.config import LighthouseConfig
+from elastic_train.tools.simulation.replicas import Assembly, is_complete
+
+LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_timeout_ms=5000)
+
+
+@pytest.mark.parametrize(
+    ("asked", "beating", "missing", "waited_s", "complete"),
+    [
+        pytest.param(4, 5, 0, 0.0, True, id="all of the last quorum have asked: nobody else is waited for"),
+        pytest.param(1, 1, 0, 0.0, True, id="which holds for fewer than min_replicas as well"),
+        pytest.param(3, 4, 1, 0.0, False, id="one that has just died still counts as living"),
+        pytest.param(3, 3, 1, 0.0, True, id="it is known as dead"),
+        pytest.param(3, 4, 1, 59.9, False, id="one that lives and does not ask is waited for"),
+        pytest.param(3, 4, 1, 60.0, True, id="but not for ever"),
+        pytest.param(2, 4, 2, 60.0, False, id="half of the living are too few: the other half might do the same"),
+        pytest.param(3, 5, 2, 60.0, True, id="more than half are enough"),
+        pytest.param(1, 1, 3, 60.0, False, id="fewer than min_replicas"),
+        pytest.param(4, 4, None, 0.0, True, id="the first quorum, of all"),
+        pytest.param(3, 4, None, 0.0, False, id="the first quorum, and one is late"),
+    ],
+)
+def test_the_rules_of_the_lighthouse(asked, beating, missing, waited_s, complete):
+    assembly = Assembly(asked=asked, beating=beating, missing=missing, waited_s=waited_s)
+    assert is_complete(assembly, LIGHTHOUSE) is complete

@@ -1,0 +1,124 @@
+import pytest
+
+from elastic_train.config import ConfigError, FaultsConfig, load_config, to_toml
+from elastic_train.tools.sweep.grid import label, make_grid, split_values
+
+
+@pytest.fixture
+def config(tmp_path):
+    file = tmp_path / "small.toml"
+    file.write_text('[model]\nflavor = "tiny"\n[training]\nsteps = 900\n[faults]\nat = ["1.0@500:kill"]\n')
+    return file
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("5", ("5",)),
+        ("5,10, 20", ("5", "10", "20")),
+        ("int8,none", ("int8", "none")),
+        ('["0.0@5:kill", "1.0@9:kill"]', ('["0.0@5:kill", "1.0@9:kill"]',)),
+        ('["0.0@5:kill", "1.0@9:kill"],[]', ('["0.0@5:kill", "1.0@9:kill"]', "[]")),
+        ('[["a", "b"], ["c"]],[]', ('[["a", "b"], ["c"]]', "[]")),
+        ('"a, b"', ('"a, b"',)),
+        ("'a, \\','b'", ("'a, \\'", "'b'")),
+        ('"a\\", b",c', ('"a\\", b"', "c")),
+        ('"]",["[", "]"]', ('"]"', '["[", "]"]')),
+        ("{a = 1, b = 2},{}", ("{a = 1, b = 2}", "{}")),
+        ("", ("",)),
+    ],
+)
+def test_commas_part_values_but_not_inside_one(text, values):
+    assert split_values("x.y", text) == values
+
+
+@pytest.mark.parametrize(
+    ("text", "said"), [("5,,10", "a value is missing"), ("5,", "missing"), ("5,7,5", "5 is there")]
+)
+def test_a_value_that_is_missing_or_there_twice_is_refused(text, said):
+    with pytest.raises(ConfigError, match=said):
+        split_values("x.y", text)
+
+
+def test_every_combination_is_a_point(config):
+    flags = {"diloco.sync_every": "5,10", "diloco.outer_lr": "0.4,0.7,0.9", "training.steps": "40", "faults.at": "[]"}
+    grid = make_grid(config, flags, {})
+    found = [(p.config.diloco.sync_every, p.config.diloco.outer_lr) for p in grid.points]
+    assert found == [(5, 0.4), (5, 0.7), (5, 0.9), (10, 0.4), (10, 0.7), (10, 0.9)]
+    assert grid.swept == ("diloco.sync_every", "diloco.outer_lr")
+    assert {p.config.training.steps for p in grid.points} == {40}
+    assert {p.config.model.flavor for p in grid.points} == {"tiny"}
+    assert len({p.name for p in grid.points}) == 6
+    assert all("/" not in p.name and " " not in p.name for p in grid.points)
+
+
+def test_all_points_have_the_same_seed_unless_it_is_swept(config):
+    assert [p.config.debug.seed for p in make_grid(config, {"diloco.sync_every": "5,10"}, {}).points] == [0, 0]
+    given = {"diloco.sync_every": "5,10", "debug.seed": "7"}
+    assert [p.config.debug.seed for p in make_grid(config, given, {}).points] == [7, 7]
+    assert [p.config.debug.seed for p in make_grid(config, {"debug.seed": "1,2"}, {}).points] == [1, 2]
+
+
+def test_the_model_is_evaluated_at_the_end_unless_told_otherwise(config):
+    def point(**flags):
+        grid = make_grid(config, {"diloco.sync_every": "5,10"} | flags, {})
+        return grid.points[0], grid.notes
+
+    found, notes = point()
+    validation = found.config.validation
+    assert (validation.enable, validation.dataset, validation.freq) == (True, "stdlib", 900)
+    assert not found.to_use.validation.enable
+    assert any("validation.dataset names held-out data" in note for note in notes)
+    assert not point(**{"validation.enable": "false"})[0].config.validation.enable
+    found, _ = point(**{"validation.enable": "true", "validation.dataset": "c4_validation", "validation.freq": "50"})
+    assert (found.config.validation.dataset, found.config.validation.freq) == ("c4_validation", 50)
+
+
+def test_what_is_to_be_used_is_free_of_the_trial(config):
+    flags = {
+        "diloco.sync_every": "5,10",
+        "diloco.outer_momentum": "0.8",
+        "training.steps": "40",
+        "debug.seed": "3",
+        "faults.at": "[]",
+        "faults.every_s": "9",
+        "job.dump_folder": "/tmp/trial",
+    }
+    used = make_grid(config, flags, {}).points[1].to_use
+    assert (used.diloco.sync_every, used.diloco.outer_momentum) == (10, 0.8)
+    assert (used.training.steps, used.debug.seed, used.job.dump_folder) == (900, None, "./outputs")
+    assert used.faults == FaultsConfig()
+
+
+def test_what_is_wrong_with_a_point_is_said_by_the_configs_own_checks(config):
+    with pytest.raises(ConfigError, match=r"--diloco.sync_every wants an integer of at least 1, got 0") as caught:
+        make_grid(config, {"diloco.sync_every": "5,0", "diloco.outer_lr": "0.4,0.7", "faults.at": "[]"}, {})
+    assert str(caught.value).count("got 0") == 1
+    with pytest.raises(ConfigError, match=r"diloco.overlap_steps = 5 must be below"):
+        make_grid(config, {"diloco.sync_every": "5,10", "diloco.overlap_steps": "5"}, {})
+
+
+def test_one_point_is_no_sweep(config):
+    with pytest.raises(ConfigError, match="give a key several values"):
+        make_grid(config, {"diloco.sync_every": "5"}, {})
+
+
+def test_the_digest_tells_sweeps_apart_but_not_places(config):
+    def digest(**flags):
+        return make_grid(config, {"diloco.sync_every": "5,10"} | flags, {}).digest
+
+    assert digest() == digest(**{"job.dump_folder": "/elsewhere"})
+    assert digest() != digest(**{"training.steps": "800"})
+    assert digest() != digest(**{"diloco.sync_every": "5,20"})
+
+
+def test_a_point_is_written_as_a_config_that_loads_back(config, tmp_path):
+    point = make_grid(config, {"diloco.sync_every": "5,10"}, {}).points[0]
+    file = tmp_path / "point.toml"
+    file.write_text(to_toml(point.config))
+    assert load_config(file, {}, {}).config == point.config
+
+
+def test_labels_are_short_but_unambiguous():
+    assert label({"diloco.sync_every": "5", "diloco.outer_lr": "0.7"}) == "sync_every 5, outer_lr 0.7"
+    assert label({"optimizer.name": "Adam", "model.name": "x"}) == "optimizer.name Adam, model.name x"

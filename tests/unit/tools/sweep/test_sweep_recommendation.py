@@ -1,0 +1,87 @@
+import math
+
+from elastic_train.tools.sweep.recommendation import Setting, loss_after, recommend
+from elastic_train.tools.sweep.results import TrialFigures
+
+TOLERANCE = 0.01
+
+
+def figures(loss, *, gain=0.5, seconds=100.0, sent=10.0):
+    return TrialFigures(
+        loss=loss,
+        gain=gain,
+        tokens=1000,
+        seconds=seconds,
+        wall_s=seconds + 20,
+        bytes_per_token=sent,
+        waiting=0.1,
+        efficiency=0.9,
+        failures=0,
+    )
+
+
+def setting(every, *losses, **more):
+    runs = tuple(figures(loss, **more) for loss in losses)
+    return Setting(name=f"sync_every {every}", values={"diloco.sync_every": str(every)}, runs=runs)
+
+
+def choice(*settings, tolerance=TOLERANCE):
+    found = recommend(settings, tolerance)
+    assert found is not None
+    return found.setting.values["diloco.sync_every"], found.reason
+
+
+def test_the_lowest_loss_is_taken():
+    chosen, reason = choice(setting(5, 5.3, sent=40), setting(10, 5.0, sent=20), setting(20, 5.2))
+    assert chosen == "10"
+    assert "sync_every 10 has the lowest loss after the same time, 5.0000" in reason
+
+
+def test_of_losses_within_the_tolerance_the_fewest_bytes_are_taken_and_the_price_is_told():
+    chosen, reason = choice(setting(5, 5.00, sent=40), setting(10, 5.02, sent=20), setting(20, 5.04), setting(50, 5.3))
+    assert chosen == "20"
+    assert "0.80% higher, which counts as equal (tolerance 1.00%)" in reason
+    assert "4.0 times fewer bytes" in reason
+    # The last doubling brought 0.5, and 0.04 are missing.
+    assert "5.7% more training for the same loss" in reason
+    assert choice(setting(5, 5.00, sent=40), setting(20, 5.04), tolerance=0.0)[0] == "5"
+
+
+def test_a_setting_that_takes_longer_has_its_loss_of_the_same_time():
+    slow = figures(5.0, gain=0.5, seconds=200.0)
+    assert loss_after(slow, 100.0) == 5.5
+    assert loss_after(slow, 200.0) == loss_after(slow, 300.0) == 5.0
+    assert choice(setting(5, 5.0, seconds=200.0, sent=10), setting(50, 5.2, sent=1))[0] == "50"
+
+
+def test_among_settings_that_send_as_much_the_loss_decides():
+    assert choice(setting(5, 5.02, sent=10.0), setting(6, 5.00, sent=10.3), setting(7, 5.01, sent=10.1))[0] == "6"
+
+
+def test_a_difference_within_the_scatter_is_said_to_be_one():
+    near, far = setting(10, 5.02, 5.08), setting(20, 6.0, 6.05)
+    _, reason = choice(setting(5, 4.97, 5.03), near, far, tolerance=0.0)
+    assert "Its difference to sync_every 10 may be chance" in reason
+    _, reason = choice(setting(5, 4.97, 5.03), far, tolerance=0.0)
+    assert "is more than chance" in reason
+
+
+def test_runs_that_were_not_repeated_say_nothing_of_chance():
+    assert "is not known: sweep debug.seed" in choice(setting(5, 5.0), setting(10, 5.1))[1]
+
+
+def test_scatter_makes_no_setting_eligible():
+    assert choice(setting(5, 4.0, 6.0, sent=40), setting(50, 4.2, 6.2, sent=4))[0] == "5"
+
+
+def test_a_choice_at_the_edge_says_so():
+    tried = [setting(5, 5.3), setting(10, 5.0), setting(20, 5.2)]
+    assert "that was tried" not in choice(*tried)[1]
+    assert "10 is the smallest diloco.sync_every that was tried: smaller ones may be better" in choice(*tried[1:])[1]
+    assert "10 is the largest diloco.sync_every that was tried: larger ones may be better" in choice(*tried[:2])[1]
+
+
+def test_runs_without_a_loss_are_left_out():
+    assert choice(setting(5, math.nan), setting(10, 5.0))[0] == "10"
+    assert recommend([setting(5, math.nan)], TOLERANCE) is None
+    assert recommend([], TOLERANCE) is None
