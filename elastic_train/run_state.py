@@ -387,10 +387,10 @@ class RunState:
     @classmethod
     def of(cls, events: Iterable[Record]) -> Self:
         """The state after a whole log, without metrics."""
-        fold = cls()
+        run_state = cls()
         for event in events:
-            fold.apply(event)
-        return fold
+            run_state.apply(event)
+        return run_state
 
     def apply(self, event: Record) -> None:
         """Takes one event; names that mean nothing to the fold only move its time forward."""

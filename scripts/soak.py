@@ -158,15 +158,15 @@ def _struck(target: Target, run_dir: Path, span_s: float, mtbf_s: float, seed: i
         run.wait_for_event("first_step", _START_S)
         process = psutil.Process(run.process.pid)
         began = due = time.monotonic()
-        for gust in draw_faults(
+        for fault_event in draw_faults(
             seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts
         ):
-            due += gust.after_s
+            due += fault_event.after_s
             _sleep_until(min(due, began + span_s), run)
             if time.monotonic() >= began + span_s or run.process.poll() is not None:
                 break
             controller.append((process.num_fds(), process.memory_info().rss / 2**20))
-            _count(gust, inject_fault(gust, run_dir, run.events()), struck, missed)
+            _count(fault_event, inject_fault(fault_event, run_dir, run.events()), struck, missed)
         if run.process.poll() is not None:
             failed.append(f"the run ended by itself after {time.monotonic() - began:.0f} s: {run.tail(1)}")
         mine = [process, *run.processes()]
@@ -189,26 +189,26 @@ def _judged(
     run_dir: Path, span_s: float, controller: Sequence[tuple[int, float]], failed: list[str], leaks: Sequence[str]
 ) -> dict[str, Any]:
     events = read_all(run_dir / "events.jsonl")
-    fold = RunState.of(events)
+    run_state = RunState.of(events)
     broken = violations(events)
-    broken |= {"I2": _samples(run_dir), "I5": list(leaks), "I8": _buckets(fold)}
+    broken |= {"I2": _samples(run_dir), "I5": list(leaks), "I8": _buckets(run_state)}
     restores = sum(event["event"] == "run_restored" for event in events)
     failed = [
         *failed,
         *(f"{name}: {text}" for name, texts in broken.items() for text in texts),
         *(f"all replicas went back to outer step {e['outer_step']}" for e in events if e["event"] == "run_restored"),
-        *(f"replica {replica} was given up: {cause}" for replica, cause in fold.retired.items()),
+        *(f"replica {replica} was given up: {cause}" for replica, cause in run_state.retired.items()),
     ]
     early = controller[min(len(controller) // 4, len(controller) - 1)] if controller else (0, 0.0)
     late = controller[-1] if controller else (0, 0.0)
     return {
         "tokens_a_minute": round(goodput(events, span_s).per_minute),
-        "recoveries": len(fold.recoveries),
-        "recovered_s": asdict(spread(recovery.recovered_s for recovery in fold.recoveries)),
-        "outer_steps": fold.outer_step,
-        "sync_retries": fold.sync_retries,
+        "recoveries": len(run_state.recoveries),
+        "recovered_s": asdict(spread(recovery.recovered_s for recovery in run_state.recoveries)),
+        "outer_steps": run_state.outer_step,
+        "sync_retries": run_state.sync_retries,
         "full_restarts": restores,
-        "retired": fold.retired,
+        "retired": run_state.retired,
         "invariants": {name: not texts for name, texts in sorted(broken.items())},
         "controller": {"fds": [early[0], late[0]], "rss_mib": [round(early[1], 1), round(late[1], 1)]},
         "failed": failed,
@@ -223,19 +223,19 @@ def _samples(run_dir: Path) -> list[str]:
         return [str(error)]
 
 
-def _buckets(fold: RunState) -> list[str]:
+def _buckets(run_state: RunState) -> list[str]:
     """I8: every second of a replica is in one bucket."""
     return [
-        f"the time of replica {replica} adds up to {total:.1f} s of {fold.wall_s():.1f}"
-        for replica in fold.replicas
-        if abs((total := sum(fold.buckets(replica).values())) - fold.wall_s()) > _BUCKET_SLACK_S
+        f"the time of replica {replica} adds up to {total:.1f} s of {run_state.wall_s():.1f}"
+        for replica in run_state.replicas
+        if abs((total := sum(run_state.buckets(replica).values())) - run_state.wall_s()) > _BUCKET_SLACK_S
     ]
 
 
-def _count(gust: FaultEvent, missed_because: str | None, struck: Counter[str], missed: Counter[str]) -> None:
-    (struck if missed_because is None else missed)[gust.kind] += 1
+def _count(fault_event: FaultEvent, missed_because: str | None, struck: Counter[str], missed: Counter[str]) -> None:
+    (struck if missed_because is None else missed)[fault_event.kind] += 1
     said = "" if missed_because is None else f": {missed_because}"
-    click.echo(f"{gust.kind} at replica {gust.replica} rank {gust.rank}{said}", err=True)
+    click.echo(f"{fault_event.kind} at replica {fault_event.replica} rank {fault_event.rank}{said}", err=True)
 
 
 def _terminate(run: LaunchedRun) -> int:

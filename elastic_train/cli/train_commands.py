@@ -73,12 +73,12 @@ def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None)
 
     view = _view(loaded.config)
     end = run(loaded.config, loaded.notes, name=name, run_dir=run_dir, resume=resume, view=view)
-    for line in summary_lines(view.fold):
+    for line in summary_lines(view.run_state):
         click.echo(line)
     if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
-        _write_hf(Path(view.fold.run_dir))
-    if end.status != "succeeded" and view.fold.checkpoint is not None and loaded.config.diloco.engine == "elastic":
-        folder = Path(view.fold.run_dir)
+        _write_hf(Path(view.run_state.run_dir))
+    if end.status != "succeeded" and view.run_state.checkpoint is not None and loaded.config.diloco.engine == "elastic":
+        folder = Path(view.run_state.run_dir)
         click.echo(f"to go on: {PROGRAM} run {folder / 'config.toml'} --resume {folder}")
     if end.status == "failed":
         click.echo(f"{PROGRAM}: {end.cause}: {end.reason}", err=True)

@@ -215,52 +215,54 @@ class AttemptRunner:
 
     def run(self, mine: Contribution, feedback: Feedback | None) -> AttemptResult:
         """Take the quorum that was announced, and go as far as the candidate."""
-        flown = AttemptResult()
+        attempted = AttemptResult()
         try:
-            flown.formed = self._quorum.take()
-            self._wire.set_members(flown.formed.rank, len(flown.formed.replica_ids))
-            self._exchange_metadata(mine, flown)
-            self._reduce(mine, feedback, flown)
-            flown.complete = True
+            attempted.formed = self._quorum.take()
+            self._wire.set_members(attempted.formed.rank, len(attempted.formed.replica_ids))
+            self._exchange_metadata(mine, attempted)
+            self._reduce(mine, feedback, attempted)
+            attempted.complete = True
         except IncompatibleReplica:
             raise
         except Exception as error:
             logger.info("the attempt at outer step %d failed: %s", mine.row.outer_step + 1, error)
-            flown.error = error
+            attempted.error = error
             # Peers that wait for this rank in the group learn it from their closed connection.
             self._wire.abort()
-        return flown
+        return attempted
 
-    def _exchange_metadata(self, mine: Contribution, flown: AttemptResult) -> None:
-        assert flown.formed is not None
-        self._count.see(flown.formed)
+    def _exchange_metadata(self, mine: Contribution, attempted: AttemptResult) -> None:
+        assert attempted.formed is not None
+        self._count.see(attempted.formed)
         row = replace(mine.row, id_base=self._count.base)
-        flown.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
+        attempted.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
         # By incarnation, for torchft's id of a replica stays the same when it is restarted.
-        self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in flown.rows)
-        number = self._count.agree([row.id_base for row in flown.rows])
-        flown.standings = classify(flown.rows)
-        foreign = [row.slot for row, s in zip(flown.rows, flown.standings, strict=True) if s is MemberStatus.FOREIGN]
+        self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in attempted.rows)
+        number = self._count.agree([row.id_base for row in attempted.rows])
+        attempted.standings = classify(attempted.rows)
+        foreign = [
+            row.slot for row, s in zip(attempted.rows, attempted.standings, strict=True) if s is MemberStatus.FOREIGN
+        ]
         if mine.row.slot in foreign:
             raise IncompatibleReplica(
                 f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
-                f"({sorted({row.slot for row in flown.rows} - set(foreign))}), or another kind of device or version of "
+                f"({sorted({row.slot for row in attempted.rows} - set(foreign))}), or another kind of device or version of "
                 "torch (see its log): start all replicas from one config and one installation"
             )
         if foreign:
             raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
-        self._guard(flown.rows)
-        self._on_quorum(number, flown.rows)
+        self._guard(attempted.rows)
+        self._on_quorum(number, attempted.rows)
 
-    def _reduce(self, mine: Contribution, feedback: Feedback | None, flown: AttemptResult) -> None:
+    def _reduce(self, mine: Contribution, feedback: Feedback | None, attempted: AttemptResult) -> None:
         # Who is behind would bring another fragment; it passes on zeros for the one that the others sync.
-        fragment = self._fragments[flown.newest % len(self._fragments)]
-        counted = [standing is MemberStatus.OK for standing in flown.standings]
-        weights = averaging_weights([row.weight_tokens for row in flown.rows], counted, self._weighting)  # type: ignore[arg-type]
-        counts = flown.standing is MemberStatus.OK
+        fragment = self._fragments[attempted.newest % len(self._fragments)]
+        counted = [standing is MemberStatus.OK for standing in attempted.standings]
+        weights = averaging_weights([row.weight_tokens for row in attempted.rows], counted, self._weighting)  # type: ignore[arg-type]
+        counts = attempted.standing is MemberStatus.OK
         total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
         self._wire.all_reduce(total, metadata=True)
-        flown.progress = total
+        attempted.progress = total
         writer = CandidateWriter(self._outer, fragment)
 
         def fill(bucket: torch.Tensor, start: int) -> None:
@@ -284,7 +286,7 @@ class AttemptRunner:
             # What was finite in the metadata is not so in the data, of this replica or of a peer.
             raise NonFiniteMean("the average of the pseudo-gradients is not finite")
         if counts:
-            flown.candidate = writer.hash
+            attempted.candidate = writer.hash
 
 
 class StoredGradient:
@@ -328,7 +330,7 @@ class BackgroundAttempt:
         self._wire = wire
         self._fly = fly
         self._recalled = threading.Event()
-        self._flown: AttemptResult | None = None
+        self._attempted: AttemptResult | None = None
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self.began = False
@@ -355,8 +357,8 @@ class BackgroundAttempt:
                 alive()
         if self._error is not None:
             raise self._error
-        assert self._flown is not None
-        return self._flown
+        assert self._attempted is not None
+        return self._attempted
 
     def _run(self) -> None:
         try:
@@ -368,6 +370,6 @@ class BackgroundAttempt:
                     return
                 self.began = True
             with side_stream(self._wire.device):
-                self._flown = self._fly()
+                self._attempted = self._fly()
         except BaseException as error:
             self._error = error

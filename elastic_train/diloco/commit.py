@@ -61,7 +61,7 @@ class CommitOutcome(Enum):
 class CommitResult:
     """The end of an attempt, the same on all ranks of the replica."""
 
-    landing: CommitOutcome
+    commit_outcome: CommitOutcome
     candidate: int = 0
     """Hash over all ranks."""
     voted: bool = False
@@ -86,7 +86,7 @@ class CommitProtocol:
         slot: int,
         control: ReplicaGroup,
         wire: PeerGroup,
-        docket: AttemptLog,
+        attempt_log: AttemptLog,
         peers: Peers,
         at_point: FaultHook,
         alive: Callable[[], None],
@@ -100,7 +100,7 @@ class CommitProtocol:
         self._slot = slot
         self._control = control
         self._wire = wire
-        self._docket = docket
+        self._attempt_log = attempt_log
         self._peers = peers
         self._at_point = at_point
         self._alive = alive
@@ -108,7 +108,7 @@ class CommitProtocol:
         self._doubt_bound_s = doubt_bound_s
         self._combine = combine
 
-    def run(self, flown: AttemptResult, part: int) -> CommitResult:
+    def run(self, attempted: AttemptResult, part: int) -> CommitResult:
         """Bring an attempt to its end. Every rank calls with its own part.
 
         Args:
@@ -117,19 +117,19 @@ class CommitProtocol:
         Raises:
             ReplicaBroken: another rank is gone, or a doubt could not be settled: the replica must restart.
         """
-        knows = bool(flown.standings)
-        standing = flown.standing if knows else None
-        attempt = f"{flown.formed.key:x}.{flown.newest + 1}" if knows and flown.formed is not None else None
+        knows = bool(attempted.standings)
+        standing = attempted.standing if knows else None
+        attempt = f"{attempted.formed.key:x}.{attempted.newest + 1}" if knows and attempted.formed is not None else None
         if attempt is not None and standing is MemberStatus.OK and self._control.rank == 0:
-            self._docket.open(attempt)
-        rows = self._control.gather([int(flown.complete), part, _fingerprint(flown)])
+            self._attempt_log.open(attempt)
+        rows = self._control.gather([int(attempted.complete), part, _fingerprint(attempted)])
         whole = all(row[0] for row in rows) and len({row[2] for row in rows}) == 1
         yes = whole and standing is MemberStatus.OK
         candidate = self._combine([row[1] for row in rows])
         if not yes:
             self._say(attempt if standing is MemberStatus.OK else None, AttemptLog.novote)
         choice = VoteChoice.YES if yes else VoteChoice.ABSTAIN if whole else VoteChoice.NO
-        votes, result = self._vote(flown, Vote(choice=choice, candidate=candidate if yes else 0))
+        votes, result = self._vote(attempted, Vote(choice=choice, candidate=candidate if yes else 0))
         seen = self._control.gather(
             [int(result is wanted) for wanted in (VoteResult.PASSED, VoteResult.REFUSED, VoteResult.MISMATCH)]
         )
@@ -138,31 +138,33 @@ class CommitProtocol:
         if not yes:
             if whole:
                 return CommitResult(
-                    landing=CommitOutcome.LEFT_OUT, why="it was left out of the average", unbroken=unbroken
+                    commit_outcome=CommitOutcome.LEFT_OUT, why="it was left out of the average", unbroken=unbroken
                 )
-            return CommitResult(landing=CommitOutcome.ABORTED, why="another rank of this replica lacks data")
+            return CommitResult(commit_outcome=CommitOutcome.ABORTED, why="another rank of this replica lacks data")
         assert attempt is not None
         if passed:
             self._at_point("commit")
-            self._say(attempt, lambda docket, name: docket.committed(name, candidate))
-            return CommitResult(landing=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=unbroken)
+            self._say(attempt, lambda attempt_log, name: attempt_log.committed(name, candidate))
+            return CommitResult(
+                commit_outcome=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=unbroken
+            )
         if mismatch:
             self._say(attempt, AttemptLog.aborted)
-            mine = bool(votes) and self._slot in minority(votes, [row.slot for row in flown.rows])
+            mine = bool(votes) and self._slot in minority(votes, [row.slot for row in attempted.rows])
             in_minority = any(row[0] for row in self._control.gather([int(mine)]))
             why = "replicas computed different candidates from the same data"
-            return CommitResult(landing=CommitOutcome.MISMATCH, why=why, in_minority=in_minority)
+            return CommitResult(commit_outcome=CommitOutcome.MISMATCH, why=why, in_minority=in_minority)
         if refused:
             self._say(attempt, AttemptLog.aborted)
             return CommitResult(
-                landing=CommitOutcome.ABORTED, candidate=candidate, voted=True, why="a replica voted no"
+                commit_outcome=CommitOutcome.ABORTED, candidate=candidate, voted=True, why="a replica voted no"
             )
-        assert flown.formed is not None
-        return self._doubt(attempt, candidate, flown.rows, flown.standings, flown.formed.rank)
+        assert attempted.formed is not None
+        return self._doubt(attempt, candidate, attempted.rows, attempted.standings, attempted.formed.rank)
 
-    def _vote(self, flown: AttemptResult, mine: Vote) -> tuple[list[Vote], VoteResult | None]:
+    def _vote(self, attempted: AttemptResult, mine: Vote) -> tuple[list[Vote], VoteResult | None]:
         """This rank's vote in its group; no result if the group broke."""
-        if not flown.complete:
+        if not attempted.complete:
             return [], None
         self._at_point("vote")
         try:
@@ -170,7 +172,7 @@ class CommitProtocol:
         except ExchangeError:
             self._wire.abort()
             return [], None
-        return votes, count_votes(votes, flown.standings)
+        return votes, count_votes(votes, attempted.standings)
 
     def _doubt(
         self, attempt: str, candidate: int, rows: list[MemberReport], standings: list[MemberStatus], place: int
@@ -189,7 +191,7 @@ class CommitProtocol:
                 attempt,
                 candidate,
                 incarnations.keys(),
-                self._docket,
+                self._attempt_log,
                 ask=lambda slot, name, dead: self._peers.ask(slot, incarnations[slot], name, dead),
                 is_dead=lambda slot: self._peers.is_dead(slot, incarnations[slot]),
                 bound_s=bound_s,
@@ -204,11 +206,11 @@ class CommitProtocol:
             raise ReplicaBroken(
                 f"whether outer step {step} was committed could not be settled with the peers within {bound_s:g} s"
             )
-        landing = CommitOutcome.COMMITTED if outcome is Resolution.COMMIT else CommitOutcome.ABORTED
-        if landing is CommitOutcome.COMMITTED:
+        commit_outcome = CommitOutcome.COMMITTED if outcome is Resolution.COMMIT else CommitOutcome.ABORTED
+        if commit_outcome is CommitOutcome.COMMITTED:
             self._at_point("commit")
         return CommitResult(
-            landing=landing,
+            commit_outcome=commit_outcome,
             candidate=candidate,
             voted=True,
             why="the vote broke off, and no replica had seen it pass",
@@ -224,13 +226,13 @@ class CommitProtocol:
 
     def _say(self, attempt: str | None, what: Callable[[AttemptLog, str], None]) -> None:
         if attempt is not None and self._control.rank == 0:
-            what(self._docket, attempt)
+            what(self._attempt_log, attempt)
 
 
-def _fingerprint(flown: AttemptResult) -> int:
+def _fingerprint(attempted: AttemptResult) -> int:
     """Differs between ranks that are not in the same quorum, or heard different metadata."""
-    key = flown.formed.key if flown.formed is not None else 0
-    return zlib.crc32(repr((key, [row.to_ints() for row in flown.rows])).encode())
+    key = attempted.formed.key if attempted.formed is not None else 0
+    return zlib.crc32(repr((key, [row.to_ints() for row in attempted.rows])).encode())
 
 
 class CommittedState:

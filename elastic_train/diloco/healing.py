@@ -36,11 +36,11 @@ class Healer:
         *,
         control: ReplicaGroup,
         peers: Peers,
-        ledger: CommittedState,
+        committed_state: CommittedState,
         interval: Interval,
-        publication: SnapshotPublisher,
-        trainee: TrainerHooks,
-        journal: SyncListener,
+        publisher: SnapshotPublisher,
+        hooks: TrainerHooks,
+        sync_events: SyncListener,
         timeout_s: float,
         remains: Snapshot | None = None,
     ) -> None:
@@ -51,11 +51,11 @@ class Healer:
         """
         self._control = control
         self._peers = peers
-        self._ledger = ledger
+        self._committed_state = committed_state
         self._interval = interval
-        self._publication = publication
-        self._trainee = trainee
-        self._journal = journal
+        self._publisher = publisher
+        self._hooks = hooks
+        self._sync_events = sync_events
         self._timeout_s = timeout_s
         self._remains = remains
         self._has_looked = False
@@ -69,7 +69,7 @@ class Healer:
 
         Donors whose state could not be used are asked again only once all others have been.
         """
-        self._trainee.alive()
+        self._hooks.alive()
         row = NO_OFFER
         if self._control.rank == 0:
             found = self._peers.offer(at_least, among, self._failed)
@@ -112,12 +112,12 @@ class Healer:
         interval = self._interval
         history = {int(step): state for step, state in snapshot.header["history"].items()}
         included = voted[2] if voted is not None and history.get(voted[0]) == voted[1] else None
-        count = len(self._ledger.fragments)
+        count = len(self._committed_state.fragments)
         # What a fragment has learned is of use only if it syncs once more before the run ends.
         to_come = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)}
         own = {included.fragment} if included is not None else set()
         self._put_in_place(snapshot, carried=to_come - own)
-        self._trainee.follow(snapshot, included=included is not None)
+        self._hooks.follow(snapshot, included=included is not None)
         before = interval.unsettled
         if included is not None:
             interval.settle(included.fragment, included.trained)
@@ -125,21 +125,21 @@ class Healer:
             interval.settle_all()
         interval.begin(offer.outer_step)
         settled = before - interval.unsettled
-        self._journal.caught_up(offer.outer_step, settled, fetched.primary.slot)
+        self._sync_events.caught_up(offer.outer_step, settled, fetched.primary.slot)
         carried = interval.unsettled
         return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=settled, carried=carried)
 
     def _heal(self, offer: DonorOffer) -> Sync | None:
         """Take everything; None if it did not arrive whole on all ranks."""
-        self._journal.heal_started([slot for slot, _ in offer.donors], offer.outer_step)
+        self._sync_events.heal_started([slot for slot, _ in offer.donors], offer.outer_step)
         began = time.monotonic()
         found = self._remember(offer)
         if found is not None:
             whole = self._take(found.snapshot)
             self._peers.released()
-            self._journal.heal_finished(
-                found.witness,
-                {found.witness: 0},
+            self._sync_events.heal_finished(
+                found.confirmer,
+                {found.confirmer: 0},
                 offer.outer_step,
                 time.monotonic() - began,
                 whole,
@@ -151,7 +151,7 @@ class Healer:
                 return None
             whole = self._take(fetched.snapshot)
             self._peers.taken(fetched)
-            self._journal.heal_finished(
+            self._sync_events.heal_finished(
                 fetched.primary.slot, by_slot(fetched.donors), offer.outer_step, time.monotonic() - began, whole
             )
         self._interval.settle_all()
@@ -165,8 +165,8 @@ class Healer:
             NoPeerState: that is not what the snapshot had.
         """
         self._put_in_place(snapshot, carried=())
-        self._trainee.take(snapshot)
-        whole = whole_hash(self._ledger.rank_hash, self._trainee.moments())
+        self._hooks.take(snapshot)
+        whole = whole_hash(self._committed_state.rank_hash, self._hooks.moments())
         if whole != snapshot.header["whole_hash"]:
             raise NoPeerState("the state in place differs from the donor's: it was damaged on the way")
         return whole
@@ -185,40 +185,40 @@ class Healer:
         if not self._control.all(fits):
             return None
         assert snapshot is not None
-        self._trainee.alive()
-        witness = self._peers.confirms(offer) if self._control.rank == 0 else None
-        witness_slot = self._control.broadcast([witness[0] if witness is not None else _NO_SLOT]).wait()[0]
-        if witness_slot == _NO_SLOT:
+        self._hooks.alive()
+        confirmer = self._peers.confirms(offer) if self._control.rank == 0 else None
+        confirmer_slot = self._control.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
+        if confirmer_slot == _NO_SLOT:
             logger.info("no peer is at outer step %d any more, which this host's memory has", offer.outer_step)
             return None
-        rank_hash = _proved(snapshot, self._ledger)
-        self._trainee.alive()
+        rank_hash = _proved(snapshot, self._committed_state)
+        self._hooks.alive()
         rows = self._control.gather([int(rank_hash is not None), rank_hash or 0])
         if not all(row[0] for row in rows) or combine([row[1] for row in rows]) != offer.state_hash:
             logger.warning("outer step %d in this host's memory is damaged on some rank", offer.outer_step)
             return None
-        return _Found(snapshot=snapshot, witness=witness_slot)
+        return _Found(snapshot=snapshot, confirmer=confirmer_slot)
 
     # -- a transfer --------------------------------------------------------------------------------------------------
 
     def _pull(self, offer: DonorOffer, sections: Sequence[str]) -> Fetched | None:
         """Each rank's part of the state that is offered, proved to be that; what only one donor has is of the same one
         on all ranks."""
-        into = self._publication.make_room(sections)
+        into = self._publisher.make_room(sections)
         transfer = _Transfer(
             lambda: self._peers.fetch(
-                offer, sections, [OUTER], alive=self._trainee.alive, on_progress=self._journal.transferred, into=into
+                offer, sections, [OUTER], alive=self._hooks.alive, on_progress=self._sync_events.transferred, into=into
             )
         )
         # Who is through waits for the others, for as long as their transfers may take.
         end = time.monotonic() + self._timeout_s
         while not self._control.all(transfer.ended(_LOOK_S)):
             if time.monotonic() < end:
-                self._trainee.alive()
+                self._hooks.alive()
         fetched, rank_hash, primary, moved_on = None, 0, (-1, -1), False
         try:
             fetched = transfer.result()
-            rank_hash = self._ledger.stage(fetched.snapshot)
+            rank_hash = self._committed_state.stage(fetched.snapshot)
             primary = (fetched.primary.slot, fetched.primary.incarnation) if INNER in sections else primary
         except (TransferFailed, KeyError, RuntimeError, ValueError, OSError) as error:
             moved_on = isinstance(error, Unwanted)
@@ -235,8 +235,8 @@ class Healer:
     def _put_in_place(self, snapshot: Snapshot, *, carried: Collection[int]) -> None:
         # What this rank shows its own peers is of the state that it gives up.
         for section in (INNER, OUTER):
-            self._publication.retire(section)
-        self._ledger.adopt(snapshot.header, carried=carried)
+            self._publisher.retire(section)
+        self._committed_state.adopt(snapshot.header, carried=carried)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -244,14 +244,14 @@ class _Found:
     """A state of this replica's own that is still the run's."""
 
     snapshot: Snapshot
-    witness: int
+    confirmer: int
     """Slot that says so."""
 
 
-def _proved(snapshot: Snapshot, ledger: CommittedState) -> int | None:
+def _proved(snapshot: Snapshot, committed_state: CommittedState) -> int | None:
     """Stage the outer state. Return its hash if everything in the snapshot is what its header says."""
     try:
-        rank_hash = ledger.stage(snapshot)
+        rank_hash = committed_state.stage(snapshot)
         whole = combine([rank_hash, hash_tensors(snapshot.sections[INNER])])
     except (KeyError, StateMismatch):
         return None

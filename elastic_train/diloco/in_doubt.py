@@ -199,7 +199,7 @@ def resolve(
     attempt: str,
     candidate: int,
     peers: Collection[int],
-    docket: AttemptLog,
+    attempt_log: AttemptLog,
     *,
     ask: Ask,
     is_dead: Callable[[int], bool],
@@ -214,7 +214,7 @@ def resolve(
     now. A death that becomes known makes the earlier answers void: everybody is asked again.
 
     Args:
-        attempt: opened in ``docket``; the vote is over on every rank of this replica.
+        attempt: opened in ``attempt_log``; the vote is over on every rank of this replica.
         candidate: hash of what this replica voted yes for, a signed 64-bit integer.
         peers: slots of the other members whose yes the vote needed.
         is_dead: whether all processes of the incarnation that voted are gone for good; no guess.
@@ -224,7 +224,7 @@ def resolve(
     Raises:
         IllegalWord: the docket has another outcome of the attempt.
     """
-    docket.doubt(attempt)
+    attempt_log.doubt(attempt)
     end = monotonic() + bound_s
     dead: frozenset[int] = frozenset()
     answered_under: dict[int, frozenset[int]] = {}
@@ -239,17 +239,17 @@ def resolve(
             answer = ask(peer, attempt, dead)
             if answer is None:
                 continue
-            if answer == AttemptReply(word=AttemptState.COMMITTED, candidate=candidate) and docket.accept(
+            if answer == AttemptReply(word=AttemptState.COMMITTED, candidate=candidate) and attempt_log.accept(
                 attempt, peer, candidate
             ):
                 return Resolution.COMMIT
             if answer.word is AttemptState.NOVOTE:
-                docket.aborted(attempt)
+                attempt_log.aborted(attempt)
                 return Resolution.ABORT
             if answer.word in (AttemptState.DOUBT, AttemptState.ABORTED):
                 answered_under[peer] = dead
         if all(peer in dead or answered_under.get(peer) == dead for peer in peers):
-            docket.aborted(attempt)
+            attempt_log.aborted(attempt)
             return Resolution.ABORT
         if monotonic() >= end:
             return Resolution.UNSETTLED

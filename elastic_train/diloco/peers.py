@@ -400,8 +400,8 @@ class PeerEndpoint:
         identity: EngineSettings,
         control: ReplicaGroup,
         directory: RegistryClient,
-        docket: AttemptLog,
-        journal: SyncListener,
+        attempt_log: AttemptLog,
+        sync_events: SyncListener,
         memory: SharedMemory | None = None,
     ) -> None:
         """
@@ -411,8 +411,8 @@ class PeerEndpoint:
         self._identity = identity
         self._control = control
         self._directory = directory
-        self._docket = docket
-        self._journal = journal
+        self._attempt_log = attempt_log
+        self._sync_events = sync_events
         self._shown = (-1, 0)
         self._left = False
         self.at_sync = False
@@ -485,9 +485,9 @@ class PeerEndpoint:
             state_hash=state_hash,
             left=self._left,
             at_sync=self.at_sync,
-            answer=self._docket.answer(attempt, dead),
+            answer=self._attempt_log.answer(attempt, dead),
         )
 
     def _served(self, header: Mapping[str, Any], joiner: str) -> None:
         """Called in a thread of the server."""
-        self._journal.served(header["outer_step"], header["whole_hash"])
+        self._sync_events.served(header["outer_step"], header["whole_hash"])

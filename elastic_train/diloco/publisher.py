@@ -50,7 +50,7 @@ class SnapshotPublisher:
         self,
         server: PeerServer,
         fragments: Sequence[FlatFragment],
-        trainee: TrainerHooks,
+        hooks: TrainerHooks,
         *,
         snapshots: int = 2,
         memory: SharedMemory | None = None,
@@ -66,7 +66,7 @@ class SnapshotPublisher:
         """
         self._server = server
         self._fragments = fragments
-        self._trainee = trainee
+        self._hooks = hooks
         self._memory = memory
         self._on_shown = on_shown
         self._shelves = [_Buffers() for _ in range(snapshots)]
@@ -89,8 +89,8 @@ class SnapshotPublisher:
         shelf = self._shelves.pop(1 if self._is_kept(self._shelves[0].snapshot) else 0)
         self._shelves.append(shelf)
         self._clear(shelf)
-        whole = {**header, "extra": self._trainee.counters()}
-        moments = dict(self._trainee.moments())
+        whole = {**header, "extra": self._hooks.counters()}
+        moments = dict(self._hooks.moments())
         self._copied.clear()
         self._is_shown.clear()
         self._thread = threading.Thread(target=self._make, args=(shelf, whole, moments), name="snapshot", daemon=True)
@@ -214,7 +214,7 @@ class SnapshotPublisher:
         self, shelf: _Buffers, moments: Mapping[str, torch.Tensor]
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """What the sections of the next snapshot hold."""
-        self._trainee.at_point("snapshot")
+        self._hooks.at_point("snapshot")
         inner = {name: self._host_copy(shelf.moments, name, tensor) for name, tensor in moments.items()}
         outer: dict[str, torch.Tensor] = {}
         for index, fragment in enumerate(self._fragments):

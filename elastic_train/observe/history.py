@@ -98,7 +98,7 @@ class RunHistory:
     """A run's way through time, after the events and metrics records that were applied to it."""
 
     def __init__(self) -> None:
-        self.fold = RunState(keep_stretches=True)
+        self.run_state = RunState(keep_stretches=True)
         self.steps: dict[int, LoggedSteps] = {}
         """By replica."""
         self.happenings: list[EventMessage] = []
@@ -136,7 +136,7 @@ class RunHistory:
 
     def apply(self, event: Record) -> None:
         """Takes one event of the merged log."""
-        self.fold.apply(event)
+        self.run_state.apply(event)
         name = event["event"]
         if name == "sync_committed":
             self._count(event)
@@ -144,15 +144,15 @@ class RunHistory:
             self._retries[event["outer_step"], event["replica"]] += 1
         elif name == "run_restored":
             self._commits = {k: commit for k, commit in self._commits.items() if k <= event["outer_step"]}
-        if self.fold.is_echo:
+        if self.run_state.is_echo:
             return
-        told = messages.event_message(event, self.fold)
+        told = messages.event_message(event, self.run_state)
         if told is not None:
             self.happenings.append(EventMessage(event["t"], event.get("seq", 0), name, told))
 
     def apply_metrics(self, record: Record) -> None:
         """Takes one record of metrics.jsonl."""
-        self.fold.apply_metrics(record)
+        self.run_state.apply_metrics(record)
         self.steps.setdefault(record["replica"], LoggedSteps()).append(
             LoggedStep(t=record["t"], step=record["step"], loss=record.get("loss"), tps=record.get("tps"))
         )
@@ -164,7 +164,7 @@ class RunHistory:
             inner_step=event["inner_step"],
             t=event["t"],
             participants=tuple(event["participants"]),
-            tokens=self.fold.tokens_of(outer_step),
+            tokens=self.run_state.tokens_of(outer_step),
             bytes=event.get("bytes", 0),
             wait_s=event.get("wait_s", 0.0),
             reduce_s=event.get("reduce_s", 0.0),
@@ -179,9 +179,9 @@ def active(history: RunHistory, now: float | None = None) -> list[tuple[float, i
     is down or fetches a state.
     """
     changes: dict[float, int] = {}
-    for slot in history.fold.replicas:
+    for slot in history.run_state.replicas:
         here = False
-        for stretch in history.fold.stretches(slot, now):
+        for stretch in history.run_state.stretches(slot, now):
             if stretch.bucket in (("down", "heal") if here else ("train",)):
                 here = not here
                 changes[stretch.start] = changes.get(stretch.start, 0) + (1 if here else -1)

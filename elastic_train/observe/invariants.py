@@ -123,12 +123,12 @@ def quorum_ids_rise(events: Sequence[Record]) -> Iterator[str]:
     for event in events:
         if event["event"] != "quorum_changed":
             continue
-        quorum_id, participants, witness = event["quorum_id"], event["participants"], event.get("replica")
+        quorum_id, participants, detector = event["quorum_id"], event["participants"], event.get("replica")
         if sorted(participants) != sorted(members.setdefault(quorum_id, participants)):
             yield f"quorum {quorum_id} has members {members[quorum_id]} and also {participants}"
-        if quorum_id <= last.get(witness, -1):
-            yield f"replica {witness} saw quorum {quorum_id} after {last[witness]}"
-        last[witness] = quorum_id
+        if quorum_id <= last.get(detector, -1):
+            yield f"replica {detector} saw quorum {quorum_id} after {last[detector]}"
+        last[detector] = quorum_id
 
 
 def one_evaluates_for_all(events: Sequence[Record]) -> Iterator[str]:

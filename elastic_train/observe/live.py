@@ -50,7 +50,7 @@ class LiveView:
     ) -> None:
         """`notes` are shown first, a line each: what the config loader wants the user to know."""
         self.console = console or Console()
-        self.fold = RunState()
+        self.run_state = RunState()
         self.has_reader = True
         """Whether the output still has a reader."""
         self._notes = tuple(notes)
@@ -138,11 +138,11 @@ class LiveView:
         with self._lock:
             if event["event"] == "run_started":
                 self._progress = ""
-            self.fold.apply(event)
-            if self.fold.is_echo:
+            self.run_state.apply(event)
+            if self.run_state.is_echo:
                 return
-            told = messages.event_message(event, self.fold)
-            line = None if told is None else f"{event['t'] - (self.fold.started_t or 0.0):7.1f} s  {told}"
+            told = messages.event_message(event, self.run_state)
+            line = None if told is None else f"{event['t'] - (self.run_state.started_t or 0.0):7.1f} s  {told}"
             if line is not None:
                 self._happenings.append(line)
         if event["event"] == "sync_committed":
@@ -152,7 +152,7 @@ class LiveView:
 
     def _take_metrics(self, record: Record) -> None:
         with self._lock:
-            self.fold.apply_metrics(record)
+            self.run_state.apply_metrics(record)
         if not self.console.is_interactive:
             self._line(step_line(record))
 
@@ -178,10 +178,10 @@ class LiveView:
         with self._lock:
             now = self._clock.now()
             return Group(
-                table.heading(self.fold, now),
-                Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.fold, now),
+                table.heading(self.run_state, now),
+                Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now),
                 Text(),
-                table.replicas(self.fold, now, room),
+                table.replicas(self.run_state, now, room),
                 Text(),
                 Text("\n".join(self._happenings), no_wrap=True, overflow="ellipsis"),
             )
@@ -220,7 +220,7 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
     log.read()
     with view:
         gone = _follow(folder, view, log)
-    for line in [gone] if gone else summary_lines(view.fold):
+    for line in [gone] if gone else summary_lines(view.run_state):
         view.console.print(Text(line), soft_wrap=True)
     return not gone
 
@@ -228,7 +228,7 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
 def _follow(folder: Path, view: LiveView, log: RunLog) -> str:
     """Return when the run has ended or its output has no reader: a sentence if the log has no end, else nothing."""
     pause = threading.Event()
-    while view.fold.ended_t is None and view.has_reader:
+    while view.run_state.ended_t is None and view.has_reader:
         # Asked before the last look at the log: its last words may be about its end.
         controller = read_controller(folder)
         if not log.read() and controller is not None and controller.is_gone:

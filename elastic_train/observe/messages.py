@@ -99,12 +99,12 @@ def tokens(trained: int, planned: int | None) -> str:
     return f"{amount(trained)} of {amount(planned)} tokens ({100 * trained // planned} %)"
 
 
-def tokens_in_model(fold: RunState) -> str:
+def tokens_in_model(run_state: RunState) -> str:
     """How much of what the run was to train is in its model; empty if nothing can be said of it."""
-    if not fold.tokens_planned and not fold.tokens_in_model:
+    if not run_state.tokens_planned and not run_state.tokens_in_model:
         return ""
-    since = " since the run was resumed" if fold.tokens_before is None else ""
-    return f"{tokens(fold.tokens_in_model, fold.tokens_planned)}{since} are in the model"
+    since = " since the run was resumed" if run_state.tokens_before is None else ""
+    return f"{tokens(run_state.tokens_in_model, run_state.tokens_planned)}{since} are in the model"
 
 
 def origin(source: str, donors: Iterable[int]) -> str:
@@ -130,20 +130,20 @@ def failure_message(recovery: Recovery) -> str:
     return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{what}"
 
 
-def event_message(event: Record, fold: RunState) -> str | None:
+def event_message(event: Record, run_state: RunState) -> str | None:
     """A sentence for an event that a person wants to hear of, given the fold that it was just applied to."""
     teller = _TELLERS.get(event["event"])
-    return None if teller is None else teller(event, fold)
+    return None if teller is None else teller(event, run_state)
 
 
-def _since_failure(event: Record, fold: RunState) -> str | None:
+def _since_failure(event: Record, run_state: RunState) -> str | None:
     """How long after its failure a restarted replica got here; None for one that never failed."""
-    recovery = fold.recovery(event["replica"], event.get("incarnation", 0))
+    recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
     return None if recovery is None else f"{seconds(event['t'] - recovery.t_origin)} after its failure"
 
 
-def _failure_detected(event: Record, fold: RunState) -> str:
-    recovery = fold.recovery(event["replica"], event.get("incarnation", 0) + 1)
+def _failure_detected(event: Record, run_state: RunState) -> str:
+    recovery = run_state.recovery(event["replica"], event.get("incarnation", 0) + 1)
     if recovery is None:
         return f"replica {event['replica']} failed: {cause(event['cause'])}"
     noticed = "" if recovery.t_fault is None else f", noticed after {seconds(event['t'] - recovery.t_fault)}"
@@ -151,20 +151,20 @@ def _failure_detected(event: Record, fold: RunState) -> str:
     return failure_message(recovery) + noticed + stacks
 
 
-def _wait_started(event: Record, fold: RunState) -> str:
+def _wait_started(event: Record, run_state: RunState) -> str:
     why = f": {event['reason']}" if event.get("reason") else ""
     return f"replica {event['replica']} waits for {event['what']}{why}"
 
 
-def _wait_ended(event: Record, fold: RunState) -> str:
+def _wait_ended(event: Record, run_state: RunState) -> str:
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"replica {event['replica']} no longer waits for {event['what']}{took}"
 
 
-def waits(fold: RunState, now: float | None) -> list[str]:
+def waits(run_state: RunState, now: float | None) -> list[str]:
     """What replicas wait for at the moment outside of them, a sentence for each thing."""
     waiting: dict[str, list[tuple[int, Wait]]] = {}
-    for slot, view in fold.replicas.items():
+    for slot, view in run_state.replicas.items():
         for wait in view.waits:
             waiting.setdefault(wait.what, []).append((slot, wait))
     return [_waiting(what, waiters, now) for what, waiters in waiting.items()]
@@ -178,75 +178,75 @@ def _waiting(what: str, waiters: Sequence[tuple[int, Wait]], now: float | None) 
     return f"{named} {'waits' if len(waiters) == 1 else 'wait'} for {what}{lasts}{f': {reason}' if reason else ''}"
 
 
-def waited(fold: RunState) -> list[str]:
+def waited(run_state: RunState) -> list[str]:
     """What replicas have waited for, outside of them, a sentence for each thing."""
     return [
         f"replicas waited for {what} {'once' if wait.times == 1 else f'{wait.times} times'}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
-        for what, wait in fold.waited.items()
+        for what, wait in run_state.waited.items()
     ]
 
 
-def _restart_scheduled(event: Record, fold: RunState) -> str:
+def _restart_scheduled(event: Record, run_state: RunState) -> str:
     delay_s = event.get("delay_s", 0.0)
     when = f"in {seconds(delay_s)}" if delay_s else "now"
     return f"replica {event['replica']} {_LEVELS.get(event['level'], event['level'])} {when}"
 
 
-def _procs_started(event: Record, fold: RunState) -> str | None:
-    if event.get("first_rank") or (after := _since_failure(event, fold)) is None:
+def _procs_started(event: Record, run_state: RunState) -> str | None:
+    if event.get("first_rank") or (after := _since_failure(event, run_state)) is None:
         return None
     whose = "goes on in its standby" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {whose}, {after}"
 
 
-def _standby_ready(event: Record, fold: RunState) -> str:
+def _standby_ready(event: Record, run_state: RunState) -> str:
     took = f", made in {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"replica {event['replica']} has a standby{took}"
 
 
-def _donor_selected(event: Record, fold: RunState) -> str:
+def _donor_selected(event: Record, run_state: RunState) -> str:
     which = f" of outer step {event['outer_step']}" if "outer_step" in event else ""
     return f"replica {event['replica']} gets the state{which} from {slots(event['donors'])}"
 
 
-def _transfer_progress(event: Record, fold: RunState) -> str:
+def _transfer_progress(event: Record, run_state: RunState) -> str:
     share = 100 * event["bytes"] // event["total_bytes"]
     return f"replica {event['replica']} has {share} % of {size(event['total_bytes'])}"
 
 
-def _heal_finished(event: Record, fold: RunState) -> str:
+def _heal_finished(event: Record, run_state: RunState) -> str:
     text = f"replica {event['replica']} has its state from {origin(event.get('source', ''), event['donors'])}"
     if event.get("bytes") and "duration_s" in event:
         text += f": {size(event['bytes'])} in {seconds(event['duration_s'])}"
     return text
 
 
-def _joined(event: Record, fold: RunState) -> str:
-    after = _since_failure(event, fold)
+def _joined(event: Record, run_state: RunState) -> str:
+    after = _since_failure(event, run_state)
     again = "is a member of a quorum" if after is None else f"is a member of a quorum again, {after}"
     return f"replica {event['replica']} {again}"
 
 
-def _first_step(event: Record, fold: RunState) -> str | None:
-    after = _since_failure(event, fold)
+def _first_step(event: Record, run_state: RunState) -> str | None:
+    after = _since_failure(event, run_state)
     if after is None:
         return None
     return f"replica {event['replica']} trains again at step {event['inner_step']}, {after}"
 
 
-def _quorum_changed(event: Record, fold: RunState) -> str:
+def _quorum_changed(event: Record, run_state: RunState) -> str:
     return f"quorum {event['quorum_id']}: {slots(event['participants'])}"
 
 
-def _fault_injected(event: Record, fold: RunState) -> str:
+def _fault_injected(event: Record, run_state: RunState) -> str:
     where = f"replica {event['replica']}" if "replica" in event else "the run"
     if "rank" in event:
         where += f" rank {event['rank']}"
     return f"fault injected: {event['kind']} in {where} at point {event.get('point', 'step')}"
 
 
-def _control(event: Record, fold: RunState) -> str:
+def _control(event: Record, run_state: RunState) -> str:
     asked = [
         event["request"],
         *(f"{name} {event[name]}" for name in ("replica", "rank", "kind") if name in event),
@@ -254,14 +254,14 @@ def _control(event: Record, fold: RunState) -> str:
     return f"asked from outside: {' '.join(asked)}"
 
 
-def _sync_retried(event: Record, fold: RunState) -> str:
+def _sync_retried(event: Record, run_state: RunState) -> str:
     return (
         f"replica {event['replica']} tries outer step {event['outer_step']} again "
         f"(attempt {event['attempt']}): {cause(event['cause'])}"
     )
 
 
-def _doubt_settled(event: Record, fold: RunState) -> str:
+def _doubt_settled(event: Record, run_state: RunState) -> str:
     said = {"commit": "it was committed", "abort": "no replica committed it"}.get(event["outcome"], event["outcome"])
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return (
@@ -269,17 +269,17 @@ def _doubt_settled(event: Record, fold: RunState) -> str:
     )
 
 
-def _drain_started(event: Record, fold: RunState) -> str:
+def _drain_started(event: Record, run_state: RunState) -> str:
     why = f" ({cause(event['cause'])})" if "cause" in event else ""
     return f"replica {event['replica']} leaves at its next sync{why}"
 
 
-def _caught_up(event: Record, fold: RunState) -> str:
+def _caught_up(event: Record, run_state: RunState) -> str:
     source = f" with the state of replica {event['donor']}" if "donor" in event else ""
     return f"replica {event['replica']} caught up to outer step {event['outer_step']}{source}"
 
 
-def _validated(event: Record, fold: RunState) -> str:
+def _validated(event: Record, run_state: RunState) -> str:
     loss = math.nan if event.get("loss") is None else event["loss"]
     took = f", in {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"validation loss {loss:.4f} after outer step {event['outer_step']}, by replica {event['replica']}{took}"

@@ -52,23 +52,23 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     """
     console = console or Console()
     folder = find_run(run_dir)
-    fold = read_fold(folder)
+    run_state = read_run_state(folder)
     controller = read_controller(folder)
-    now = lasts_until(fold, controller, clock or SystemClock())
+    now = lasts_until(run_state, controller, clock or SystemClock())
     if as_json:
-        console.print(Text(json.dumps(as_dict(fold, controller, now))), soft_wrap=True)
+        console.print(Text(json.dumps(as_dict(run_state, controller, now))), soft_wrap=True)
         return
-    if fold.ended_t is not None:
-        for line in summary_lines(fold):
+    if run_state.ended_t is not None:
+        for line in summary_lines(run_state):
             console.print(Text(line), soft_wrap=True)
-        console.print(table.replicas(fold, None))
+        console.print(table.replicas(run_state, None))
         return
-    console.print(table.heading(fold, now))
+    console.print(table.heading(run_state, now))
     console.print(Text(whether_alive(controller)), soft_wrap=True)
-    console.print(table.progress(fold, now))
-    console.print(table.replicas(fold, now))
-    for recovery in fold.recoveries:
-        for line in recovery_lines(recovery, fold):
+    console.print(table.progress(run_state, now))
+    console.print(table.replicas(run_state, now))
+    for recovery in run_state.recoveries:
+        for line in recovery_lines(recovery, run_state):
             console.print(Text(line), soft_wrap=True)
 
 
@@ -83,13 +83,13 @@ def find_run(path: Path) -> Path:
     raise EnvironmentProblem(f"{path}: no events.jsonl, so no run; {_HINT}")
 
 
-def read_fold(run_dir: Path) -> RunState:
+def read_run_state(run_dir: Path) -> RunState:
     """The whole log of a run folder, folded. Raises EnvironmentProblem if it holds no event."""
-    fold = RunState()
-    RunLog(run_dir, on_event=fold.apply, on_metrics=fold.apply_metrics).read()
-    if fold.started_t is None:
+    run_state = RunState()
+    RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics).read()
+    if run_state.started_t is None:
         raise EnvironmentProblem(f"{run_dir}: the log is still empty; try again in a moment, or {_HINT}")
-    return fold
+    return run_state
 
 
 def read_controller(run_dir: Path) -> Controller | None:
@@ -105,53 +105,58 @@ def read_controller(run_dir: Path) -> Controller | None:
     return Controller(pid, _is_alive(pid, written) if is_here else None, host)
 
 
-def lasts_until(fold: RunState, controller: Controller | None, clock: Clock) -> float | None:
+def lasts_until(run_state: RunState, controller: Controller | None, clock: Clock) -> float | None:
     """The present time if the run goes on; None if it has ended, or its controller is gone."""
-    is_over = fold.ended_t is not None or controller is None or controller.is_gone
+    is_over = run_state.ended_t is not None or controller is None or controller.is_gone
     return None if is_over else clock.now()
 
 
-def as_dict(fold: RunState, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
+def as_dict(run_state: RunState, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
     """The status as plain values; times that go on are counted to `now`, else to the last event."""
-    return present(fold, controller, now) | past(fold)
+    return present(run_state, controller, now) | past(run_state)
 
 
-def present(fold: RunState, controller: Controller | None, now: float | None) -> dict[str, Any]:
+def present(run_state: RunState, controller: Controller | None, now: float | None) -> dict[str, Any]:
     """The part of the status that is of one size, however long the run lasts."""
     status: dict[str, Any] = plain(
         {
-            "status": fold.status,
-            "name": fold.name,
-            "run_dir": fold.run_dir,
+            "status": run_state.status,
+            "name": run_state.name,
+            "run_dir": run_state.run_dir,
             "controller": None if controller is None else dataclasses.asdict(controller),
-            "steps": fold.steps,
-            "procs_per_replica": fold.procs_per_replica,
-            "inner_step": fold.inner_step,
-            "outer_step": fold.outer_step,
-            "first_loss": fold.first_loss,
-            "loss": fold.last_loss,
-            "validation_loss": None if fold.validation is None else fold.validation.loss,
-            "tokens_committed": fold.tokens_committed,
-            "tokens_in_model": fold.tokens_in_model,
-            "tokens_planned": fold.tokens_planned,
-            "wall_s": fold.wall_s(now),
-            "time_left_s": fold.time_left_s(now),
-            "efficiency": fold.efficiency(now),
-            "quorum": None if fold.quorum is None else dataclasses.asdict(fold.quorum),
+            "steps": run_state.steps,
+            "procs_per_replica": run_state.procs_per_replica,
+            "inner_step": run_state.inner_step,
+            "outer_step": run_state.outer_step,
+            "first_loss": run_state.first_loss,
+            "loss": run_state.last_loss,
+            "validation_loss": None if run_state.validation is None else run_state.validation.loss,
+            "tokens_committed": run_state.tokens_committed,
+            "tokens_in_model": run_state.tokens_in_model,
+            "tokens_planned": run_state.tokens_planned,
+            "wall_s": run_state.wall_s(now),
+            "time_left_s": run_state.time_left_s(now),
+            "efficiency": run_state.efficiency(now),
+            "quorum": None if run_state.quorum is None else dataclasses.asdict(run_state.quorum),
             "replicas": [
-                dataclasses.asdict(view) | {"seconds": fold.buckets(slot, now)} for slot, view in fold.replicas.items()
+                dataclasses.asdict(view) | {"seconds": run_state.buckets(slot, now)}
+                for slot, view in run_state.replicas.items()
             ],
-            "waited": {what: dataclasses.asdict(waited) for what, waited in fold.waited.items()},
-            "retired": fold.retired,
-            "checkpoint": None if fold.checkpoint is None else dataclasses.asdict(fold.checkpoint),
+            "waited": {what: dataclasses.asdict(waited) for what, waited in run_state.waited.items()},
+            "retired": run_state.retired,
+            "checkpoint": None if run_state.checkpoint is None else dataclasses.asdict(run_state.checkpoint),
         }
     )
     return status
 
 
-def past(fold: RunState, latest: int = 0) -> dict[str, Any]:
+def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
     """The failures, faults and validations of the run, or the `latest` of each; 0: all."""
-    recoveries, faults, validations = fold.recoveries[-latest:], fold.faults[-latest:], fold.validations[-latest:]
+    recoveries, faults, validations = (
+        run_state.recoveries[-latest:],
+        run_state.faults[-latest:],
+        run_state.validations[-latest:],
+    )
     told: dict[str, Any] = plain(
         {
             "recoveries": [dataclasses.asdict(recovery) | {"phases": recovery.phases()} for recovery in recoveries],

@@ -13,46 +13,52 @@ from elastic_train.timeline import BUCKETS
 _RECOVERIES_TOLD = 10
 
 
-def summary_lines(fold: RunState) -> list[str]:
+def summary_lines(run_state: RunState) -> list[str]:
     """The run in a few sentences, one a line."""
-    return [*_outcome(fold), *messages.waited(fold), *_recoveries(fold), *_retired(fold), *_places(fold)]
+    return [
+        *_outcome(run_state),
+        *messages.waited(run_state),
+        *_recoveries(run_state),
+        *_retired(run_state),
+        *_places(run_state),
+    ]
 
 
-def recovery_lines(recovery: Recovery, fold: RunState) -> list[str]:
+def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
     """One failure: what died, which donor gave the state, how long each phase took, what it cost."""
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
     lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
-        lines.append(f"  where its threads stood: {Path(fold.run_dir) / recovery.stacks}")
+        lines.append(f"  where its threads stood: {Path(run_state.run_dir) / recovery.stacks}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
     reached = ", ".join(f"{name} {messages.seconds(after)}" for name, after in recovery.phases().items())
     how = ", in its standby" if recovery.standby else ""
     lines.append(f"  after its failure{how}: {reached}")
-    lines.append(f"  cost: {_cost(recovery, fold)}")
+    lines.append(f"  cost: {_cost(recovery, run_state)}")
     return lines
 
 
-def _outcome(fold: RunState) -> list[str]:
-    named = f"run {fold.name}" if fold.name else "run"
-    why = f" ({messages.cause(fold.cause)})" if fold.cause else ""
-    of_steps = "" if fold.steps is None else f" of {fold.steps}"
+def _outcome(run_state: RunState) -> list[str]:
+    named = f"run {run_state.name}" if run_state.name else "run"
+    why = f" ({messages.cause(run_state.cause)})" if run_state.cause else ""
+    of_steps = "" if run_state.steps is None else f" of {run_state.steps}"
     lines = [
-        f"{named} {fold.status}{why}: {fold.inner_step}{of_steps} steps, {fold.outer_step} outer steps, "
-        f"{messages.seconds(fold.wall_s())}"
+        f"{named} {run_state.status}{why}: {run_state.inner_step}{of_steps} steps, {run_state.outer_step} outer steps, "
+        f"{messages.seconds(run_state.wall_s())}"
     ]
-    if told := messages.tokens_in_model(fold):
+    if told := messages.tokens_in_model(run_state):
         lines.append(told)
-    if fold.first_loss is not None and fold.last_loss is not None:
-        lines.append(f"loss {fold.first_loss:.4f} -> {fold.last_loss:.4f}")
-    validations = fold.validations
+    if run_state.first_loss is not None and run_state.last_loss is not None:
+        lines.append(f"loss {run_state.first_loss:.4f} -> {run_state.last_loss:.4f}")
+    validations = run_state.validations
     if validations:
         first, last = validations[0], validations[-1]
         since = f"{first.loss:.4f} -> " if len(validations) > 1 else ""
         lines.append(f"validation loss {since}{last.loss:.4f} (outer step {last.outer_step})")
-    efficiency = fold.efficiency()
+    efficiency = run_state.efficiency()
     if efficiency is not None:
-        spent = [fold.buckets(slot) for slot in fold.replicas]
+        spent = [run_state.buckets(slot) for slot in run_state.replicas]
         total = sum(sum(buckets.values()) for buckets in spent)
         shares = {name: sum(buckets[name] for buckets in spent) / total for name in BUCKETS if name != "train"}
         rest = ", ".join(f"{name} {share:.1%}" for name, share in shares.items())
@@ -60,8 +66,8 @@ def _outcome(fold: RunState) -> list[str]:
     return lines
 
 
-def _recoveries(fold: RunState) -> list[str]:
-    recoveries = fold.recoveries
+def _recoveries(run_state: RunState) -> list[str]:
+    recoveries = run_state.recoveries
     if not recoveries:
         return ["nothing failed"]
     lines = [f"{len(recoveries)} {'failure' if len(recoveries) == 1 else 'failures'}:"]
@@ -69,7 +75,7 @@ def _recoveries(fold: RunState) -> list[str]:
     if len(told) < len(recoveries):
         lines.append(f"  (the last {len(told)}; the log has all of them)")
     for recovery in told:
-        lines += [f"  {line}" for line in recovery_lines(recovery, fold)]
+        lines += [f"  {line}" for line in recovery_lines(recovery, run_state)]
     back = [recovery.recovered_s for recovery in recoveries if recovery.recovered_s is not None]
     if len(back) > 1:
         median, worst = messages.seconds(statistics.median(back)), messages.seconds(max(back))
@@ -84,9 +90,9 @@ def _transfer(recovery: Recovery) -> str:
     return f", {' '.join(moved)}" if moved else ""
 
 
-def _cost(recovery: Recovery, fold: RunState) -> str:
-    away_s = _away_until(recovery, fold) - recovery.t_origin
-    everybody_s = fold.wall_s() * len(fold.replicas)
+def _cost(recovery: Recovery, run_state: RunState) -> str:
+    away_s = _away_until(recovery, run_state) - recovery.t_origin
+    everybody_s = run_state.wall_s() * len(run_state.replicas)
     share = away_s / everybody_s if everybody_s > 0 else 0.0
     parts = [f"replica {recovery.replica} away for {messages.seconds(away_s)}, {share:.1%} of the replicas' time"]
     if recovery.outage_wait_s is not None:
@@ -96,34 +102,34 @@ def _cost(recovery: Recovery, fold: RunState) -> str:
     if recovery.t_failed_again is not None:
         parts.append("it failed again on the way back")
     elif recovery.t_first_step is None:
-        parts.append(_never_back(recovery, fold))
+        parts.append(_never_back(recovery, run_state))
     return "; ".join(parts)
 
 
-def _never_back(recovery: Recovery, fold: RunState) -> str:
-    if recovery.replica in fold.retired:
+def _never_back(recovery: Recovery, run_state: RunState) -> str:
+    if recovery.replica in run_state.retired:
         return "it did not come back"
-    return "it is not back yet" if fold.ended_t is None else "it was not back when the run ended"
+    return "it is not back yet" if run_state.ended_t is None else "it was not back when the run ended"
 
 
-def _away_until(recovery: Recovery, fold: RunState) -> float:
+def _away_until(recovery: Recovery, run_state: RunState) -> float:
     """Its first step, else its next failure, else the end of what the log tells."""
     for t in (recovery.t_first_step, recovery.t_failed_again):
         if t is not None:
             return t
-    return (fold.started_t or 0.0) + fold.wall_s()
+    return (run_state.started_t or 0.0) + run_state.wall_s()
 
 
-def _retired(fold: RunState) -> list[str]:
-    retired = sorted(fold.retired.items())
+def _retired(run_state: RunState) -> list[str]:
+    retired = sorted(run_state.retired.items())
     return [f"replica {slot} was given up: {messages.cause(name)}" for slot, name in retired]
 
 
-def _places(fold: RunState) -> list[str]:
+def _places(run_state: RunState) -> list[str]:
     lines = []
-    if fold.run_dir:
-        lines.append(f"log: {Path(fold.run_dir) / 'events.jsonl'}")
-        lines.append(f"as pictures: elastic-train report {fold.run_dir}")
-    if fold.checkpoint is not None:
-        lines.append(f"last state: {fold.checkpoint.path} (outer step {fold.checkpoint.outer_step})")
+    if run_state.run_dir:
+        lines.append(f"log: {Path(run_state.run_dir) / 'events.jsonl'}")
+        lines.append(f"as pictures: elastic-train report {run_state.run_dir}")
+    if run_state.checkpoint is not None:
+        lines.append(f"last state: {run_state.checkpoint.path} (outer step {run_state.checkpoint.outer_step})")
     return lines

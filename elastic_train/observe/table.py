@@ -44,46 +44,50 @@ _COLUMNS = {
 }
 
 
-def heading(fold: RunState, now: float | None) -> Text:
+def heading(run_state: RunState, now: float | None) -> Text:
     """The run in one line."""
-    parts = [f"{fold.name or 'run'} {fold.status}", messages.seconds(fold.wall_s(now))]
-    efficiency = fold.efficiency(now)
+    parts = [f"{run_state.name or 'run'} {run_state.status}", messages.seconds(run_state.wall_s(now))]
+    efficiency = run_state.efficiency(now)
     if efficiency is not None:
         parts.append(f"efficiency {efficiency:.0%}")
-    if fold.recoveries:
-        parts.append(f"{len(fold.recoveries)} failed")
-    if fold.validation is not None:
-        parts.append(f"validation loss {fold.validation.loss:.4f}")
-    if fold.quorum is not None:
-        parts.append(f"quorum {fold.quorum.quorum_id} of {messages.slots(fold.quorum.participants)}")
+    if run_state.recoveries:
+        parts.append(f"{len(run_state.recoveries)} failed")
+    if run_state.validation is not None:
+        parts.append(f"validation loss {run_state.validation.loss:.4f}")
+    if run_state.quorum is not None:
+        parts.append(f"quorum {run_state.quorum.quorum_id} of {messages.slots(run_state.quorum.participants)}")
     return Text("  ".join(parts), style="bold", no_wrap=True, overflow="ellipsis")
 
 
-def progress(fold: RunState, now: float | None) -> RenderableType:
+def progress(run_state: RunState, now: float | None) -> RenderableType:
     """A bar over the nominal steps of the run, how long the rest may take, and the tokens that are in the model."""
-    count = Text(f"step {fold.inner_step}/{fold.steps or '?'}  outer step {fold.outer_step}", no_wrap=True)
-    left_s = fold.time_left_s(now)
+    count = Text(
+        f"step {run_state.inner_step}/{run_state.steps or '?'}  outer step {run_state.outer_step}", no_wrap=True
+    )
+    left_s = run_state.time_left_s(now)
     if left_s is not None:
         count.append(f"  about {messages.approximate(left_s)} left")
-    tokens = Text(messages.tokens_in_model(fold), no_wrap=True)
-    if not fold.steps:
+    tokens = Text(messages.tokens_in_model(run_state), no_wrap=True)
+    if not run_state.steps:
         return Group(count, tokens)
     row = Table.grid(padding=(0, 2))
-    row.add_row(ProgressBar(total=fold.steps, completed=min(fold.inner_step, fold.steps), width=_BAR), count)
+    row.add_row(
+        ProgressBar(total=run_state.steps, completed=min(run_state.inner_step, run_state.steps), width=_BAR), count
+    )
     return Group(row, tokens)
 
 
-def replicas(fold: RunState, now: float | None, limit: int | None = None) -> RenderableType:
+def replicas(run_state: RunState, now: float | None, limit: int | None = None) -> RenderableType:
     """A row for each replica, then what they wait for; where only `limit` lines have room, those that do not run come
     first.
     """
-    waits = [Text(line, style="yellow") for line in messages.waits(fold, now)]
+    waits = [Text(line, style="yellow") for line in messages.waits(run_state, now)]
     if limit is not None:
         for line in waits:
             line.no_wrap, line.overflow = True, "ellipsis"
         waits = waits[: max(1, limit // 2)]
         limit -= len(waits)
-    views = list(fold.replicas.values())
+    views = list(run_state.replicas.values())
     shown = views
     if limit is not None and len(views) > limit:
         troubled_first = sorted(
@@ -94,13 +98,13 @@ def replicas(fold: RunState, now: float | None, limit: int | None = None) -> Ren
     for name, width in _COLUMNS.items():
         table.add_column(name, justify="left" if name == "state" else "right", no_wrap=True, min_width=width)
     for view in shown:
-        table.add_row(*_cells(view, fold, now))
+        table.add_row(*_cells(view, run_state, now))
     more = [] if len(shown) == len(views) else [Text(f"and {len(views) - len(shown)} more", style="dim")]
     return Group(table, *more, *waits)
 
 
-def _cells(view: ReplicaView, fold: RunState, now: float | None) -> Sequence[str | Text]:
-    quorum = fold.quorum if fold.quorum is not None and view.slot in fold.quorum.participants else None
+def _cells(view: ReplicaView, run_state: RunState, now: float | None) -> Sequence[str | Text]:
+    quorum = run_state.quorum if run_state.quorum is not None and view.slot in run_state.quorum.participants else None
     sync = view.last_sync
     return (
         str(view.slot),

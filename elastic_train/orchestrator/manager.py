@@ -39,16 +39,20 @@ class Drain:
     """Empties a run."""
 
     def __init__(
-        self, run: RunContext, slots: Sequence[ReplicaSlot], fold: RunState, hear_all: Callable[[], Awaitable[None]]
+        self,
+        run: RunContext,
+        slots: Sequence[ReplicaSlot],
+        run_state: RunState,
+        hear_all: Callable[[], Awaitable[None]],
     ) -> None:
         """
         Args:
-            fold: what the run's log amounts to.
+            run_state: what the run's log amounts to.
             hear_all: merges what all replicas have written into the log.
         """
         self._run = run
         self._slots = slots
-        self._fold = fold
+        self._run_state = run_state
         self._hear_all = hear_all
 
     async def run(self, training: asyncio.Future[Any]) -> None:
@@ -59,8 +63,8 @@ class Drain:
         """
         run = self._run
         run.draining = True
-        holders = [slot for slot in self._slots if slot.slot in run.generation.holders]
-        if not run.generation.barrier.released or not holders:
+        holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
+        if not run.run_attempt.barrier.released or not holders:
             return
         within_s = run.config.orchestrator.drain_timeout_s
         run.log.emit(
@@ -90,18 +94,18 @@ class Drain:
     async def _save(self, left: Sequence[ReplicaSlot]) -> None:
         """One of those with the newest state writes it; the next one if it cannot."""
         newest = sorted(left, key=lambda slot: -slot.outer_step)
-        if newest and newest[0].outer_step <= self._run.generation.began_at:
+        if newest and newest[0].outer_step <= self._run.run_attempt.began_at:
             self._note("nothing was committed since the run began, so there is nothing to write")
             return
         if self._run.config.diloco.engine != "elastic":
             self._note(f'with diloco.engine = "{self._run.config.diloco.engine}" there is no state to go on from')
             return
         for slot in newest:
-            written = self._fold.checkpoint
+            written = self._run_state.checkpoint
             if written is not None and written.outer_step >= slot.outer_step:
                 return
             await slot.save(whole=True)
-        written = self._fold.checkpoint
+        written = self._run_state.checkpoint
         if not newest or written is None or written.outer_step < newest[0].outer_step:
             self._note("the last committed state could not be written; logs/ says why")
 
@@ -115,9 +119,9 @@ class OrchestrationManager:
     def __init__(self, run: RunContext, name: str) -> None:
         self._run = run
         self._name = name
-        self._fold = RunState()
-        run.log.subscribe(self._fold.apply)
-        run.on_metrics.append(self._fold.apply_metrics)
+        self._run_state = RunState()
+        run.log.subscribe(self._run_state.apply)
+        run.on_metrics.append(self._run_state.apply_metrics)
         slots = range(run.config.orchestrator.replicas)
         self._slots = [ReplicaSlot(slot, run, self._others_live) for slot in slots]
         self._lighthouse = LighthouseSupervisor(run)
@@ -128,7 +132,7 @@ class OrchestrationManager:
         """Train to the end of the run, or until it is interrupted. Nothing is left running afterwards."""
         config, log = self._run.config, self._run.log
         # Of a resumed run it reads the log before.
-        tokens = await asyncio.to_thread(token_plan, config, self._run.generation.snapshot)
+        tokens = await asyncio.to_thread(token_plan, config, self._run.run_attempt.snapshot)
         log.emit(
             "run_started",
             replicas=config.orchestrator.replicas,
@@ -156,15 +160,15 @@ class OrchestrationManager:
                     "run_finished",
                     status=end.status,
                     cause=end.cause,
-                    inner_step=self._fold.inner_step,
-                    outer_step=self._fold.outer_step,
-                    loss=self._fold.last_loss,
+                    inner_step=self._run_state.inner_step,
+                    outer_step=self._run_state.outer_step,
+                    loss=self._run_state.last_loss,
                 )
         return end
 
     async def _until(self, interruption: ShutdownSignals) -> RunResult:
         training, asked = asyncio.ensure_future(self._train()), asyncio.ensure_future(interruption.asked())
-        drain = Drain(self._run, self._slots, self._fold, self._pump_all)
+        drain = Drain(self._run, self._slots, self._run_state, self._pump_all)
         tasks: list[asyncio.Future[Any]] = [training, asked]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -279,7 +283,7 @@ class OrchestrationManager:
         settings = self._run.config.faults
         if settings.every_s <= 0:
             return
-        await self._run.generation.barrier.wait()
+        await self._run.run_attempt.barrier.wait()
         faults = random_faults(
             settings, replicas=len(self._slots), ranks=self._run.config.orchestrator.procs_per_replica
         )

@@ -39,24 +39,24 @@ class Restorer:
         self._run = run
         self._slots = slots
         self._hear_all = hear_all
-        self._first = run.generation.snapshot
+        self._first = run.run_attempt.snapshot
         self._history: list[RunFailure] = []
 
     async def keep(self) -> RunResult:
         """Release every generation, and begin the next one when it is lost; returns once none can help any more."""
         run = self._run
         while True:
-            generation = run.generation
-            end = await self._release(generation)
+            run_attempt = run.run_attempt
+            end = await self._release(run_attempt)
             if end is not None:
                 return end
             began = run.clock.monotonic()
-            plea = await self._lost(generation)
+            restore_request = await self._lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
             snapshot, without = await asyncio.to_thread(last_snapshot, run.config, run.folder.path, self._first)
             loss = RunFailure(
-                cause=plea.cause,
-                reason=plea.reason,
+                cause=restore_request.cause,
+                reason=restore_request.reason,
                 outer_step=snapshot.facts.outer_step if snapshot is not None else None,
                 without=without,
                 healthy_s=healthy_s,
@@ -66,19 +66,19 @@ class Restorer:
                 return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
             assert snapshot is not None, "without one the decision is to stop"
             self._history.append(loss)
-            run.log.emit("note", text=f"{plea.reason}: all replicas begin again from {snapshot.path}")
+            run.log.emit("note", text=f"{restore_request.reason}: all replicas begin again from {snapshot.path}")
             await asyncio.sleep(decision.delay_s)
             self._begin(snapshot)
 
-    async def _release(self, generation: RunAttempt) -> RunResult | None:
+    async def _release(self, run_attempt: RunAttempt) -> RunResult | None:
         """Let a generation begin; the end of the run, if it cannot."""
         orchestrator = self._run.config.orchestrator
         released = asyncio.ensure_future(
-            generation.barrier.release_when_ready(
+            run_attempt.barrier.release_when_ready(
                 orchestrator.start_timeout_s, self._run.config.lighthouse.min_replicas
             )
         )
-        asked = asyncio.ensure_future(generation.asked())
+        asked = asyncio.ensure_future(run_attempt.asked())
         try:
             await asyncio.wait({released, asked}, return_when=asyncio.FIRST_COMPLETED)
             if not released.done():
@@ -95,7 +95,7 @@ class Restorer:
             for task in (released, asked):
                 task.cancel()
             await asyncio.gather(released, asked, return_exceptions=True)
-        if (snapshot := generation.snapshot) is not None:
+        if (snapshot := run_attempt.snapshot) is not None:
             self._run.log.emit(
                 "run_restored",
                 outer_step=snapshot.facts.outer_step,
@@ -105,16 +105,16 @@ class Restorer:
             )
         return None
 
-    async def _lost(self, generation: RunAttempt) -> RestoreRequest:
+    async def _lost(self, run_attempt: RunAttempt) -> RestoreRequest:
         """Why this generation cannot go on, once it cannot."""
         while True:
             await asyncio.sleep(_LOOK_S)
             at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
             if at_its_end or self._run.draining:
                 continue
-            if generation.plea is not None:
-                return generation.plea
-            if not generation.holders and await self._is_lost(generation) and (why := self._why_lost()) is not None:
+            if run_attempt.restore_request is not None:
+                return run_attempt.restore_request
+            if not run_attempt.holders and await self._is_lost(run_attempt) and (why := self._why_lost()) is not None:
                 return why
 
     def _why_lost(self) -> RestoreRequest | None:
@@ -131,25 +131,25 @@ class Restorer:
             return RestoreRequest(cause="heal_failed", reason=f"{lost}, as the last one was kept out of the average")
         return None
 
-    async def _is_lost(self, generation: RunAttempt) -> bool:
+    async def _is_lost(self, run_attempt: RunAttempt) -> bool:
         """Whether nobody will turn out to hold the state after all: what replicas say is heard a little later."""
         clock = self._run.clock
         deadline = clock.monotonic() + _HEALING_S
         while True:
             await self._hear_all()
-            if generation.holders or any(slot.finished for slot in self._slots):
+            if run_attempt.holders or any(slot.finished for slot in self._slots):
                 return False
             if clock.monotonic() > deadline or all(slot.state is not ReplicaState.HEALING for slot in self._slots):
                 return True
             await asyncio.sleep(_LOOK_S)
 
     def _begin(self, snapshot: Checkpoint) -> None:
-        before = self._run.generation
+        before = self._run.run_attempt
         barrier = StartBarrier(len(self._slots))
         for slot in self._slots:
             if slot.state.is_end:
                 barrier.give_up(slot.slot)
-        self._run.generation = RunAttempt(
+        self._run.run_attempt = RunAttempt(
             barrier=barrier,
             number=before.number + 1,
             snapshot=snapshot,

@@ -188,7 +188,7 @@ async def _run(
         metrics=LineFile(folder.metrics),
         clock=clock,
         scheduler=scheduler,
-        generation=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), snapshot=snapshot),
+        run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), snapshot=snapshot),
         on_metrics=[view.on_metrics],
     )
     for note in notes:

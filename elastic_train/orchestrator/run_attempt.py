@@ -127,7 +127,7 @@ class RunAttempt:
     """The highest number that its own replicas have shown."""
     holders: set[int] = field(default_factory=set)
     """Slots whose replicas hold the run's state, so that others can get it from them."""
-    plea: RestoreRequest | None = None
+    restore_request: RestoreRequest | None = None
     """The first one that was made."""
     _asked: asyncio.Event = field(default_factory=asyncio.Event)
     _over: asyncio.Event = field(default_factory=asyncio.Event)
@@ -137,16 +137,16 @@ class RunAttempt:
         """The outer step that it begins from."""
         return 0 if self.snapshot is None else self.snapshot.facts.outer_step
 
-    def ask_to_restore(self, plea: RestoreRequest) -> None:
+    def ask_to_restore(self, restore_request: RestoreRequest) -> None:
         """Ask for the next generation; what comes of it shows in ``over``."""
-        self.plea = self.plea or plea
+        self.restore_request = self.restore_request or restore_request
         self._asked.set()
 
     async def asked(self) -> RestoreRequest:
         """Wait for a plea."""
         await self._asked.wait()
-        assert self.plea is not None
-        return self.plea
+        assert self.restore_request is not None
+        return self.restore_request
 
     def end(self) -> None:
         """There is a next one."""

@@ -92,16 +92,16 @@ def token_plan(config: RunConfig, snapshot: Checkpoint | None) -> TokenPlan:
     of_step = tokens_of_step(config) * config.orchestrator.replicas
     if snapshot is None:
         return TokenPlan(whole=of_step * config.training.steps)
-    fold = _fold_beside(snapshot)
-    if fold.outer_step < snapshot.facts.outer_step or fold.tokens_before is None:
+    run_state = _run_state_beside(snapshot)
+    if run_state.outer_step < snapshot.facts.outer_step or run_state.tokens_before is None:
         return TokenPlan(whole=None)
-    before = fold.tokens_before + fold.tokens_until(snapshot.facts.outer_step)
+    before = run_state.tokens_before + run_state.tokens_until(snapshot.facts.outer_step)
     # The run may have had more replicas until then.
     until_there = max(before, of_step * snapshot.facts.step)
     return TokenPlan(whole=until_there + of_step * (config.training.steps - snapshot.facts.step), before=before)
 
 
-def _fold_beside(snapshot: Checkpoint) -> RunState:
+def _run_state_beside(snapshot: Checkpoint) -> RunState:
     """Return the state after the log of the run that wrote the snapshot; an empty one if it cannot be read."""
     log = next((path for folder in snapshot.path.parents if (path := folder / "events.jsonl").is_file()), None)
     try:

@@ -80,7 +80,7 @@ class RunContext:
     metrics: LineFile
     clock: Clock
     scheduler: Scheduler
-    generation: RunAttempt
+    run_attempt: RunAttempt
     """The present one."""
     on_metrics: list[Callable[[Record], None]]
     """Called with every record of metrics.jsonl."""
@@ -145,7 +145,7 @@ class ReplicaSlot:
         self._number = -1
         self._incarnation: Incarnation | None = None
         self._allocation: Allocation | None = None
-        self._troupe: ReplicaActorGroup | None = None
+        self._actor_group: ReplicaActorGroup | None = None
         self._leaving: asyncio.Future[None] | None = None
         """The end of the troupe before, one of which was lost."""
         self._processes: list[ProcessId] = []
@@ -154,7 +154,7 @@ class ReplicaSlot:
         self._failures: list[Failure] = []
         self._struck = -1
         """The last incarnation in which a fault was injected."""
-        self._generation = run.generation
+        self._run_attempt = run.run_attempt
         """To which the current incarnation belongs."""
         self._running_since: float | None = None
         self._offsets = [(0, 0)]
@@ -234,17 +234,17 @@ class ReplicaSlot:
     async def merge_events(self) -> None:
         """Merge what the slot's processes wrote since the last time into the run's log."""
         async with self._pumping:
-            troupe, incarnation = self._troupe, self._incarnation
-            if troupe is None or incarnation is None:
+            actor_group, incarnation = self._actor_group, self._incarnation
+            if actor_group is None or incarnation is None:
                 return
             await asyncio.gather(
-                *(self._pump_part(troupe, incarnation, part) for part in range(len(incarnation.hosts)))
+                *(self._pump_part(actor_group, incarnation, part) for part in range(len(incarnation.hosts)))
             )
 
-    async def _pump_part(self, troupe: ReplicaActorGroup, incarnation: Incarnation, part: int) -> None:
+    async def _pump_part(self, actor_group: ReplicaActorGroup, incarnation: Incarnation, part: int) -> None:
         while True:
             try:
-                written = await troupe.read_segment(part, self._offsets[part])
+                written = await actor_group.read_segment(part, self._offsets[part])
             except (ReplicaActorLost, TimeoutError) as error:
                 # A dead supervisor shows in the call that is pending on it; its successor reads on from here.
                 logger.info("replica %d: its events could not be read: %s", self.slot, error)
@@ -255,11 +255,11 @@ class ReplicaSlot:
 
     async def wait_for_events(self, within_s: float) -> None:
         """Returns once the slot's processes have written something that was not merged yet, or that may be so."""
-        troupe, incarnation = self._troupe, self._incarnation
-        if troupe is None or incarnation is None:
+        actor_group, incarnation = self._actor_group, self._incarnation
+        if actor_group is None or incarnation is None:
             return
         try:
-            await troupe.segment_grows(self._offsets, within_s)
+            await actor_group.segment_grows(self._offsets, within_s)
         except (ReplicaActorLost, TimeoutError) as error:
             logger.info("replica %d: its ReplicaActor sends no news: %s", self.slot, error)
 
@@ -278,10 +278,10 @@ class ReplicaSlot:
 
     async def inject(self, spec: FaultSpec) -> bool:
         """Pass a fault on to the process it is meant for; False if there is none at the moment."""
-        if self._troupe is None:
+        if self._actor_group is None:
             return False
         try:
-            return await self._troupe.inject(spec)
+            return await self._actor_group.inject(spec)
         except (ReplicaActorLost, TimeoutError):
             # A fault that ends the ReplicaActor itself leaves no answer.
             return spec.kind == "replica_actor"
@@ -292,18 +292,18 @@ class ReplicaSlot:
         self._asked_to_leave = self._number
         if self.state is not ReplicaState.DRAINING:
             self.apply(Trigger.DRAIN)
-        if self._troupe is None:
+        if self._actor_group is None:
             return
         try:
-            await self._troupe.leave(within_s)
+            await self._actor_group.leave(within_s)
         except (ReplicaActorLost, TimeoutError) as error:
             logger.warning("replica %d could not be asked to leave: %s", self.slot, error)
 
     async def save(self, *, whole: bool) -> bool:
         """Let the replica, which trains no more, write its state: all that a run can go on from, or the parameters."""
-        assert self._troupe is not None, "a slot whose replica trains no more has its supervisors"
+        assert self._actor_group is not None, "a slot whose replica trains no more has its supervisors"
         try:
-            failure = await self._troupe.save(whole)
+            failure = await self._actor_group.save(whole)
         except ReplicaActorLost as error:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
             return False
@@ -324,12 +324,12 @@ class ReplicaSlot:
             self._telling.cancel()
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
-        if self._troupe is not None:
-            await self._troupe.close(grace_s)
+        if self._actor_group is not None:
+            await self._actor_group.close(grace_s)
             await self.merge_events()
-            troupe, self._troupe = self._troupe, None
-            self._silent_since = troupe.heard_at
-            await troupe.stop()
+            actor_group, self._actor_group = self._actor_group, None
+            self._silent_since = actor_group.heard_at
+            await actor_group.stop()
         if self._run.scheduler.is_local:
             # A ReplicaActor that died left nobody else to end its ranks.
             await self._end_ranks()
@@ -394,7 +394,7 @@ class ReplicaSlot:
     async def _allocate(self) -> None:
         name = f"replica_{self.slot}"
         self._run.log.emit("allocation_requested", replica=self.slot)
-        self._run.generation.barrier.hold_up(self.slot)
+        self._run.run_attempt.barrier.hold_up(self.slot)
         self._allocation = await self._run.scheduler.allocate(name)
         # The controller has prepared it on its own host.
         self._has_data = self._allocation.is_here
@@ -412,15 +412,15 @@ class ReplicaSlot:
         self._number += 1
         self._trains.clear()
         self._running_since = None
-        self._generation = generation = run.generation
+        self._run_attempt = run_attempt = run.run_attempt
         self.has_left = False
-        self.outer_step = generation.began_at
+        self.outer_step = run_attempt.began_at
         self._incarnation = incarnation = Incarnation(
             config=run.config,
             run_dir=run.folder.path,
             slot=self.slot,
             number=self._number,
-            joining=generation.barrier.released,
+            joining=run_attempt.barrier.released,
             lighthouse=run.lighthouse,
             hosts=tuple(host.address for host in allocation.hosts),
             host_names=tuple(allocation.host_names),
@@ -429,54 +429,54 @@ class ReplicaSlot:
             fired=frozenset(run.fired),
             registry=run.registry,
             token=run.token,
-            resume=generation.snapshot,
-            restores=generation.number,
-            quorums_before=generation.quorums_before,
+            resume=run_attempt.snapshot,
+            restores=run_attempt.number,
+            quorums_before=run_attempt.quorums_before,
             environment=self._environment() if allocation.is_here else (),
         )
         try:
-            return await generation.unless_over(self._train_to_end(incarnation, generation))
+            return await run_attempt.unless_over(self._train_to_end(incarnation, run_attempt))
         except ReplicaActorLost as lost:
             return self._supervisor_lost(lost)
 
-    async def _train_to_end(self, incarnation: Incarnation, generation: RunAttempt) -> TrainResult | ReplicaFailure:
-        troupe = self._ensure_troupe()
+    async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainResult | ReplicaFailure:
+        actor_group = self._ensure_actor_group()
         if not self._has_data and (data := self._run.data) is not None:
-            generation.barrier.hold_up(self.slot)
-            if (unprepared := await troupe.prepare_data(incarnation, data)) is not None:
+            run_attempt.barrier.hold_up(self.slot)
+            if (unprepared := await actor_group.prepare_data(incarnation, data)) is not None:
                 return unprepared
             self._has_data = True
             # Others may have been released meanwhile.
-            self._incarnation = incarnation = replace(incarnation, joining=generation.barrier.released)
-        generation.barrier.let_start(self.slot)
+            self._incarnation = incarnation = replace(incarnation, joining=run_attempt.barrier.released)
+        run_attempt.barrier.let_start(self.slot)
         self._run.turns.starts(self.slot)
-        if (failure := await troupe.start(incarnation)) is not None:
+        if (failure := await actor_group.start(incarnation)) is not None:
             return failure
         self.apply(Trigger.READY)
         if incarnation.joining:
-            return await troupe.train()
-        if generation.barrier.released:
+            return await actor_group.train()
+        if run_attempt.barrier.released:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
-            return await troupe.train(late=True)
-        generation.holders.add(self.slot)
-        await generation.barrier.arrive(self.slot)
+            return await actor_group.train(late=True)
+        run_attempt.holders.add(self.slot)
+        await run_attempt.barrier.arrive(self.slot)
         self.apply(Trigger.RELEASED)
-        return await troupe.train()
+        return await actor_group.train()
 
     async def _save_what_nobody_else_holds(self) -> None:
         """The replica has left and is about to be ended. If it is the last one with the run's state, that must be on
         the disk before, so that all can begin again from it."""
-        run, generation = self._run, self._generation
-        if generation.holders - {self.slot} or run.config.diloco.engine != "elastic":
+        run, run_attempt = self._run, self._run_attempt
+        if run_attempt.holders - {self.slot} or run.config.diloco.engine != "elastic":
             return
-        if self.outer_step <= generation.began_at:
+        if self.outer_step <= run_attempt.began_at:
             # There is nothing new in it.
             return
         bound_s = run.config.recovery.save_hang_timeout_s
         try:
             async with asyncio.timeout(bound_s):
-                await generation.unless_over(self.save(whole=True))
+                await run_attempt.unless_over(self.save(whole=True))
         except TimeoutError:
             logger.warning("replica %d did not write its state within %.0f s", self.slot, bound_s)
         except RunAttemptEnded:
@@ -506,8 +506,8 @@ class ReplicaSlot:
         environment |= find(os.environ).share(self.slot, settings.procs_per_replica)
         return tuple(environment.items())
 
-    def _ensure_troupe(self) -> ReplicaActorGroup:
-        if self._troupe is None:
+    def _ensure_actor_group(self) -> ReplicaActorGroup:
+        if self._actor_group is None:
             assert self._allocation is not None
             parts = [
                 ReplicaActorHandle(
@@ -521,14 +521,14 @@ class ReplicaSlot:
                 )
                 for part, host in enumerate(self._allocation.hosts)
             ]
-            self._troupe = ReplicaActorGroup(
+            self._actor_group = ReplicaActorGroup(
                 parts,
                 ranks=self._run.config.orchestrator.procs_per_replica,
                 grace_s=self._run.config.recovery.preemption_grace_s,
                 say=self._say,
                 tell_end=self._tell_end,
             )
-        return self._troupe
+        return self._actor_group
 
     async def _say(self, name: str, **fields: Any) -> None:
         """Write down what concerns all parts of the replica, after what they have written."""
@@ -536,23 +536,23 @@ class ReplicaSlot:
             await asyncio.wait_for(self.merge_events(), _LAST_WORDS_S)
         self._follow(self._run.log.emit(name, replica=self.slot, incarnation=self._number, **fields))
 
-    async def _leave(self, troupe: ReplicaActorGroup) -> None:
+    async def _leave(self, actor_group: ReplicaActorGroup) -> None:
         """Go on without it: what its living actors have is ended, and they with it."""
-        await troupe.end_others()
-        self._silent_since = troupe.heard_at
+        await actor_group.end_others()
+        self._silent_since = actor_group.heard_at
         # A process may have outlived its actor, and stopping a dead one can take long.
-        stopping = asyncio.ensure_future(troupe.stop())
+        stopping = asyncio.ensure_future(actor_group.stop())
         self._background.add(stopping)
         stopping.add_done_callback(self._background.discard)
 
     def _supervisor_lost(self, lost: ReplicaActorLost) -> ReplicaFailure:
-        troupe, self._troupe = self._troupe, None
+        actor_group, self._actor_group = self._actor_group, None
         silence_s, host = 0.0, None
-        if troupe is not None:
-            host = troupe.lost_host
-            if troupe.lost_heard_at is not None:
-                silence_s = self._run.clock.monotonic() - troupe.lost_heard_at
-            self._leaving = asyncio.ensure_future(self._leave(troupe))
+        if actor_group is not None:
+            host = actor_group.lost_host
+            if actor_group.lost_heard_at is not None:
+                silence_s = self._run.clock.monotonic() - actor_group.lost_heard_at
+            self._leaving = asyncio.ensure_future(self._leave(actor_group))
         return self._logged(
             ReplicaFailure(
                 cause=lost.end.cause if lost.end else "exception",
@@ -587,8 +587,8 @@ class ReplicaSlot:
             if event["kind"] == "host" and self._allocation is not None:
                 self._host_of(event["rank"]).strike()
         if name == "quorum_changed":
-            generation = self._run.generation
-            generation.quorums_shown = max(generation.quorums_shown, event["quorum_id"])
+            run_attempt = self._run.run_attempt
+            run_attempt.quorums_shown = max(run_attempt.quorums_shown, event["quorum_id"])
         if name == "standby_started":
             # Whichever incarnation it was begun beside.
             known = [process for process in self._standing_by if is_alive(process)]
@@ -608,9 +608,9 @@ class ReplicaSlot:
         elif name in _LIFECYCLE_OF_EVENT:
             self.apply(_LIFECYCLE_OF_EVENT[name])
             if name == "heal_started":
-                self._generation.holders.discard(self.slot)
+                self._run_attempt.holders.discard(self.slot)
             elif name == "heal_finished":
-                self._generation.holders.add(self.slot)
+                self._run_attempt.holders.add(self.slot)
 
     def _host_of(self, rank: int) -> Host:
         assert self._allocation is not None
@@ -634,11 +634,11 @@ class ReplicaSlot:
             async with self._run.turns.turn():
                 if not self._trains.is_set():
                     return True
-                troupe = self._troupe
-                if troupe is None:
+                actor_group = self._actor_group
+                if actor_group is None:
                     return False
-                await troupe.make_standby(number)
-            return await troupe.standby_gone(number)
+                await actor_group.make_standby(number)
+            return await actor_group.standby_gone(number)
         except ReplicaActorLost as lost:
             logger.info("replica %d: its standby went with its supervisor: %s", self.slot, lost)
             return False
@@ -663,7 +663,7 @@ class ReplicaSlot:
         self._failures.append(failure)
         run.failures.append(failure)
         self._skip_if_deadly(failure)
-        self._generation.holders.discard(self.slot)
+        self._run_attempt.holders.discard(self.slot)
         if self._is_draining():
             return self._interrupted(failure)
         decision = decide(
@@ -678,10 +678,10 @@ class ReplicaSlot:
         )
         match decision:
             case RequestRestore():
-                self._generation.ask_to_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
+                self._run_attempt.ask_to_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
                 if failure.cause == "host_lost":
                     await self._give_hosts_back(failure.cause, failed=True)
-                await self._generation.over()
+                await self._run_attempt.over()
                 await self._begin_anew()
                 return None
             case Stop():
@@ -720,10 +720,10 @@ class ReplicaSlot:
 
         async def pausing() -> None:
             await asyncio.sleep(delay_s)
-            await self._generation.worth_joining()
+            await self._run_attempt.worth_joining()
 
         with contextlib.suppress(RunAttemptEnded):
-            await self._generation.unless_over(pausing())
+            await self._run_attempt.unless_over(pausing())
 
     async def _give_hosts_back(self, cause: str, *, failed: bool = False) -> None:
         if cause in _HOSTS_ARE_LOST and self._allocation is not None:
@@ -739,7 +739,7 @@ class ReplicaSlot:
     async def _retire(self, cause: str) -> SlotEnd:
         self._run.log.emit("replica_retired", replica=self.slot, incarnation=self._number, cause=cause)
         self.apply(Trigger.RETIRE)
-        self._run.generation.barrier.give_up(self.slot)
+        self._run.run_attempt.barrier.give_up(self.slot)
         await self._give_hosts_back(cause)
         # Not before its processes are gone: from then on others read its data.
         if self._run.registry and not (

@@ -122,15 +122,15 @@ class ReplicaActor(Actor):
         """That it is the present one."""
         self._warned_rank = 0
         """The rank that was told so first."""
-        self._witness: FailureDetector | None = None
+        self._detector: FailureDetector | None = None
         """Of the present incarnation."""
 
     async def __supervise__(self, failure: MeshFailure) -> bool:
         """Take note of how a process ended; that it has ended is found out elsewhere, and sooner."""
         report = str(failure)
         logger.info("supervision: %s", report)
-        if self._witness is not None:
-            self._witness.on_supervision_report(report)
+        if self._detector is not None:
+            self._detector.on_supervision_report(report)
         return True
 
     @concurrent_endpoint
@@ -229,7 +229,7 @@ class ReplicaActor(Actor):
         if incarnation is None or procs is None:
             return
         warnings = {
-            asyncio.ensure_future(result(procs.notices.slice(gpus=place).warned.call_one())): rank
+            asyncio.ensure_future(result(procs.drain_actors.slice(gpus=place).warned.call_one())): rank
             for place, rank in enumerate(incarnation.ranks)
         }
         try:
@@ -269,7 +269,7 @@ class ReplicaActor(Actor):
         return True
 
     async def _tell_to_leave(self, procs: Procs, within_s: float) -> None:
-        await result(procs.notices.slice(gpus=0).leave.call_one(within_s))
+        await result(procs.drain_actors.slice(gpus=0).leave.call_one(within_s))
 
     @concurrent_endpoint
     async def save(self, whole: bool) -> ReplicaFailure | None:
@@ -281,10 +281,10 @@ class ReplicaActor(Actor):
     async def report_training_error(self, slot: int, rank: int, incarnation: int, cause: str, traceback: str) -> None:
         """A rank is about to end because of an exception."""
         current = self._incarnation
-        if current is None or incarnation != current.number or self._witness is None:
+        if current is None or incarnation != current.number or self._detector is None:
             logger.warning("ignored a report of replica %d's incarnation %d: %s", slot, incarnation, cause)
             return
-        self._witness.report(rank, cause, traceback)
+        self._detector.report(rank, cause, traceback)
 
     @concurrent_endpoint
     async def inject(self, spec: FaultSpec) -> bool:
@@ -427,9 +427,9 @@ class ReplicaActor(Actor):
             incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
         self._incarnation = incarnation
         self._warning = asyncio.Event()
-        self._witness = FailureDetector(incarnation)
+        self._detector = FailureDetector(incarnation)
         # What a run that had this folder before has left, on a host where nobody has removed it.
-        self._witness.forget()
+        self._detector.forget()
         if failure := await self._started(incarnation, self._spawn(incarnation)):
             return failure
         answers = await self._on_all_ranks("prepare")
@@ -466,8 +466,8 @@ class ReplicaActor(Actor):
         self._procs = procs
         if not warm:
             await procs.started()
-        if self._witness is not None:
-            self._witness.watch(procs.watches)
+        if self._detector is not None:
+            self._detector.watch(procs.watches)
         self._holder = incarnation.number
         first_rank = None if incarnation.is_whole else incarnation.ranks.start
         self._events(incarnation).emit("procs_started", **_named(procs), standby=warm, first_rank=first_rank)
@@ -491,24 +491,24 @@ class ReplicaActor(Actor):
 
     async def _on_all_ranks(self, endpoint: str, *arguments: Any) -> list[Any] | ReplicaFailure:
         """Call an endpoint of every rank here and wait until all have answered, or one failed, is gone, or hangs."""
-        incarnation, witness = self._incarnation, self._witness
+        incarnation, detector = self._incarnation, self._detector
         assert incarnation is not None
-        assert witness is not None
+        assert detector is not None
         calls = {
             asyncio.ensure_future(
                 result(getattr(self._trainers.slice(gpus=place), endpoint).call_one(*arguments))
             ): rank
             for place, rank in enumerate(incarnation.ranks)
         }
-        reported = asyncio.ensure_future(witness.reported.wait())
-        watch = asyncio.ensure_future(witness.first_failure())
+        reported = asyncio.ensure_future(detector.reported.wait())
+        watch = asyncio.ensure_future(detector.first_failure())
         try:
             running = set(calls)
             while running:
                 done, _ = await asyncio.wait({*running, reported, watch}, return_when=asyncio.FIRST_COMPLETED)
                 running -= done
                 if reported in done or watch in done or any(call.exception() for call in done & set(calls)):
-                    cause = await witness.cause(calls, watch)
+                    cause = await detector.cause(calls, watch)
                     failure = self._detected(incarnation, await self._with_stacks(incarnation, cause))
                     break
             else:
@@ -525,8 +525,8 @@ class ReplicaActor(Actor):
         if incarnation is self._warned and failure.cause != "preempted":
             # Whatever ended it, it was told beforehand.
             failure = replace(failure, cause="preempted", error=f"{PREEMPTED}; {failure.error}", doubt=0)
-        if self._witness is not None:
-            silence_s, record = self._witness.silence_s(failure.rank), self._witness.record(failure.rank)
+        if self._detector is not None:
+            silence_s, record = self._detector.silence_s(failure.rank), self._detector.record(failure.rank)
             failure = replace(failure, detect_s=round(silence_s, 3), record=record)
         processes = self._procs.identities if self._procs is not None else []
         if not stacks_tell_of(failure, incarnation.config.orchestrator.procs_per_replica):
@@ -574,9 +574,9 @@ class ReplicaActor(Actor):
 
     async def _end_now(self) -> None:
         procs, self._procs, self._trainers = self._procs, None, None
-        if self._witness is not None:
+        if self._detector is not None:
             # What it would see now is done here.
-            self._witness.watch(())
+            self._detector.watch(())
         if procs is not None:
             # Should one of them survive, the next attempt is at it again.
             self._orphans += procs.identities
@@ -584,8 +584,8 @@ class ReplicaActor(Actor):
         await end_all(self._orphans)
         self._orphans = []
         if (ended := self._incarnation) is not None:
-            if self._witness is not None:
-                self._witness.forget()
+            if self._detector is not None:
+                self._detector.forget()
             for rank in ended.ranks:
                 stack_answer_path(ended.run_dir, ended.slot, ended.number, rank).unlink(missing_ok=True)
         await self._tell_end()

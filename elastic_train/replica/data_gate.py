@@ -26,7 +26,7 @@ _LOOK = timedelta(seconds=20)
 class DataGate:
     """The gate of one rank. All ranks of the replica pass it equally often."""
 
-    def __init__(self, store: dist.Store, ranks: int, beacon: Heartbeat) -> None:
+    def __init__(self, store: dist.Store, ranks: int, heartbeat: Heartbeat) -> None:
         """
         Args:
             store: of this incarnation alone.
@@ -34,7 +34,7 @@ class DataGate:
         """
         self._store = dist.PrefixStore("data_gate", store)
         self._ranks = ranks
-        self._beacon = beacon
+        self._heartbeat = heartbeat
 
     def batches(self, own: Iterable[T]) -> Iterator[T]:
         """Return the batches of this rank, each once every rank has its own."""
@@ -49,10 +49,10 @@ class DataGate:
             self._store.delete_key(f"{number - 1} arrived")
             self._store.delete_key(f"{number - 1} open")
             return
-        with self._beacon.during(Phase.DATA):
+        with self._heartbeat.during(Phase.DATA):
             while not self._is_open(number):
                 # The rank that waits for its data has a time limit; this one has none.
-                self._beacon.record_progress(Phase.DATA)
+                self._heartbeat.record_progress(Phase.DATA)
 
     def _is_open(self, number: int) -> bool:
         try:
@@ -62,9 +62,9 @@ class DataGate:
         return True
 
 
-def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, beacon: Heartbeat) -> Iterable[T]:
+def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat) -> Iterable[T]:
     """Return the batches of a rank, behind a gate if one of its replica's ranks may wait long for its own."""
     ranks, data = incarnation.config.orchestrator.procs_per_replica, incarnation.data
     if ranks == 1 or data is None or data.training.kind not in _REMOTE:
         return own
-    return DataGate(store, ranks, beacon).batches(own)
+    return DataGate(store, ranks, heartbeat).batches(own)

@@ -68,10 +68,10 @@ class ElasticAdapter:
     def alive(self) -> None:
         if threading.current_thread() is self._thread:
             trainer = self._trainer
-            trainer.beacon.record_progress(Phase.SYNC if trainer.has_state else Phase.BUILD)
+            trainer.heartbeat.record_progress(Phase.SYNC if trainer.has_state else Phase.BUILD)
 
     def waiting(self) -> None:
-        self._trainer.beacon.record_progress(Phase.QUORUM)
+        self._trainer.heartbeat.record_progress(Phase.QUORUM)
         self._trainer.check_drain()
 
     def progress(self) -> torch.Tensor:
@@ -113,7 +113,7 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
         _fill(fragments, trainer, trainer.restored)
     rounding = rounding_of(config.diloco, fixes.DEVICE)
     logger.info("all replicas must have the same device and versions; this one has %s", rounding)
-    trainee = ElasticAdapter(trainer)
+    hooks = ElasticAdapter(trainer)
 
     return ElasticEngine(
         EngineSettings(
@@ -140,21 +140,23 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
         fragments=fragments,
         control=trainer.control,
         group=group,
-        make_seat=partial(_make_seat, trainer, trainee, group, store),
-        trainee=trainee,
-        journal=trainer.journal,
+        make_quorum_request=partial(_make_quorum_request, trainer, hooks, group, store),
+        hooks=hooks,
+        sync_events=trainer.sync_events,
         memory=memory,
     )
 
 
-def _make_seat(trainer: ElasticTrainer, trainee: ElasticAdapter, group: Group, store: dist.TCPStore) -> QuorumRequest:
+def _make_quorum_request(
+    trainer: ElasticTrainer, hooks: ElasticAdapter, group: Group, store: dist.TCPStore
+) -> QuorumRequest:
     """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
     incarnation, config = trainer.incarnation, trainer.run_config
     seat = ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
     if seat.rank == 0:
         # A replica that was late at the start had a Manager before, which its other ranks must not find.
         store.delete_key(MANAGER_ADDR_KEY)
-    _await_lighthouse(trainer, trainee, seat)
+    _await_lighthouse(trainer, hooks, seat)
     directory = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
     heartbeat = RegistryHeartbeat(directory, seat, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
     if seat.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
@@ -171,20 +173,20 @@ def _make_seat(trainer: ElasticTrainer, trainee: ElasticAdapter, group: Group, s
     )
 
 
-def _await_lighthouse(trainer: ElasticTrainer, trainee: ElasticAdapter, seat: ManagerAddress) -> None:
+def _await_lighthouse(trainer: ElasticTrainer, hooks: ElasticAdapter, seat: ManagerAddress) -> None:
     """Returns when the Lighthouse has heard of this replica: it may be away for a while, and no Manager can be made
     without it."""
     diloco = trainer.run_config.diloco
     end, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
-    trainer.journal.waits("the Lighthouse", lambda: f"{seat.lighthouse} does not answer")
+    trainer.sync_events.waits("the Lighthouse", lambda: f"{seat.lighthouse} does not answer")
     while True:
         heard = trainer.rank == 0 and send_heartbeat(seat, diloco)
         if trainer.control.broadcast([int(heard)]).wait()[0]:
             outage.is_over()
-            trainer.journal.wait_ended()
+            trainer.sync_events.wait_ended()
             return
         outage.goes_on(seat.lighthouse)
-        trainee.alive()
+        hooks.alive()
         if trainer.control.any(time.monotonic() > end):
             raise TimeoutError("the Lighthouse did not answer within diloco.quorum_timeout_s")
 
@@ -230,10 +232,10 @@ class TorchftAdapter:
         return quorum
 
     def on_quorum(self, quorum: ManagerQuorum) -> None:
-        self._trainer.beacon.record_progress(Phase.SYNC)
+        self._trainer.heartbeat.record_progress(Phase.SYNC)
         if self._export_error is not None:
             raise self._export_error
-        self._trainer.journal.quorum(quorum.quorum_id, quorum.participants)
+        self._trainer.sync_events.quorum(quorum.quorum_id, quorum.participants)
 
     def give_state(self) -> dict[str, object]:
         """torchft asks for the state that a joiner gets; the main thread waits for the quorum meanwhile."""
@@ -245,7 +247,7 @@ class TorchftAdapter:
             # torchft would only log it, and the joiner would wait for a state that never comes.
             self._export_error = error
             raise
-        trainer.journal.served(trainer.outer_step, state["hash"])
+        trainer.sync_events.served(trainer.outer_step, state["hash"])
         return state
 
     def take_state(self, state: dict[str, object]) -> None:
@@ -258,7 +260,7 @@ class TorchftAdapter:
     def _receives(self) -> None:
         quorum = self._quorum
         assert quorum.donor is not None
-        self._trainer.journal.heal_started([quorum.donor], quorum.outer_step)
+        self._trainer.sync_events.heal_started([quorum.donor], quorum.outer_step)
 
     def _state_is_in_place(self) -> None:
         donor, transfer = self._quorum.donor, self.transport.received
@@ -266,38 +268,38 @@ class TorchftAdapter:
         assert transfer is not None
         assert self._received_hash is not None
         trainer = self._trainer
-        trainer.journal.heal_finished(
+        trainer.sync_events.heal_finished(
             donor, {donor: transfer.bytes}, trainer.outer_step, transfer.duration_s, self._received_hash
         )
-        trainer.journal.joined(trainer.outer_step, trainer.step)
+        trainer.sync_events.joined(trainer.outer_step, trainer.step)
 
 
 def make_torchft_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
     """The engine of ``diloco.engine = "torchft"``; a member of the Lighthouse's replicas from here on."""
     incarnation, config = trainer.incarnation, trainer.run_config
-    trainee = TorchftAdapter(trainer)
-    trainee.manager = make_stock_manager(
+    hooks = TorchftAdapter(trainer)
+    hooks.manager = make_stock_manager(
         ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks),
         config=config.diloco,
         min_replicas=config.lighthouse.min_replicas,
         store=store,
         group=group,
         healing=HealingHooks(
-            transport=trainee.transport,
+            transport=hooks.transport,
             transfer_timeout_s=config.peer_ckpt.timeout_s,
-            export_state=trainee.give_state,
-            load_state=trainee.take_state,
+            export_state=hooks.give_state,
+            load_state=hooks.take_state,
             first_step=0 if incarnation.joining else COLD_START_STEP,
         ),
         hook=trainer.at_point,
-        on_quorum=trainee.on_quorum,
+        on_quorum=hooks.on_quorum,
     )
     return TorchftEngine(
-        trainee.manager,
+        hooks.manager,
         split(trainer.model_parts, config.diloco.fragments),
         trainer.optimizers,
         config.diloco,
         trainer.schedule,
         pin_memory=fixes.DEVICE.pins_memory,
-        hooks=trainee.hooks,
+        hooks=hooks.hooks,
     )

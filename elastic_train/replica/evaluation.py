@@ -68,18 +68,18 @@ class Evaluation:
         began = time.monotonic()
         self._give_up_at = began + _OF_ITS_BUDGET * config.recovery.evaluate_hang_timeout_s
         try:
-            with trainer.beacon.during(Phase.EVALUATE):
+            with trainer.heartbeat.during(Phase.EVALUATE):
                 loss, tokens = self._evaluate()
         except GivenUp as reason:
-            trainer.journal.note(f"outer step {sync.outer_step} was not evaluated: {reason}")
+            trainer.sync_events.note(f"outer step {sync.outer_step} was not evaluated: {reason}")
         else:
-            trainer.journal.validated(sync.outer_step, trainer.step, loss, tokens, time.monotonic() - began)
+            trainer.sync_events.validated(sync.outer_step, trainer.step, loss, tokens, time.monotonic() - began)
         if len(sync.participants) > 1 and trainer.step_s:
             missed = round((time.monotonic() - began) / trainer.step_s)
             trainer.engine.leave_out(trainer.control.broadcast([missed]).wait()[0])
 
     def _obstacle(self) -> str:
-        if self._trainer.notice.given:
+        if self._trainer.drain_request.given:
             return "the replica is to leave"
         if time.monotonic() > self._give_up_at:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"

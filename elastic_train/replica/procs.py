@@ -51,7 +51,7 @@ class Procs:
         self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
         self.actor: Any = self.mesh.spawn("process", ProcessActor)
         """Answers for each process, also while its trainer is busy."""
-        self.notices: Any = self.mesh.spawn("notices", DrainActor)
+        self.drain_actors: Any = self.mesh.spawn("notices", DrainActor)
         """Tells each process to leave, and hears what it is told from outside."""
         self.identities: list[ProcessId] = []
         """By rank; empty until they have started."""

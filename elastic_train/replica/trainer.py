@@ -84,9 +84,9 @@ class ElasticTrainer(Trainer):
         *,
         events: EventWriter,
         metrics: LineFile,
-        beacon: Heartbeat,
+        heartbeat: Heartbeat,
         faults: FaultPlan,
-        notice: DrainRequest,
+        drain_request: DrainRequest,
     ) -> None:
         config = incarnation.config
         require_accelerator(config, fixes.DEVICE, os.environ)
@@ -112,9 +112,9 @@ class ElasticTrainer(Trainer):
         )
         self.incarnation = incarnation
         self.run_config = config
-        self.beacon = beacon
+        self.heartbeat = heartbeat
         self.faults = faults
-        self.notice = notice
+        self.drain_request = drain_request
         self.schedule = OuterSchedule(
             steps=config.training.steps,
             sync_every=config.diloco.sync_every,
@@ -123,7 +123,7 @@ class ElasticTrainer(Trainer):
         )
         self.control = ReplicaGroup(config.comm.init_timeout_seconds)
         self.rank = self.control.rank
-        self.journal = SyncEvents(events, self.control)
+        self.sync_events = SyncEvents(events, self.control)
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
             self.metrics_processor.sink = lambda record: self._logged(record, metrics)
@@ -165,7 +165,7 @@ class ElasticTrainer(Trainer):
         if (incarnation.slot, incarnation.number) == (0, 0):
             hint = outer_lr_hint(config.diloco.outer_lr, config.orchestrator.replicas)
             if hint is not None:
-                self.journal.note(hint)
+                self.sync_events.note(hint)
         self._evaluation = Evaluation(self) if config.validation.enable else None
         self._writer = self._make_writer()
         self.restored: OuterContent | None = None
@@ -188,7 +188,7 @@ class ElasticTrainer(Trainer):
             self._make_engine()
             self.restored = None
             self.engine.open_membership()
-        beacon.record_progress(Phase.IDLE)
+        heartbeat.record_progress(Phase.IDLE)
 
     @property
     def outer_step(self) -> int:
@@ -215,7 +215,7 @@ class ElasticTrainer(Trainer):
             SyncFailed: too many syncs failed in a row.
             ReplicaBroken: another rank of this replica is gone.
         """
-        self.beacon.record_progress(Phase.BUILD)
+        self.heartbeat.record_progress(Phase.BUILD)
         if self.incarnation.joining:
             if self.control.any(needs_warm_up(self)):
                 self._warm_up()
@@ -224,9 +224,9 @@ class ElasticTrainer(Trainer):
             self._join()
         else:
             self.engine.enter()
-        self.beacon.record_progress(Phase.BUILD)
+        self.heartbeat.record_progress(Phase.BUILD)
         with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
-            own = behind_gate(self.dataloader, self.incarnation, self._store, self.beacon)
+            own = behind_gate(self.dataloader, self.incarnation, self._store, self.heartbeat)
             batches = self.batch_generator(own)
             stays = True
             while stays and self.outer_step < self.schedule.outer_steps:
@@ -238,13 +238,13 @@ class ElasticTrainer(Trainer):
                     self.engine.rewind()
         if self.outer_step < self.schedule.outer_steps:
             self.engine.leave()
-            self.journal.left(self.step, self.outer_step)
-            self.beacon.record_progress(Phase.IDLE)
+            self.sync_events.left(self.step, self.outer_step)
+            self.heartbeat.record_progress(Phase.IDLE)
             return TrainResult.LEFT
         # Stock DiLoCo throws tokens away when a sync fails.
         exact = self.run_config.diloco.engine == "elastic"
-        self.journal.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
-        self.beacon.record_progress(Phase.IDLE)
+        self.sync_events.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
+        self.heartbeat.record_progress(Phase.IDLE)
         return TrainResult.FINISHED
 
     def save(self, *, whole: bool, wait: bool) -> None:
@@ -259,7 +259,7 @@ class ElasticTrainer(Trainer):
         """
         settings = self.run_config.checkpoint
         model_only = not whole
-        with self.beacon.during(Phase.SAVE):
+        with self.heartbeat.during(Phase.SAVE):
             facts = CheckpointInfo(
                 step=self.step,
                 outer_step=self.outer_step,
@@ -272,7 +272,7 @@ class ElasticTrainer(Trainer):
             state = self._copied(TORCH_DTYPE_MAP[settings.export_dtype] if model_only else None)
             if state is None:
                 failure = f"no snapshot of step {self.step}: a rank could not copy its state, and its log says why"
-                self.journal.note(failure)
+                self.sync_events.note(failure)
                 if wait:
                     raise NotWritten(failure)
                 return
@@ -299,7 +299,7 @@ class ElasticTrainer(Trainer):
 
     def _warm_up(self) -> None:
         began = time.monotonic()
-        with self.beacon.during(Phase.FIRST_STEP):
+        with self.heartbeat.during(Phase.FIRST_STEP):
             throw_away_step(self)
         logger.info("the throw-away step took %.2f s", time.monotonic() - began)
 
@@ -308,7 +308,7 @@ class ElasticTrainer(Trainer):
         try:
             sync = self.engine.join()
         except NoPeerState as error:
-            self.journal.heal_failed("heal_failed", str(error))
+            self.sync_events.heal_failed("heal_failed", str(error))
             raise
         self.settle(sync)
         self.has_state = True
@@ -323,7 +323,7 @@ class ElasticTrainer(Trainer):
         while not self.engine.due:
             # Said before the step and heard after it, it costs nothing.
             word = self.control.broadcast(
-                [int(self.notice.leaves_no_time_for(self.engine.steps_to_sync * self.step_s))]
+                [int(self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s))]
             )
             self.inner_step(batches)
             steps += 1
@@ -334,7 +334,7 @@ class ElasticTrainer(Trainer):
         sync = self.engine.sync()
         self.settle(sync)
         # What it carries over is not lost: one more sync takes it in.
-        return sync.carried > 0 or not self.control.broadcast([int(self.notice.given)]).wait()[0]
+        return sync.carried > 0 or not self.control.broadcast([int(self.drain_request.given)]).wait()[0]
 
     def check_drain(self) -> None:
         """Called while a quorum is waited for; every rank calls.
@@ -342,7 +342,7 @@ class ElasticTrainer(Trainer):
         Raises:
             DrainNow: there is no time to wait for it.
         """
-        if self.control.broadcast([int(self.notice.leaves_no_time_for(0.0))]).wait()[0]:
+        if self.control.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
             raise DrainNow
 
     # -- one inner step ------------------------------------------------------------------------------------------
@@ -352,7 +352,7 @@ class ElasticTrainer(Trainer):
         began = time.monotonic()
         self.step = self.engine.next_step
         self._put_lr_at(self.step - 1)
-        self.beacon.record_progress(Phase.STEP if self._first_step_done else Phase.FIRST_STEP, self.step)
+        self.heartbeat.record_progress(Phase.STEP if self._first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.passing("step", self.step)
         self.gc_handler.run(self.step)
         seen = self.ntokens_seen
@@ -373,13 +373,13 @@ class ElasticTrainer(Trainer):
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))
-            self.journal.first_step(self.step)
+            self.sync_events.first_step(self.step)
         # What a rank's loss lacks to the mean over the replica is what its other data ranks add.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(
             Trained(tokens=tokens, seconds=time.monotonic() - began, loss=loss, grad_norm=self._grad_norm)
         )
-        self.beacon.record_progress(Phase.STEP)
+        self.heartbeat.record_progress(Phase.STEP)
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         """torchtitan's, with its loss kept where it is: reading it would wait for an accelerator."""
@@ -418,7 +418,7 @@ class ElasticTrainer(Trainer):
     def at_point(self, point: str) -> None:
         """The outer sync has come to a named point; a fault that waits there acts."""
         if point == "quorum":
-            self.beacon.record_progress(Phase.QUORUM)
+            self.heartbeat.record_progress(Phase.QUORUM)
         self.faults.passing(point, self.step)
 
     def progress(self) -> torch.Tensor:
@@ -435,12 +435,12 @@ class ElasticTrainer(Trainer):
                 assert sync.progress is not None
                 self.dataloader.commit(self.dataloader.committed.plus(sync.progress))
                 self.dataloader.retire(sync.retired)
-                self.journal.committed(sync, step=self.step, anchor_hash=self.engine.anchor_hash(self._gathered))
+                self.sync_events.committed(sync, step=self.step, anchor_hash=self.engine.anchor_hash(self._gathered))
             case SyncKind.FAILED:
-                self.journal.failed(sync)
+                self.sync_events.failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
         self.engine.settled()
-        self.beacon.record_progress(Phase.STEP, self.step)
+        self.heartbeat.record_progress(Phase.STEP, self.step)
         if sync.committed:
             self._save_if_due(sync)
             if self._evaluation is not None:
@@ -453,7 +453,7 @@ class ElasticTrainer(Trainer):
         if not due or self.step >= self.schedule.steps or min(sync.participants) != self.incarnation.slot:
             return
         if self._writer.is_busy():
-            self.journal.note(f"no snapshot of step {self.step}: the one before is still being written")
+            self.sync_events.note(f"no snapshot of step {self.step}: the one before is still being written")
             return
         self.save(whole=True, wait=False)
 
@@ -483,7 +483,7 @@ class ElasticTrainer(Trainer):
         settings, incarnation = self.run_config.checkpoint, self.incarnation
 
         def saved(snapshot: Checkpoint, duration_s: float) -> None:
-            self.journal.saved(snapshot.facts.outer_step, str(snapshot.path), duration_s)
+            self.sync_events.saved(snapshot.facts.outer_step, str(snapshot.path), duration_s)
 
         return CheckpointWriter(
             incarnation.run_dir / settings.folder,
@@ -493,7 +493,7 @@ class ElasticTrainer(Trainer):
             device=self.device,
             control=self.control,
             on_saved=saved,
-            on_failed=self.journal.note,
+            on_failed=self.sync_events.note,
             enclosed=(incarnation.run_dir / DATA_FILE,),
         )
 

@@ -149,7 +149,7 @@ class TrainerActor(Actor):
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
-        beacon = Heartbeat(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+        heartbeat = Heartbeat(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
         plan = fault_injection.FaultPlan(
             (spec for spec in map(FaultSpec.parse, incarnation.config.faults.at) if str(spec) not in incarnation.fired),
             replica=incarnation.slot,
@@ -158,7 +158,7 @@ class TrainerActor(Actor):
             supervisor_pid=incarnation.supervisor_pid,
         )
         fault_injection.install(plan)
-        read_monitor.install(RankMonitor(beacon, events, SystemClock(), incarnation.skipped))
+        read_monitor.install(RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped))
 
         from elastic_train.replica.trainer import ElasticTrainer
 
@@ -167,9 +167,9 @@ class TrainerActor(Actor):
             incarnation,
             events=events,
             metrics=LineFile(paths.metrics),
-            beacon=beacon,
+            heartbeat=heartbeat,
             faults=plan,
-            notice=drain_request.current_request(),
+            drain_request=drain_request.current_request(),
         )
 
     @contextmanager

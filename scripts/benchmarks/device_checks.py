@@ -134,17 +134,17 @@ def check_publication(device: torch.device) -> dict[str, Any]:
         rank = _Rank(device)
         fragments = flatten([rank.model], device=outer_device, pin_memory=device.type == "cuda")
         with _served() as server:
-            publication = SnapshotPublisher(server, fragments, cast(TrainerHooks, rank))
+            publisher = SnapshotPublisher(server, fragments, cast(TrainerHooks, rank))
             for turn in range(1, 4):
                 rank.keep_busy()
                 rank.compute(turn)
                 fragments[0].committed.momentum.fill_(float(turn))
-                publication.publish({"outer_step": turn, "rank_hash": turn, "state_hash": turn, "history": {}})
+                publisher.publish({"outer_step": turn, "rank_hash": turn, "state_hash": turn, "history": {}})
                 # The backward pass of the next inner step; only the optimizer must wait.
                 rank.keep_busy()
-                publication.finish()
+                publisher.finish()
                 rank.compute(-turn)
-                publication.settle()
+                publisher.settle()
                 # The one before is still there, in memory of its own.
                 for shown in server.shown[-2:]:
                     _check_moments(shown)
@@ -170,11 +170,11 @@ def check_transfer(device: torch.device, size: int) -> dict[str, Any]:
     given.read_parameters(given.committed.anchor)
     rank_hash = given.committed.hash()
     with _served() as server:
-        publication = SnapshotPublisher(server, [given], cast(TrainerHooks, donor))
+        publisher = SnapshotPublisher(server, [given], cast(TrainerHooks, donor))
         header = {"outer_step": 1, "rank_hash": rank_hash, "state_hash": rank_hash, "history": {}}
         began = time.perf_counter()
-        publication.publish(header)
-        publication.settle()
+        publisher.publish(header)
+        publisher.settle()
         shown_s = time.perf_counter() - began
         began = time.perf_counter()
         fetched = PeerClient(_TOKEN).fetch(

@@ -176,9 +176,9 @@ class _Stage:
             incarnation,
             events=EventWriter(paths.events, SystemClock(), replica=slot),
             metrics=LineFile(paths.metrics),
-            beacon=Heartbeat(heartbeat_path(folder, slot, 0, 0)),
+            heartbeat=Heartbeat(heartbeat_path(folder, slot, 0, 0)),
             faults=FaultPlan((), replica=slot, rank=0, announce=lambda spec: None, supervisor_pid=0),
-            notice=DrainRequest(),
+            drain_request=DrainRequest(),
         )
         ours = self._trainer.engine
         self._trainer.incarnation = replace(incarnation, lighthouse=lighthouses[1])

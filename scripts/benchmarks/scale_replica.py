@@ -29,7 +29,7 @@ from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.sync_events import SyncEvents
-from scripts.faults.sync.rank import make_seat
+from scripts.faults.sync.rank import make_quorum_request
 from scripts.faults.sync.spec import HOST, Place, WorldSpec
 
 LOG = "events.jsonl"
@@ -100,9 +100,9 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         log.append({"event": event, "replica": place.slot, "incarnation": place.incarnation, **took, **fields})
         took.clear()
 
-    trainee = timed("start_s", partial(ScaleHooks, scale.numel))
-    timed("throw_away_step_s", trainee.optimizer.step)
-    engine = timed("start_s", partial(_engine, scale, place, trainee, memory_path))
+    hooks = timed("start_s", partial(ScaleHooks, scale.numel))
+    timed("throw_away_step_s", hooks.optimizer.step)
+    engine = timed("start_s", partial(_engine, scale, place, hooks, memory_path))
     tell("built")
     if place.joining:
         engine.join()
@@ -123,7 +123,7 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         tell("interval", outer_step=sync.outer_step, members=len(sync.participants), wait_s=sync.wait_s)
 
 
-def _engine(scale: Scale, place: Place, trainee: ScaleHooks, memory_path: str) -> ElasticEngine:
+def _engine(scale: Scale, place: Place, hooks: ScaleHooks, memory_path: str) -> ElasticEngine:
     store = open_store(HOST, timedelta(seconds=_BOUND_S))
     dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
     control, group = ReplicaGroup(_BOUND_S), Group(connect_s=_BOUND_S, timeout_s=_BOUND_S)
@@ -143,12 +143,12 @@ def _engine(scale: Scale, place: Place, trainee: ScaleHooks, memory_path: str) -
         config=scale.spec.diloco,
         schedule=scale.spec.schedule,
         fragments=flatten(
-            [trainee.model], device=torch.device("cpu"), pin_memory=False, allocate=memory.allocate, blank=place.joining
+            [hooks.model], device=torch.device("cpu"), pin_memory=False, allocate=memory.allocate, blank=place.joining
         ),
         control=control,
         group=group,
-        make_seat=partial(make_seat, scale.spec, place, store, group),
-        trainee=trainee,
-        journal=SyncEvents(events, control),
+        make_quorum_request=partial(make_quorum_request, scale.spec, place, store, group),
+        hooks=hooks,
+        sync_events=SyncEvents(events, control),
         memory=memory,
     )

@@ -244,7 +244,7 @@ class _Replica:
         self._mine = Contribution(
             fragment=0, row=_row(rank, tokens[rank]), trained=0, progress=torch.zeros(1, 4, dtype=torch.int64)
         )
-        self._pilots = {
+        self._runners = {
             method: AttemptRunner(
                 quorum=_Standing(formed),
                 count=QuorumNumbering(),
@@ -291,14 +291,14 @@ class _Replica:
     def _sync(self, method: str) -> TimedSync:
         self._wire.take_bytes()
         began = time.perf_counter()
-        flown = self._fly(method)
+        attempted = self._fly(method)
         self._fragment.swap()
         self._fragment.write_parameters()
         self._feedback.commit()
         return TimedSync(
             seconds=time.perf_counter() - began,
             bytes=self._wire.take_bytes(),
-            candidate=flown.candidate,
+            candidate=attempted.candidate,
             rss=psutil.Process().memory_info().rss,
             peak_rss=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
         )
@@ -338,10 +338,10 @@ class _Replica:
                 return time.perf_counter() - began
 
     def _fly(self, method: str) -> AttemptResult:
-        flown = self._pilots[method].run(self._mine, None if method == "none" else self._feedback)
-        if flown.error is not None:
-            raise flown.error
-        return flown
+        attempted = self._runners[method].run(self._mine, None if method == "none" else self._feedback)
+        if attempted.error is not None:
+            raise attempted.error
+        return attempted
 
 
 def _row(rank: int, tokens: int) -> MemberReport:

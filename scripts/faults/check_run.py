@@ -66,28 +66,28 @@ class Verdict:
 
 def judge(plan: FaultPlan, events: Sequence[Record]) -> Verdict:
     """Follow every fault of the plan through the log of the run, and check the log itself."""
-    fold = RunState.of(events)
+    run_state = RunState.of(events)
     planned = {str(fault): fault for fault in plan.faults}
     # A fault that one failure is put down to cannot explain another.
-    recoveries = {recovery.fault: recovery for recovery in reversed(fold.recoveries)}
+    recoveries = {recovery.fault: recovery for recovery in reversed(run_state.recoveries)}
     struck = {
         text: (fault, recoveries[text])
         for text, fault in planned.items()
         if text in recoveries and fault.kind in CAUSE_OF_KIND
     }
-    borne = _borne(planned, fold, events)
-    unfinished = _unfinished(plan, struck, borne, fold)
+    borne = _borne(planned, run_state, events)
+    unfinished = _unfinished(plan, struck, borne, run_state)
     return Verdict(
         strikes=(*(_strike(fault, recovery) for fault, recovery in struck.values()), *borne.values()),
         unfinished=unfinished,
-        saved="" if fold.checkpoint is None else fold.checkpoint.path,
+        saved="" if run_state.checkpoint is None else run_state.checkpoint.path,
         reasons=(
-            *_of_the_end(plan, fold),
-            *_of_the_faults(planned, {*struck, *borne}, fold),
+            *_of_the_end(plan, run_state),
+            *_of_the_faults(planned, {*struck, *borne}, run_state),
             *_of_the_recoveries(struck, unfinished),
             *_of_the_borne(borne, unfinished),
-            *_of_other_failures(struck, fold),
-            *_of_other_fences(fold, events),
+            *_of_other_failures(struck, run_state),
+            *_of_other_fences(run_state, events),
             *(f"{name}: {found}" for name, all_found in violations(events).items() for found in all_found),
         ),
     )
@@ -110,16 +110,16 @@ def _strike(fault: FaultSpec, recovery: Recovery) -> Strike:
     )
 
 
-def _borne(planned: Mapping[str, FaultSpec], fold: RunState, events: Sequence[Record]) -> dict[str, Strike]:
+def _borne(planned: Mapping[str, FaultSpec], run_state: RunState, events: Sequence[Record]) -> dict[str, Strike]:
     """The faults after which their replica was kept out of an average, before it was struck again."""
     borne: dict[str, Strike] = {}
-    for happened in fold.faults:
+    for happened in run_state.faults:
         fault = planned.get(happened.spec)
         if fault is None or fault.kind not in BORNE_AS or happened.spec in borne:
             continue
         began = happened.t
         until = min(
-            (other.t for other in fold.faults if other.replica == fault.replica and other.t > began), default=inf
+            (other.t for other in run_state.faults if other.replica == fault.replica and other.t > began), default=inf
         )
         own = [event for event in events if event.get("replica") == fault.replica and event["t"] >= began]
         fence = next((event for event in own if event["event"] == "fenced" and event["t"] < until), None)
@@ -138,30 +138,32 @@ def _borne(planned: Mapping[str, FaultSpec], fold: RunState, events: Sequence[Re
     return borne
 
 
-def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], fold: RunState) -> tuple[str, ...]:
+def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], run_state: RunState) -> tuple[str, ...]:
     """Only the last fault can have come too late; who was struck earlier had the time of the next ones as well."""
     last = str(plan.faults[-1]) if plan.faults else ""
-    if fold.status == "succeeded" and last in borne and borne[last].recovered_s is None:
+    if run_state.status == "succeeded" and last in borne and borne[last].recovered_s is None:
         return (last,)
-    if fold.status != "succeeded" or last not in struck:
+    if run_state.status != "succeeded" or last not in struck:
         return ()
     fault, recovery = struck[last]
-    on_its_way = recovery.t_first_step is None and recovery.t_failed_again is None and fault.replica not in fold.retired
+    on_its_way = (
+        recovery.t_first_step is None and recovery.t_failed_again is None and fault.replica not in run_state.retired
+    )
     return (last,) if on_its_way else ()
 
 
-def _of_the_end(plan: FaultPlan, fold: RunState) -> Iterator[str]:
-    if fold.status != "succeeded":
-        because = f" ({fold.cause})" if fold.cause else ""
-        yield f"the run is not succeeded but {fold.status}{because}, at step {fold.inner_step} of {plan.steps}"
-    elif fold.inner_step != plan.steps:
-        yield f"the run says that it succeeded at step {fold.inner_step} of {plan.steps}"
-    elif fold.checkpoint is None or fold.checkpoint.outer_step != fold.outer_step:
-        yield f"there is no checkpoint of the last outer step {fold.outer_step}"
+def _of_the_end(plan: FaultPlan, run_state: RunState) -> Iterator[str]:
+    if run_state.status != "succeeded":
+        because = f" ({run_state.cause})" if run_state.cause else ""
+        yield f"the run is not succeeded but {run_state.status}{because}, at step {run_state.inner_step} of {plan.steps}"
+    elif run_state.inner_step != plan.steps:
+        yield f"the run says that it succeeded at step {run_state.inner_step} of {plan.steps}"
+    elif run_state.checkpoint is None or run_state.checkpoint.outer_step != run_state.outer_step:
+        yield f"there is no checkpoint of the last outer step {run_state.outer_step}"
 
 
-def _of_the_faults(planned: Mapping[str, FaultSpec], found: Set[str], fold: RunState) -> Iterator[str]:
-    happened = [fault.spec for fault in fold.faults]
+def _of_the_faults(planned: Mapping[str, FaultSpec], found: Set[str], run_state: RunState) -> Iterator[str]:
+    happened = [fault.spec for fault in run_state.faults]
     for text, fault in planned.items():
         if text not in happened:
             yield f"{text} did not happen"
@@ -191,19 +193,21 @@ def _of_the_borne(borne: Mapping[str, Strike], unfinished: Sequence[str]) -> Ite
             yield f"replica {strike.replica} did not come back from {text}"
 
 
-def _of_other_failures(struck: Struck, fold: RunState) -> Iterator[str]:
-    for recovery in fold.recoveries:
+def _of_other_failures(struck: Struck, run_state: RunState) -> Iterator[str]:
+    for recovery in run_state.recoveries:
         if recovery.fault not in struck or struck[recovery.fault][1] != recovery:
             yield f"replica {recovery.replica} failed without a fault: {recovery.cause} ({recovery.detail})"
-    for replica, cause in sorted(fold.retired.items()):
+    for replica, cause in sorted(run_state.retired.items()):
         yield f"replica {replica} was given up: {cause}"
 
 
-def _of_other_fences(fold: RunState, events: Sequence[Record]) -> Iterator[str]:
+def _of_other_fences(run_state: RunState, events: Sequence[Record]) -> Iterator[str]:
     """A sync that is tried again may keep a replica out again, so one fault explains more than one."""
     for event in events:
         if event["event"] != "fenced":
             continue
-        before = [fault.kind for fault in fold.faults if fault.replica == event["replica"] and fault.t <= event["t"]]
+        before = [
+            fault.kind for fault in run_state.faults if fault.replica == event["replica"] and fault.t <= event["t"]
+        ]
         if not before or before[-1] not in BORNE_AS:
             yield f"replica {event['replica']} was kept out of the average without a fault: {event['cause']}"

@@ -60,11 +60,17 @@ def draw_faults(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: b
         )
 
 
-def inject_fault(gust: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:
+def inject_fault(fault_event: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:
     """Let a fault strike the run; None if it did, else why it did not."""
-    if gust.kind == OUTSIDE:
-        return _kill(gust, events)
-    request = {"op": "inject", "replica": gust.replica, "rank": gust.rank, "kind": gust.kind, "point": "step"}
+    if fault_event.kind == OUTSIDE:
+        return _kill(fault_event, events)
+    request = {
+        "op": "inject",
+        "replica": fault_event.replica,
+        "rank": fault_event.rank,
+        "kind": fault_event.kind,
+        "point": "step",
+    }
     try:
         reply: Mapping[str, Any] = send_request(run_dir, request)
     except EnvironmentProblem as error:
@@ -72,11 +78,11 @@ def inject_fault(gust: FaultEvent, run_dir: Path, events: Sequence[Record]) -> s
     return None if reply["ok"] else str(reply["text"])
 
 
-def _kill(gust: FaultEvent, events: Sequence[Record]) -> str | None:
-    process = process_of_rank(events, gust.replica, gust.rank)
+def _kill(fault_event: FaultEvent, events: Sequence[Record]) -> str | None:
+    process = process_of_rank(events, fault_event.replica, fault_event.rank)
     if process is None:
-        return f"replica {gust.replica} has no processes yet"
+        return f"replica {fault_event.replica} has no processes yet"
     with contextlib.suppress(ProcessLookupError):
         os.kill(process[0], signal.SIGKILL)
         return None
-    return f"replica {gust.replica} is between two lives"
+    return f"replica {fault_event.replica} is between two lives"

@@ -23,7 +23,7 @@ def context_in(folder: Path, **given: Any) -> RunContext:
         "log": EventLog(folder / "events.jsonl", clock),
         "metrics": LineFile(folder / "metrics.jsonl"),
         "scheduler": LocalScheduler(),
-        "generation": RunAttempt(barrier=StartBarrier(2)),
+        "run_attempt": RunAttempt(barrier=StartBarrier(2)),
         "on_metrics": [],
     }
     return RunContext(clock=clock, **(usual | given))

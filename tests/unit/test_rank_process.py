@@ -5,13 +5,13 @@ import sys
 
 PROGRAM = """
 import os, runpy, signal
-from elastic_train.replica import notice, rank_process
+from elastic_train.replica import drain_request, rank_process
 
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-notice.here().accept_sigterm(True)
+drain_request.here().accept_sigterm(True)
 runpy.run_module = lambda *arguments, **options: os.kill(os.getpid(), signal.SIGTERM)
 rank_process.main()
-print(notice.here().warned)
+print(drain_request.here().warned)
 """
 
 

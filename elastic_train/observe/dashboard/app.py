@@ -188,7 +188,7 @@ class Dashboard:
         return web.FileResponse(_STATIC / "index.html")
 
     async def _health(self, _: web.Request) -> web.StreamResponse:
-        return web.json_response({"ok": True, "run": self._board.history.fold.status})
+        return web.json_response({"ok": True, "run": self._board.history.run_state.status})
 
     async def _metrics(self, request: web.Request) -> web.StreamResponse:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
@@ -227,7 +227,7 @@ class Dashboard:
         """Whether the caller may act, and what a fault can be."""
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
-        ranks = range(self._board.history.fold.procs_per_replica)
+        ranks = range(self._board.history.run_state.procs_per_replica)
         return web.json_response({"rank": list(ranks), "kind": KINDS, "point": POINTS})
 
     async def _control(self, request: web.Request) -> web.StreamResponse:

@@ -55,11 +55,13 @@ class NextQuorum:
 
 def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None) -> NextQuorum:
     """`config` is that of the run: without it the end of an interval is not known. `now` is None if the run is over."""
-    fold = history.fold
+    run_state = history.run_state
     at_step = _next_sync(history, config)
-    standings = tuple(_standing(history, view, at_step, config, now) for view in fold.replicas.values())
-    if fold.ended_t is not None:
-        text = f"No quorum follows: the run has {'been ' if fold.status == 'interrupted' else ''}{fold.status}."
+    standings = tuple(_standing(history, view, at_step, config, now) for view in run_state.replicas.values())
+    if run_state.ended_t is not None:
+        text = (
+            f"No quorum follows: the run has {'been ' if run_state.status == 'interrupted' else ''}{run_state.status}."
+        )
         return NextQuorum(ready=False, text=text, at_step=None, replicas=standings)
     there, trains, joins, missed, away = (
         [each for each in standings if each.part == part] for part in ("there", "trains", "joins", "missed", "away")
@@ -69,13 +71,13 @@ def next_quorum(history: RunHistory, config: RunConfig | None, now: float | None
     ready = coming >= least and not trains and not missed
     waiting = f" {_capital(_named(there, 'waits', 'wait'))}." if there else ""
     if not coming:
-        text = "Not ready: no replica trains." if fold.outer_step else "Training has not begun."
+        text = "Not ready: no replica trains." if run_state.outer_step else "Training has not begun."
     elif coming < least:
         text = f"Not ready: {_are(coming)} there, and lighthouse.min_replicas asks for {least}."
     elif ready:
         text = f"Ready: {_named(there or joins, 'is', 'are')} there."
     elif trains:
-        last = min(fold.replicas[each.replica].step for each in trains)
+        last = min(run_state.replicas[each.replica].step for each in trains)
         where = "" if at_step is None else f" it comes at step {at_step}, and"
         text = f"Not yet:{where} {_named(trains, 'trains', 'train')} towards it, the last at step {last}.{waiting}"
     else:
@@ -96,13 +98,13 @@ def _next_sync(history: RunHistory, config: RunConfig | None) -> int | None:
 def _standing(
     history: RunHistory, view: ReplicaView, at_step: int | None, config: RunConfig | None, now: float | None
 ) -> Standing:
-    slot, quorum = view.slot, history.fold.quorum
+    slot, quorum = view.slot, history.run_state.quorum
     if view.state.is_end:
         text = "trained to the end" if view.state is ReplicaState.SUCCEEDED else "takes no part any more"
         return Standing(replica=slot, part="ended", text=text)
     if view.state in _AWAY:
-        stretches = history.fold.stretches(slot)
-        since = stretches[-1].start if stretches else history.fold.started_t or 0.0
+        stretches = history.run_state.stretches(slot)
+        since = stretches[-1].start if stretches else history.run_state.started_t or 0.0
         silent_s = 0.0 if config is None else config.known_death_ms / 1000
         is_missed = now is not None and now - since < silent_s and quorum is not None and slot in quorum.participants
         text = f"waits for {view.waits[0].what}" if view.waits else _AWAY[view.state]

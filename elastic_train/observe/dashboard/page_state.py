@@ -62,11 +62,11 @@ class PageState:
     @property
     def now(self) -> float | None:
         """Unix seconds up to which the run lasts; None if it has ended, or its controller is gone."""
-        return lasts_until(self.history.fold, self._controller, self._clock)
+        return lasts_until(self.history.run_state, self._controller, self._clock)
 
     def status(self) -> Message:
         """How the run stands, in the words of `status --json`, and what the next quorum waits for."""
-        return as_dict(self.history.fold, self._controller, self.now) | {"next_quorum": self._next_quorum()}
+        return as_dict(self.history.run_state, self._controller, self.now) | {"next_quorum": self._next_quorum()}
 
     def news(self) -> Message:
         """What has changed since the last call."""
@@ -78,17 +78,17 @@ class PageState:
             self._logged[slot] = len(steps)
         self._take_commits(start)
         message = self._present()
-        fold = self.history.fold
-        events = (tuple(fold.recoveries), len(fold.faults), fold.validation)
+        run_state = self.history.run_state
+        events = (tuple(run_state.recoveries), len(run_state.faults), run_state.validation)
         if events != self._past:
             self._past = events
-            message |= past(fold, SHOWN)
+            message |= past(run_state, SHOWN)
         told, self._told = self._told, len(self.history.happenings)
         if told < self._told:
             message["happenings"] = self._happenings(max(told, self._told - SHOWN))
         # What began with the last event shows as well: the page draws the last piece up to the present.
-        until = start + fold.wall_s() + _LAST_PIECE_S
-        lanes = self._lanes.news({slot: fold.stretches(slot, until) for slot in fold.replicas}, start)
+        until = start + run_state.wall_s() + _LAST_PIECE_S
+        lanes = self._lanes.news({slot: run_state.stretches(slot, until) for slot in run_state.replicas}, start)
         message["lanes"] = _lanes(lanes)
         if any(lane.comes_or_goes for lane in lanes.values()):
             self._active = [(t - start, count) for t, count in active(self.history)]
@@ -101,7 +101,7 @@ class PageState:
 
     def whole(self) -> Message:
         """Everything up to the last `news`."""
-        message = self._present() | past(self.history.fold, SHOWN)
+        message = self._present() | past(self.history.run_state, SHOWN)
         message["happenings"] = self._happenings(max(0, self._told - SHOWN))
         message["lanes"] = _lanes(self._lanes.whole())
         message["active"] = self._replicas_active()
@@ -119,9 +119,11 @@ class PageState:
             syncs.add(commit.t - start, _columns(commit))
         lanes = {
             slot: [
-                each for each in history.fold.stretches(slot) if start + since < each.end and each.start < start + until
+                each
+                for each in history.run_state.stretches(slot)
+                if start + since < each.end and each.start < start + until
             ]
-            for slot in history.fold.replicas
+            for slot in history.run_state.replicas
         }
         return {
             "lanes": _lanes(Lanes().news(lanes, start)),
@@ -132,20 +134,20 @@ class PageState:
 
     @property
     def _start(self) -> float:
-        return self.history.fold.started_t or 0.0
+        return self.history.run_state.started_t or 0.0
 
     @property
     def _series(self) -> Sequence[tuple[str, Series]]:
         return (("loss", self._losses), ("tps", self._rates), ("syncs", self._syncs))
 
     def _present(self) -> Message:
-        fold, now = self.history.fold, self.now
+        run_state, now = self.history.run_state, self.now
         return {
             "start": self._start,
-            "wall_s": fold.wall_s(now),
+            "wall_s": run_state.wall_s(now),
             "lives": now is not None,
-            "run": present(fold, self._controller, now),
-            "failures": len(fold.recoveries),
+            "run": present(run_state, self._controller, now),
+            "failures": len(run_state.recoveries),
             "next_quorum": self._next_quorum(),
         }
 

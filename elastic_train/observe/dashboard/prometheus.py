@@ -55,26 +55,32 @@ class RunCollector(Collector):
         yield from self._events()
 
     def _run(self) -> Iterator[Metric]:
-        fold, now = self._board.history.fold, self._board.now
+        run_state, now = self._board.history.run_state, self._board.now
         yield _gauge(
-            "run", "1; the labels say which run this is and how it stands", 1, name=fold.name, status=fold.status
+            "run",
+            "1; the labels say which run this is and how it stands",
+            1,
+            name=run_state.name,
+            status=run_state.status,
         )
         yield _gauge("up", "Whether the run has not ended and its controller lives", now is not None)
-        yield _gauge("wall_seconds", "Time since the start of the run, until its end", fold.wall_s(now))
-        yield _gauge("time_left_seconds", "About how long the run still takes", fold.time_left_s(now))
-        yield _gauge("steps", "Planned inner steps", fold.steps)
-        yield _gauge("inner_step", "Nominal inner step that the run has reached", fold.inner_step)
-        yield _gauge("outer_step", "Committed outer steps", fold.outer_step)
-        yield _gauge("tokens", "Tokens in committed outer steps", fold.tokens_committed)
-        yield _gauge("model_tokens", "The same, with those before the run was resumed", fold.tokens_in_model)
-        yield _gauge("planned_tokens", "Tokens of all steps if no replica fails", fold.tokens_planned)
-        yield _gauge("loss", "Mean over the replicas at the last logged step", fold.last_loss)
-        yield _gauge("efficiency_ratio", "Share of the replicas' time that went into inner steps", fold.efficiency(now))
-        members = None if fold.quorum is None else len(fold.quorum.participants)
+        yield _gauge("wall_seconds", "Time since the start of the run, until its end", run_state.wall_s(now))
+        yield _gauge("time_left_seconds", "About how long the run still takes", run_state.time_left_s(now))
+        yield _gauge("steps", "Planned inner steps", run_state.steps)
+        yield _gauge("inner_step", "Nominal inner step that the run has reached", run_state.inner_step)
+        yield _gauge("outer_step", "Committed outer steps", run_state.outer_step)
+        yield _gauge("tokens", "Tokens in committed outer steps", run_state.tokens_committed)
+        yield _gauge("model_tokens", "The same, with those before the run was resumed", run_state.tokens_in_model)
+        yield _gauge("planned_tokens", "Tokens of all steps if no replica fails", run_state.tokens_planned)
+        yield _gauge("loss", "Mean over the replicas at the last logged step", run_state.last_loss)
+        yield _gauge(
+            "efficiency_ratio", "Share of the replicas' time that went into inner steps", run_state.efficiency(now)
+        )
+        members = None if run_state.quorum is None else len(run_state.quorum.participants)
         yield _gauge("quorum_members", "Replicas in the last quorum", members)
 
     def _replicas(self) -> Iterator[Metric]:
-        fold, now = self._board.history.fold, self._board.now
+        run_state, now = self._board.history.run_state, self._board.now
         state = GaugeMetricFamily(
             "elastic_train_replica_state", "1 for the state that it is in", labels=["replica", "state"]
         )
@@ -85,10 +91,10 @@ class RunCollector(Collector):
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=["replica"])
             for name, (text, _) in _FIGURES.items()
         }
-        for slot, view in fold.replicas.items():
+        for slot, view in run_state.replicas.items():
             for each in ReplicaState:
                 state.add_metric([str(slot), each], float(view.state is each))
-            for bucket, spent in fold.buckets(slot, now).items():
+            for bucket, spent in run_state.buckets(slot, now).items():
                 seconds.add_metric([str(slot), bucket], spent)
             for name, (_, figure) in _FIGURES.items():
                 value = figure(view)
@@ -99,11 +105,13 @@ class RunCollector(Collector):
     def _events(self) -> Iterator[Metric]:
         history = self._board.history
         failures = CounterMetricFamily("elastic_train_failures", "Failures of replicas", labels=["cause"])
-        for cause, count in Counter(recovery.cause for recovery in history.fold.recoveries).items():
+        for cause, count in Counter(recovery.cause for recovery in history.run_state.recoveries).items():
             failures.add_metric([cause], count)
         yield failures
-        yield CounterMetricFamily("elastic_train_faults_injected", "On purpose", value=len(history.fold.faults))
-        yield CounterMetricFamily("elastic_train_sync_retries", "Failed outer syncs", value=history.fold.sync_retries)
+        yield CounterMetricFamily("elastic_train_faults_injected", "On purpose", value=len(history.run_state.faults))
+        yield CounterMetricFamily(
+            "elastic_train_sync_retries", "Failed outer syncs", value=history.run_state.sync_retries
+        )
         commits = history.commits
         yield _gauge(
             "sync_bytes", "Sent by all replicas for committed outer steps", sum(each.bytes for each in commits)
@@ -117,7 +125,7 @@ class RunCollector(Collector):
         yield _histogram(
             "sync_reduce_seconds", "Longest reduction of an outer step", [each.reduce_s for each in commits], _SYNC_S
         )
-        recovered = [each.recovered_s for each in history.fold.recoveries if each.recovered_s is not None]
+        recovered = [each.recovered_s for each in history.run_state.recoveries if each.recovered_s is not None]
         yield _histogram("recovery_seconds", "From a failure to the next inner step", recovered, _RECOVERY_S)
 
 

@@ -81,25 +81,25 @@ class Figures:
 
 def figures_of(history: RunHistory, now: float | None = None) -> Figures:
     """What the run amounts to; `now` is the present time if it still goes on."""
-    fold, commits = history.fold, history.commits
+    run_state, commits = history.run_state, history.commits
     span = training_span(history, now)
     shares = participation(history, now)
-    spent = [fold.buckets(slot, now) for slot in fold.replicas]
-    drawn = [sum(stretch.seconds for stretch in fold.stretches(slot, now)) for slot in fold.replicas]
+    spent = [run_state.buckets(slot, now) for slot in run_state.replicas]
+    drawn = [sum(stretch.seconds for stretch in run_state.stretches(slot, now)) for slot in run_state.replicas]
     attempted = len(commits) + history.failed_attempts
-    tokens = fold.tokens_committed
-    waits = [wait for r in fold.recoveries for wait in (r.survivor_wait_s, r.outage_wait_s) if wait is not None]
+    tokens = run_state.tokens_committed
+    waits = [wait for r in run_state.recoveries for wait in (r.survivor_wait_s, r.outage_wait_s) if wait is not None]
     return Figures(
-        wall_s=fold.wall_s(now),
+        wall_s=run_state.wall_s(now),
         trained_s=span.seconds,
-        loss=next((c.loss for c in reversed(commits) if c.loss is not None), fold.last_loss),
-        held_out_loss=None if fold.validation is None else fold.validation.loss,
-        faults=len(fold.faults),
-        failures=len(fold.recoveries),
-        efficiency=fold.efficiency(now),
+        loss=next((c.loss for c in reversed(commits) if c.loss is not None), run_state.last_loss),
+        held_out_loss=None if run_state.validation is None else run_state.validation.loss,
+        faults=len(run_state.faults),
+        failures=len(run_state.recoveries),
+        efficiency=run_state.efficiency(now),
         buckets={bucket: sum(buckets[bucket] for buckets in spent) for bucket in BUCKETS},
-        starting_s=sum(starting_of(fold.stretches(slot, now)) for slot in fold.replicas),
-        unaccounted_s=max((abs(seconds - fold.wall_s(now)) for seconds in drawn), default=0.0),
+        starting_s=sum(starting_of(run_state.stretches(slot, now)) for slot in run_state.replicas),
+        unaccounted_s=max((abs(seconds - run_state.wall_s(now)) for seconds in drawn), default=0.0),
         participants_mean=sum(count * share for count, share in shares.items()) if shares else None,
         participants_least=min(shares, default=None),
         syncs_committed=len(commits),
@@ -107,12 +107,12 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         committed_share=len(commits) / attempted if attempted else None,
         sync_participants_mean=statistics.fmean(len(c.participants) for c in commits) if commits else None,
         tokens=tokens,
-        tokens_in_model=fold.tokens_in_model,
-        tokens_planned=fold.tokens_planned,
+        tokens_in_model=run_state.tokens_in_model,
+        tokens_planned=run_state.tokens_planned,
         tokens_a_minute=60 * tokens / span.seconds if span.seconds > 0 else None,
         bytes_per_token=sum(commit.bytes for commit in commits) / tokens if tokens else None,
-        recovered=spread(recovery.recovered_s for recovery in fold.recoveries),
-        phases=spreads([recovery.phases() for recovery in fold.recoveries]),
+        recovered=spread(recovery.recovered_s for recovery in run_state.recoveries),
+        phases=spreads([recovery.phases() for recovery in run_state.recoveries]),
         survivor_wait_s=max(waits, default=None),
     )
 
@@ -124,8 +124,10 @@ def starting_of(stretches: Sequence[Stretch]) -> float:
 
 def training_span(history: RunHistory, now: float | None = None) -> Span:
     """From the first inner step to the last sync: without the start of the processes and their end."""
-    fold = history.fold
-    trained = [s for slot in fold.replicas for s in fold.stretches(slot, now) if s.bucket in ("train", "sync")]
+    run_state = history.run_state
+    trained = [
+        s for slot in run_state.replicas for s in run_state.stretches(slot, now) if s.bucket in ("train", "sync")
+    ]
     if not trained:
         return Span(0.0, 0.0)
     return Span(min(stretch.start for stretch in trained), max(stretch.end for stretch in trained))
@@ -136,7 +138,7 @@ def participation(history: RunHistory, now: float | None = None) -> dict[int, fl
     did, until the last sync.
     """
     counts, span = active(history, now), training_span(history, now)
-    full = next((t for t, count in counts if count == len(history.fold.replicas)), span.start)
+    full = next((t for t, count in counts if count == len(history.run_state.replicas)), span.start)
     return shares_of_time(counts, Span(full, span.end))
 
 

@@ -75,7 +75,7 @@ def published(runs: Sequence[Run]) -> list[Row]:
 
 def tiles(runs: Sequence[Run]) -> list[Tile]:
     """The first run in a few figures."""
-    mine, replicas = runs[0].figures, len(runs[0].history.fold.replicas)
+    mine, replicas = runs[0].figures, len(runs[0].history.run_state.replicas)
     reference = next((run.figures for run in runs[1:] if run.ink == "reference"), None)
 
     def tile(name: str, value: Callable[[Figures], str], *, compared: bool = True) -> Tile:
@@ -98,9 +98,9 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
 
 def setup(run: Run) -> str:
     """The model, the replicas and the sync interval, as far as the run folder tells."""
-    fold, settings = run.history.fold, run.settings
-    processes = f"{fold.procs_per_replica} {'process' if fold.procs_per_replica == 1 else 'processes'}"
-    parts = [f"{len(fold.replicas)} replicas of {processes}"]
+    run_state, settings = run.history.run_state, run.settings
+    processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
+    parts = [f"{len(run_state.replicas)} replicas of {processes}"]
     if "model" in settings:
         parts.insert(0, " ".join(str(settings["model"].get(key, "")) for key in ("name", "flavor")).strip())
     if "diloco" in settings:
@@ -201,12 +201,12 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
     run = runs[0]
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     template = environment.from_string(files(__package__).joinpath("page.html").read_text(encoding="utf-8"))
-    fold = run.history.fold
-    shown = slowest(fold.recoveries)
+    run_state = run.history.run_state
+    shown = slowest(run_state.recoveries)
     return template.render(
         run=run,
         runs=runs,
-        title=fold.name or run.folder.name,
+        title=run_state.name or run.folder.name,
         light={name: colours[0] for name, colours in INKS.items()},
         dark={name: colours[1] for name, colours in INKS.items()},
         # The template takes them as they are: the canvas has escaped every text.
@@ -218,11 +218,11 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         phases=recovery(run.figures),
         differences=differences(runs),
         buckets=BUCKETS,
-        spent={slot: fold.buckets(slot, run.now) for slot in fold.replicas},
+        spent={slot: run_state.buckets(slot, run.now) for slot in run_state.replicas},
         adds_up=run.figures.unaccounted_s < _ROUNDING_S,
-        waits=[*messages.waits(fold, run.now), *messages.waited(fold)],
+        waits=[*messages.waits(run_state, run.now), *messages.waited(run_state)],
         failures=[_failure(recovery, run) for recovery in shown],
-        failed=len(fold.recoveries),
+        failed=len(run_state.recoveries),
         seconds=messages.seconds,
         made=datetime.fromtimestamp(made_at, UTC).strftime("%Y-%m-%d %H:%M UTC"),
         version=__version__,
@@ -264,7 +264,7 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
         "replicas": pictures.lanes(runs[0]),
         "time": pictures.shares(runs),
     }
-    if runs[0].history.fold.recoveries:
+    if runs[0].history.run_state.recoveries:
         drawn["recoveries"] = pictures.recoveries(runs[0])
     folder = runs[0].folder / FOLDER
     try:

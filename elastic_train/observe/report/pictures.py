@@ -94,7 +94,7 @@ def interval_losses(history: RunHistory) -> list[Loss]:
 
 def held_out_losses(history: RunHistory) -> list[Loss]:
     """Of the global model after outer steps, on data that it does not learn from."""
-    return [Loss(v.inner_step, v.t, v.loss) for v in history.fold.validations if math.isfinite(v.loss)]
+    return [Loss(v.inner_step, v.t, v.loss) for v in history.run_state.validations if math.isfinite(v.loss)]
 
 
 def thinned(losses: Sequence[Loss], most: int = POINTS) -> list[Loss]:
@@ -152,7 +152,7 @@ def participants(run: Run) -> Picture:
 
 def lanes(run: Run) -> Picture:
     """What each replica did when: a lane for each."""
-    count = len(run.history.fold.replicas)
+    count = len(run.history.run_state.replicas)
     height = min(0.3, 7.0 / max(1, count))
     return picture(0.78 + height * count, lambda figure: _draw_lanes(panels(figure, 1, 1, top=0.3)[0], run))
 
@@ -165,7 +165,7 @@ def shares(runs: Sequence[Run]) -> Picture:
 
 def recoveries(run: Run) -> Picture:
     """How long each phase of each recovery took: the slowest, if there are many."""
-    shown = slowest(run.history.fold.recoveries)
+    shown = slowest(run.history.run_state.recoveries)
 
     def paint(figure: Figure) -> None:
         _draw_recoveries(panels(figure, 1, 1, top=0.34, left=1.5)[0], shown)
@@ -201,7 +201,7 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
                         ms=3.5,
                         zorder=depth if curve.strength == 1 else 2,
                     )
-    if any(run.history.fold.validations for run in runs):
+    if any(run.history.run_state.validations for run in runs):
         entries.append(Line2D([], [], color=light("muted"), lw=0.8, marker="o", ms=3.5, label="on held-out data"))
     by_step.set(xlabel="inner step", ylabel="loss")
     by_step.xaxis.set_major_formatter("{x:,.0f}")
@@ -240,7 +240,7 @@ def draw_participants(axes: Axes, run: Run) -> None:
     axes.fill_between(times, counts, step="post", color=colour, alpha=0.14, lw=0)
     axes.step(times, counts, where="post", color=colour, lw=1.6)
     failures = [(t - run.start) / unit.seconds for t in failed_at(run)]
-    total = len(run.history.fold.replicas)
+    total = len(run.history.run_state.replicas)
     few = len(failures) <= _FAILURES_RULED
     if few:
         axes.vlines(failures, 0, total, color=light("failure"), lw=0.8, alpha=0.55)
@@ -264,16 +264,16 @@ def draw_participants(axes: Axes, run: Run) -> None:
 
 def failed_at(run: Run) -> list[float]:
     """When something failed, or was made to; unix seconds."""
-    fold = run.history.fold
-    return sorted({fault.t for fault in fold.faults} | {recovery.t_origin for recovery in fold.recoveries})
+    run_state = run.history.run_state
+    return sorted({fault.t for fault in run_state.faults} | {recovery.t_origin for recovery in run_state.recoveries})
 
 
 def _draw_lanes(axes: Axes, run: Run) -> None:
     unit = TimeUnit.for_span(run.figures.wall_s)
-    slots = list(run.history.fold.replicas)
+    slots = list(run.history.run_state.replicas)
     bars: dict[str, list[tuple[int, float, float]]] = {bucket: [] for bucket in _SPENT}
     for place, slot in enumerate(slots):
-        stretches = run.history.fold.stretches(slot, run.now)
+        stretches = run.history.run_state.stretches(slot, run.now)
         begun = run.start + starting_of(stretches)
         for stretch in lane(stretches, run.start, run.end):
             bucket = "start" if stretch.bucket == "down" and stretch.start < begun else stretch.bucket

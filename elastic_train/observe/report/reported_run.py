@@ -38,10 +38,10 @@ class Run:
         """The run in the folder `path`. Raises EnvironmentProblem where there is none or nothing has happened yet."""
         folder = find_run(path)
         history = RunHistory.of(folder)
-        if history.fold.started_t is None:
+        if history.run_state.started_t is None:
             raise EnvironmentProblem(f"{folder}: the log is still empty; try again in a moment")
         controller = read_controller(folder)
-        now = lasts_until(history.fold, controller, clock)
+        now = lasts_until(history.run_state, controller, clock)
         return cls(
             folder=folder,
             name=folder.name,
@@ -49,19 +49,19 @@ class Run:
             history=history,
             figures=figures_of(history, now),
             settings=_settings(folder),
-            standing=_standing(history.fold, controller, now),
+            standing=_standing(history.run_state, controller, now),
             now=now,
         )
 
     @property
     def is_calm(self) -> bool:
         """Whether nothing failed in it and nothing was made to."""
-        return not self.history.fold.recoveries and not self.history.fold.faults
+        return not self.history.run_state.recoveries and not self.history.run_state.faults
 
     @property
     def start(self) -> float:
         """Unix seconds of its first event."""
-        return self.history.fold.started_t or 0.0
+        return self.history.run_state.started_t or 0.0
 
     @property
     def end(self) -> float:
@@ -87,12 +87,12 @@ def told_apart(runs: Sequence[Run]) -> list[Run]:
     return told
 
 
-def _standing(fold: RunState, controller: Controller | None, now: float | None) -> str:
-    steps = f"{fold.inner_step}{'' if fold.steps is None else f' of {fold.steps}'} inner steps"
-    text = f"{fold.status}, {steps}, {fold.outer_step} outer steps, {messages.seconds(fold.wall_s(now))}"
-    if fold.cause:
-        text += f": {messages.cause(fold.cause)}"
-    return text if fold.ended_t is not None else f"{text}; {whether_alive(controller)}"
+def _standing(run_state: RunState, controller: Controller | None, now: float | None) -> str:
+    steps = f"{run_state.inner_step}{'' if fold.steps is None else f' of {run_state.steps}'} inner steps"
+    text = f"{run_state.status}, {steps}, {run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s(now))}"
+    if run_state.cause:
+        text += f": {messages.cause(run_state.cause)}"
+    return text if run_state.ended_t is not None else f"{text}; {whether_alive(controller)}"
 
 
 def _settings(folder: Path) -> dict[str, Any]:

@@ -158,7 +158,7 @@ class BatchScheduler(Scheduler):
         self._settings = config.scheduler
         self._queue = queue
         self._note = note
-        self._reception = WorkerRendezvous()
+        self._rendezvous = WorkerRendezvous()
         self._opening = asyncio.Lock()
         self._avoidance = FailedHosts(config.scheduler.cool_down_s)
         self._mark = secrets.token_hex(_MARK_BYTES)
@@ -197,7 +197,7 @@ class BatchScheduler(Scheduler):
             await asyncio.sleep(gone_by - _now())
 
     async def close(self) -> None:
-        self._reception.close()
+        self._rendezvous.close()
         for job in list(self._held):
             self._give_up(job, job.callers)
         if self._ending:
@@ -210,11 +210,11 @@ class BatchScheduler(Scheduler):
 
     async def _open(self) -> None:
         async with self._opening:
-            if self._reception.port:
+            if self._rendezvous.port:
                 return
             address, port = self._config.orchestrator.advertise_host, self._settings.port
             try:
-                await self._reception.open(address, port)
+                await self._rendezvous.open(address, port)
             except OSError as error:
                 raise EnvironmentProblem(
                     f"the hosts cannot call at {address}, scheduler.port = {port} ({error.strerror or error}): choose "
@@ -240,23 +240,23 @@ class BatchScheduler(Scheduler):
             self._config,
             self._queue,
             name=f"{name.replace('_', '-')}-{self._mark}-{self._asked}",
-            call=reached_at(self._config.orchestrator.advertise_host, self._reception.port),
-            token=self._reception.token,
+            call=reached_at(self._config.orchestrator.advertise_host, self._rendezvous.port),
+            token=self._rendezvous.token,
             avoid=avoid,
         )
         job = BatchJob(self._queue, request)
-        party = self._reception.expect(request.name, request.hosts)
+        party = self._rendezvous.expect(request.name, request.hosts)
         submitting = asyncio.ensure_future(self._apart(job.apply))
         try:
             await self._submitted(job, submitting)
             return await self._arrived(name, job, party)
         except BaseException:
             # Nobody else may call for it, and whoever gives up waiting for its end leaves that under way.
-            self._reception.forget(request.name)
+            self._rendezvous.forget(request.name)
             await asyncio.wait({self._give_up(job, party.callers, submitting)}, timeout=_CANCEL_S)
             raise
         finally:
-            self._reception.forget(request.name)
+            self._rendezvous.forget(request.name)
 
     async def _submitted(self, job: BatchJob, submitting: asyncio.Future[None]) -> None:
         try:

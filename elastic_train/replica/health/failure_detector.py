@@ -17,7 +17,7 @@ from elastic_train.replica.health.failure import (
     of_process,
     of_status,
 )
-from elastic_train.replica.health.heartbeat import BeaconReader, PhaseTimeouts, hang_reason
+from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
 from elastic_train.replica.incarnation import Incarnation, heartbeat_path
 
@@ -33,8 +33,8 @@ class FailureDetector:
     def __init__(self, incarnation: Incarnation) -> None:
         self._ranks = incarnation.ranks
         self._budgets = PhaseTimeouts.of(incarnation.config)
-        self._beacons = {
-            rank: BeaconReader(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+        self._heartbeats = {
+            rank: HeartbeatReader(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
             for rank in incarnation.ranks
         }
         self._processes: Sequence[ProcessWatch] = ()
@@ -72,8 +72,8 @@ class FailureDetector:
                 if process.ended:
                     return ReplicaFailure(cause="proc_exit", rank=rank, step=self.last_step(), error=_ENDED_UNSEEN)
             now = time.monotonic()
-            for rank, beacon in self._beacons.items():
-                sample = beacon.read()
+            for rank, heartbeat in self._heartbeats.items():
+                sample = heartbeat.read()
                 if sample is not None and (words := hang_reason(sample, now, self._budgets)):
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=words)
                 if sample is None and now - began > self._budgets.build_s:
@@ -112,12 +112,12 @@ class FailureDetector:
 
     def last_step(self) -> int:
         """The furthest that a rank was seen at."""
-        samples = [beacon.read() for beacon in self._beacons.values()]
+        samples = [heartbeat.read() for heartbeat in self._heartbeats.values()]
         return max((sample.step for sample in samples if sample is not None), default=0)
 
     def silence_s(self, rank: int | None) -> float:
         """Seconds since a rank, or the most silent of all, ran any code."""
-        samples = {number: beacon.read() for number, beacon in self._beacons.items()}
+        samples = {number: heartbeat.read() for number, heartbeat in self._heartbeats.items()}
         now = time.monotonic()
         silences = {number: now - sample.alive_at for number, sample in samples.items() if sample is not None}
         if rank in silences:
@@ -126,13 +126,13 @@ class FailureDetector:
 
     def record(self, rank: int | None) -> str:
         """The data record that a rank was reading, or if that is not known, any rank here; empty: none."""
-        beacons = [self._beacons[rank]] if rank in self._beacons else self._beacons.values()
-        return next(filter(None, (beacon.record() for beacon in beacons)), "")
+        heartbeats = [self._heartbeats[rank]] if rank in self._heartbeats else self._heartbeats.values()
+        return next(filter(None, (heartbeat.record() for heartbeat in heartbeats)), "")
 
     def forget(self) -> None:
         """Remove the beacons, of ranks that are gone or of a run that had this folder before."""
-        for beacon in self._beacons.values():
-            beacon.remove()
+        for heartbeat in self._heartbeats.values():
+            heartbeat.remove()
 
     def _of_call(self, rank: int, error: BaseException) -> ReplicaFailure:
         return ReplicaFailure(

@@ -202,7 +202,7 @@ class Heartbeat:
         return body + _CHECKSUM.pack(zlib.crc32(body))
 
 
-class BeaconReader:
+class HeartbeatReader:
     """The reading side, in the ReplicaActor."""
 
     def __init__(self, path: Path) -> None:

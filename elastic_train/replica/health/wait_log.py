@@ -111,15 +111,15 @@ class WaitLog:
 class RankMonitor(ReadMonitor):
     """Of one rank of one incarnation. The thread that trains calls it."""
 
-    def __init__(self, beacon: Heartbeat, events: EventWriter, clock: Clock, skipped: frozenset[str]) -> None:
+    def __init__(self, heartbeat: Heartbeat, events: EventWriter, clock: Clock, skipped: frozenset[str]) -> None:
         self.skipped = skipped
-        self._beacon = beacon
+        self._heartbeat = heartbeat
         self._events = events
         self._waits = WaitLog(events, clock)
         self._passed: set[str] = set()
 
     def reading(self, record: str) -> None:
-        self._beacon.reading(record)
+        self._heartbeat.reading(record)
 
     def passed_over(self, record: str) -> None:
         # Each epoch comes to it again.
@@ -130,8 +130,8 @@ class RankMonitor(ReadMonitor):
     @contextmanager
     def remote(self, source: str) -> Iterator[None]:
         # A hub that fails or hangs says nothing about the record before.
-        self._beacon.reading("")
-        with self._beacon.during(Phase.DATA), self._waits.waiting(f"dataset {source}"):
+        self._heartbeat.reading("")
+        with self._heartbeat.during(Phase.DATA), self._waits.waiting(f"dataset {source}"):
             yield
 
     def retried(self, source: str, error: str) -> None:

@@ -91,14 +91,14 @@ class Cluster:
         self._own_s: dict[int, float] = {}
         """What members trained in this interval, if they were not there for all of it."""
         self._quota, self._step_s, self._began = rhythm.steps, 1.0, 0.0
-        self._plea: tuple[str, str] | None = None
+        self._restore_request: tuple[str, str] | None = None
         """Cause and reason for which the run cannot go on as it is."""
         self._struck, self._news, self._lost = self._env.event(), self._env.event(), self._env.event()
 
     def run(self, most_s: float) -> Outcome:
         """All of it, or so many seconds."""
         env = self._env
-        whole = env.process(self._generations())
+        whole = env.process(self._run_attempts())
         env.run(until=whole | env.timeout(most_s))
         # Where a time was asked for, a cluster whose run has ended is there all the same.
         seconds = most_s if self._steps is None else env.now
@@ -106,7 +106,7 @@ class Cluster:
             self._end = f"it was not waited for any longer, at step {self._progress.step} of {self._steps}"
         return Outcome(
             seconds=seconds,
-            spent=self._roster.ledger.seconds(seconds),
+            spent=self._roster.account.seconds(seconds),
             useful_s=self._progress.trained_s,
             participants=self._roster.participants,
             commits=self._progress.commits,
@@ -119,7 +119,7 @@ class Cluster:
 
     # -- all of them -------------------------------------------------------------------------------------------------
 
-    def _generations(self) -> _Steps:
+    def _run_attempts(self) -> _Steps:
         """From one common beginning to the next, like the manager's Restorer."""
         env, recovery = self._env, self._config.recovery
         for replica in self._replicas:
@@ -135,8 +135,8 @@ class Cluster:
             if not self._lost.triggered:
                 return
             training.interrupt()
-            assert self._plea is not None
-            cause, reason = self._plea
+            assert self._restore_request is not None
+            cause, reason = self._restore_request
             loss = RunFailure(
                 cause=cause,
                 reason=reason,
@@ -166,7 +166,7 @@ class Cluster:
             replica.incarnation += 1
             replica.lives = True
         yield env.timeout(takes_s)
-        self._plea, self._lost = None, env.event()
+        self._restore_request, self._lost = None, env.event()
         self._roster.forget_the_dead()
         self._release([replica for replica in beginning if replica.lives and replica.way_back is None])
         if not self._roster.members:
@@ -189,7 +189,7 @@ class Cluster:
 
     def _lose(self, cause: str, reason: str) -> None:
         if not self._lost.triggered:
-            self._plea = (cause, reason)
+            self._restore_request = (cause, reason)
             self._lost.succeed()
 
     # -- those that train --------------------------------------------------------------------------------------------

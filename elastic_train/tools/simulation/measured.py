@@ -29,14 +29,14 @@ class _Interval:
 def measured(run_dir: Path) -> dict[str, Duration]:
     """Every input that the run in this folder says something about. Raises EnvironmentProblem."""
     folder = find_run(run_dir)
-    fold, events = RunState(), list[Record]()
+    run_state, events = RunState(), list[Record]()
 
     def take(event: Record) -> None:
-        fold.apply(event)
+        run_state.apply(event)
         events.append(event)
 
     RunLog(folder, on_event=take, on_metrics=lambda _: None).read()
-    recoveries = fold.recoveries
+    recoveries = run_state.recoveries
     intervals = list(_intervals(events))
     calm = [interval for interval in intervals if not any(_disturbs(recovery, interval) for recovery in recoveries)]
     step_s = sum(interval.step_s for interval in intervals) / len(intervals) if intervals else 0.0

@@ -85,7 +85,7 @@ class Members:
     """The replicas of a run at one moment. Times are seconds on the simulation's clock, and never go back."""
 
     def __init__(self, replicas: int) -> None:
-        self.ledger = TimeAccount(replicas, "down")
+        self.account = TimeAccount(replicas, "down")
         self.participants: list[tuple[float, int]] = []
         """From each of these seconds on, so many members."""
         self.members: set[int] = set()
@@ -101,18 +101,18 @@ class Members:
 
     def switch(self, t: float, phase: str) -> None:
         """All members do something else from now on."""
-        self.ledger.move(t, self._phase, phase, len(self.members))
+        self.account.move(t, self._phase, phase, len(self.members))
         self._phase = phase
 
     def spend(self, t: float, replica: Replica, bucket: str) -> None:
         """One that is no member does something else from now on."""
-        self.ledger.move(t, replica.bucket, bucket)
+        self.account.move(t, replica.bucket, bucket)
         replica.bucket = bucket
 
     def enter(self, t: float, replica: Replica) -> None:
         """It is a member."""
         self.joiners.pop(replica.slot, None)
-        self.ledger.move(t, replica.bucket, self._phase)
+        self.account.move(t, replica.bucket, self._phase)
         self.members.add(replica.slot)
         self._count(t)
 
@@ -130,11 +130,11 @@ class Members:
         if slot in self.members:
             self.members.remove(slot)
             self._missing.add(slot)
-            self.ledger.move(t, self._phase, "down")
+            self.account.move(t, self._phase, "down")
             self._count(t)
         else:
             self.joiners.pop(slot, None)
-            self.ledger.move(t, replica.bucket, "down")
+            self.account.move(t, replica.bucket, "down")
         replica.bucket = "down"
 
     def forget_the_dead(self) -> None:

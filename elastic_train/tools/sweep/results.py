@@ -125,15 +125,15 @@ def trial_of(history: RunHistory) -> Trial | None:
     commits = history.commits
     if not commits or not sum(commit.tokens for commit in commits):
         return None
-    validation = history.fold.validation
+    validation = history.run_state.validation
     began = min((steps[0].t for steps in history.steps.values() if steps), default=commits[0].t)
     return Trial(
         intervals=tuple(_intervals(history, began)),
         validation_loss=None if validation is None else validation.loss,
         bytes=sum(commit.bytes for commit in commits),
         shares=_shares(history, began, commits[-1].t),
-        failures=len(history.fold.recoveries),
-        wall_s=history.fold.wall_s(),
+        failures=len(history.run_state.recoveries),
+        wall_s=history.run_state.wall_s(),
     )
 
 
@@ -194,8 +194,8 @@ def _logged_loss(history: RunHistory, after: int, upto: int) -> float:
 def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]:
     """Of the time of all replicas between the two, by bucket."""
     spent = dict.fromkeys(BUCKETS, 0.0)
-    for replica in history.fold.replicas:
-        for stretch in history.fold.stretches(replica):
+    for replica in history.run_state.replicas:
+        for stretch in history.run_state.stretches(replica):
             spent[stretch.bucket] += max(0.0, min(ended, stretch.end) - max(began, stretch.start))
     total = sum(spent.values())
     return {name: seconds / total if total > 0 else 0.0 for name, seconds in spent.items()}

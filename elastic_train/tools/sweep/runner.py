@@ -161,8 +161,8 @@ class _Followed:
 
     def __init__(self, run_dir: Path, task: TaskID) -> None:
         self.task = task
-        self.fold = RunState()
-        self.log = RunLog(run_dir, on_event=self.fold.apply, on_metrics=self.fold.apply_metrics)
+        self.run_state = RunState()
+        self.log = RunLog(run_dir, on_event=self.run_state.apply, on_metrics=self.run_state.apply_metrics)
 
 
 class SweepProgress:
@@ -217,7 +217,7 @@ class SweepProgress:
         while self._console.is_interactive:
             for run in self._runs.values():
                 run.log.read()
-                self._bars.update(run.task, completed=run.fold.inner_step)
+                self._bars.update(run.task, completed=run.run_state.inner_step)
             await asyncio.sleep(_LOOKS_EVERY_S)
 
 

@@ -62,14 +62,14 @@ class WorldHooks:
     """Moves the parameters by numbers that depend on slot, incarnation and step alone."""
 
     def __init__(
-        self, spec: WorldSpec, place: Place, model: Model, control: ReplicaGroup, board: Board, diary: ReplicaLog
+        self, spec: WorldSpec, place: Place, model: Model, control: ReplicaGroup, board: Board, replica_log: ReplicaLog
     ) -> None:
         self._spec = spec
         self._place = place
         self._model = model
         self._control = control
         self._board = board
-        self._diary = diary
+        self._replica_log = replica_log
         self._parameters = {name: local(p.detach()) for name, p in model.named_parameters()}
         self._shapes = {name: array.shape for name, array in parameters(spec.width).items()}
         self._moments = {name: torch.zeros_like(tensor) for name, tensor in self._parameters.items()}
@@ -85,7 +85,7 @@ class WorldHooks:
             place.faults,
             replica=place.slot,
             rank=place.rank,
-            announce=lambda fault: diary.tell_for_rank("fault_injected", fault=str(fault)),
+            announce=lambda fault: replica_log.tell_for_rank("fault_injected", fault=str(fault)),
             supervisor_pid=0,
         )
 
@@ -127,7 +127,7 @@ class WorldHooks:
         self._board.wait_for_peers(self._place.slot, self._place.rank)
 
     def progress(self) -> torch.Tensor:
-        self._diary.tell("captured", outer_step=self.outer_step, steps=self.steps)
+        self._replica_log.tell("captured", outer_step=self.outer_step, steps=self.steps)
         mine = self.positions.progress()
         return self._control.sum(mine if self._control.rank == 0 else torch.zeros_like(mine))
 
@@ -150,12 +150,12 @@ class WorldHooks:
 class WorldListener:
     """``SyncListener`` of a world."""
 
-    def __init__(self, diary: ReplicaLog, trainee: WorldHooks) -> None:
-        self._diary = diary
-        self._trainee = trainee
+    def __init__(self, replica_log: ReplicaLog, hooks: WorldHooks) -> None:
+        self._replica_log = replica_log
+        self._hooks = hooks
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
-        self._diary.tell("quorum", number=number, participants=sorted(participants))
+        self._replica_log.tell("quorum", number=number, participants=sorted(participants))
 
     def waits(self, what: str, explain: Callable[[], str]) -> None:
         """A world's commits tell how long it waited."""
@@ -164,16 +164,18 @@ class WorldListener:
         """As ``waits``."""
 
     def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
-        self._diary.tell("sync_retried", outer_step=outer_step, attempt=attempt, cause=cause, duration_s=duration_s)
+        self._replica_log.tell(
+            "sync_retried", outer_step=outer_step, attempt=attempt, cause=cause, duration_s=duration_s
+        )
 
     def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
-        self._diary.tell("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=duration_s)
+        self._replica_log.tell("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=duration_s)
 
     def fenced(self, cause: str, outer_step: int) -> None:
-        self._diary.tell("fenced", cause=cause, outer_step=outer_step)
+        self._replica_log.tell("fenced", cause=cause, outer_step=outer_step)
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        self._diary.tell("heal_started", donors=list(donors), outer_step=outer_step)
+        self._replica_log.tell("heal_started", donors=list(donors), outer_step=outer_step)
 
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None: ...
 
@@ -186,34 +188,34 @@ class WorldListener:
         rank_hash: int,
         source: StateSource = StateSource.PEERS,
     ) -> None:
-        self._diary.tell(
+        self._replica_log.tell(
             "heal_finished",
             donor=primary,
             donors=sorted(donors),
             outer_step=outer_step,
             bytes=sum(donors.values()),
             source=source.value,
-            steps=self._trainee.steps,
+            steps=self._hooks.steps,
         )
 
     def heal_failed(self, cause: str, error: str) -> None:
-        self._diary.tell("heal_failed", cause=cause, error=error)
+        self._replica_log.tell("heal_failed", cause=cause, error=error)
 
     def served(self, outer_step: int, state_hash: int) -> None:
-        self._diary.tell_for_rank("state_served", outer_step=outer_step)
+        self._replica_log.tell_for_rank("state_served", outer_step=outer_step)
 
     def joined(self, outer_step: int, step: int) -> None:
-        self._diary.tell("joined", outer_step=outer_step, step=step, steps=self._trainee.steps)
+        self._replica_log.tell("joined", outer_step=outer_step, step=step, steps=self._hooks.steps)
 
     def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
-        self._diary.tell(
+        self._replica_log.tell(
             "caught_up",
             outer_step=outer_step,
             tokens=tokens,
             donor=donor,
-            included=self._trainee.included,
-            steps=self._trainee.steps,
+            included=self._hooks.included,
+            steps=self._hooks.steps,
         )
 
     def note(self, text: str) -> None:
-        self._diary.tell("note", text=text)
+        self._replica_log.tell("note", text=text)

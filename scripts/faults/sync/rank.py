@@ -56,16 +56,16 @@ def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
     redirect_output(folder / f"replica_{place.slot}.{place.rank}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
-    diary = ReplicaLog(LineFile(events_of(folder, place.slot)), place)
+    replica_log = ReplicaLog(LineFile(events_of(folder, place.slot)), place)
     try:
-        WorldRank(spec, place, board, diary).live(folder)
+        WorldRank(spec, place, board, replica_log).live(folder)
         code = DONE
     except IncompatibleReplica as error:
-        diary.tell_for_rank("refused", error=str(error))
+        replica_log.tell_for_rank("refused", error=str(error))
         code = REFUSED
     except Exception as error:
         traceback.print_exc()
-        diary.tell_for_rank("rank_failed", error=f"{type(error).__name__}: {error}")
+        replica_log.tell_for_rank("rank_failed", error=f"{type(error).__name__}: {error}")
         code = FAILED
     # A request that is still pending would hold the process.
     os._exit(code)
@@ -74,11 +74,11 @@ def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
 class WorldRank:
     """A rank and its engine."""
 
-    def __init__(self, spec: WorldSpec, place: Place, board: Board, diary: ReplicaLog) -> None:
+    def __init__(self, spec: WorldSpec, place: Place, board: Board, replica_log: ReplicaLog) -> None:
         self._spec = spec
         self._place = place
         self._board = board
-        self._diary = diary
+        self._replica_log = replica_log
         self._store = self._make_store()
         dist.init_process_group(
             "gloo",
@@ -95,11 +95,11 @@ class WorldRank:
             library=nccl_like.library if spec.nccl_like else None,
             ended=RegistryClient(place.registry, place.token).vacant,
         )
-        self._trainee = trainee = WorldHooks(spec, place, model, control, board, diary)
+        self._hooks = hooks = WorldHooks(spec, place, model, control, board, replica_log)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
-        trainee.faults.abort_groups = self._group.abort
-        trainee.faults.poison = trainee.poison
-        trainee.faults.flip_bit = lambda: trainee.flip_bit_of(self._fragments[0])
+        hooks.faults.abort_groups = self._group.abort
+        hooks.faults.poison = hooks.poison
+        hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
         self._engine = ElasticEngine(
             EngineSettings(
                 slot=place.slot,
@@ -117,9 +117,9 @@ class WorldRank:
             fragments=self._fragments,
             control=control,
             group=self._group,
-            make_seat=lambda: make_seat(spec, place, self._store, self._group),
-            trainee=trainee,
-            journal=WorldListener(diary, trainee),
+            make_quorum_request=lambda: make_quorum_request(spec, place, self._store, self._group),
+            hooks=hooks,
+            sync_events=WorldListener(replica_log, hooks),
         )
 
     def live(self, folder: Path) -> None:
@@ -140,11 +140,11 @@ class WorldRank:
             self._take_in(engine.sync())
         board.wait_for_peers(*here)
         self._write_state(state_of(folder, *here))
-        self._diary.tell(
+        self._replica_log.tell(
             "replica_finished",
             outer_step=engine.outer_step,
             tokens=engine.tokens,
-            positions=self._trainee.positions.committed.tolist(),
+            positions=self._hooks.positions.committed.tolist(),
         )
         board.enter(*here, Stage.FINISHED)
         board.wait_for_the_end()
@@ -153,25 +153,25 @@ class WorldRank:
     def _step(self) -> None:
         spec, slot = self._spec, self._place.slot
         began = time.monotonic()
-        self._trainee.alive()
-        self._trainee.at_point("step")
-        self._trainee.compute()
+        self._hooks.alive()
+        self._hooks.at_point("step")
+        self._hooks.compute()
         self._engine.before_optimizer()
-        self._trainee.optimize()
+        self._hooks.optimize()
         time.sleep(max(0.0, spec.step_s[slot] - (time.monotonic() - began)))
         self._engine.step_ended(Trained(tokens=spec.tokens[slot], seconds=time.monotonic() - began))
 
     def _take_in(self, sync: Sync) -> None:
-        trainee, engine = self._trainee, self._engine
-        trainee.outer_step = sync.outer_step
+        hooks, engine = self._hooks, self._engine
+        hooks.outer_step = sync.outer_step
         anchor_hash = engine.anchor_hash(lambda value: [value])
         if sync.kind is SyncKind.COMMITTED:
             assert sync.progress is not None
-            trainee.positions.commit(sync.progress)
-            self._diary.tell(
+            hooks.positions.commit(sync.progress)
+            self._replica_log.tell(
                 "sync_committed",
                 outer_step=sync.outer_step,
-                steps=trainee.steps,
+                steps=hooks.steps,
                 participants=sync.participants,
                 tokens=sync.tokens,
                 anchor_hash=anchor_hash,
@@ -180,7 +180,9 @@ class WorldRank:
                 reduce_s=round(sync.reduce_s, 4),
             )
         else:
-            self._diary.tell("state_taken", outer_step=sync.outer_step, kind=sync.kind.value, anchor_hash=anchor_hash)
+            self._replica_log.tell(
+                "state_taken", outer_step=sync.outer_step, kind=sync.kind.value, anchor_hash=anchor_hash
+            )
         engine.settled()
         self._board.at(self._place.slot, self._place.rank, sync.outer_step)
 
@@ -203,7 +205,7 @@ class WorldRank:
         np.savez(path, **arrays)  # type: ignore[arg-type]
 
 
-def make_seat(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumRequest:
+def make_quorum_request(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumRequest:
     """A Manager that never heals anybody; from here on the replica heartbeats."""
     connect = timedelta(seconds=spec.diloco.connect_timeout_s)
     manager = Manager(

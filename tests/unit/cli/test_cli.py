@@ -73,7 +73,7 @@ class Runs(list):
 def runs(monkeypatch):
     calls = Runs()
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=calls.run)
-    stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda fold: [])
+    stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda run_state: [])
     return calls
 
 
@@ -204,8 +204,8 @@ def test_the_exit_code_is_the_runs(call, config, runs, end, code, last_line):
 @pytest.mark.parametrize(("status", "told"), [("interrupted", True), ("failed", True), ("succeeded", False)])
 def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch, status, told):
     def run(*_, view, **__):
-        view.fold.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "some/run"})
-        view.fold.apply({"t": 1.0, "event": "checkpoint_saved", "outer_step": 1, "path": "p"})
+        view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "some/run"})
+        view.run_state.apply({"t": 1.0, "event": "checkpoint_saved", "outer_step": 1, "path": "p"})
         return RunResult(status=status)
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
@@ -215,14 +215,14 @@ def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch
 
 def test_a_run_has_succeeded_even_if_there_is_no_room_for_a_second_format(call, config, monkeypatch, tmp_path):
     def run(*_, view, **__):
-        view.fold.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(tmp_path)})
+        view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": str(tmp_path)})
         return RunResult(status="succeeded")
 
     def export(*_, **__):
         raise EnvironmentProblem("no space left")
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
-    stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda fold: [])
+    stand_in(monkeypatch, "elastic_train.observe.summary", summary_lines=lambda run_state: [])
     stand_in(monkeypatch, "elastic_train.replica.weights.export", export=export)
     # It would leave a handler behind that writes to what pytest has closed.
     monkeypatch.setattr(train_commands, "stderr_to", nullcontext)

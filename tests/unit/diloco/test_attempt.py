@@ -89,7 +89,7 @@ class Member:
         self.gave_up = False
         self._abort, wire.abort = wire.abort, self._give_up  # type: ignore[method-assign]
         self.feedback = Feedback() if compression != "none" else None
-        self.pilot = AttemptRunner(
+        self.runner = AttemptRunner(
             quorum=self.seat,
             count=self.count,
             wire=wire,
@@ -126,7 +126,7 @@ class Member:
             # The inner steps beside the sync are no part of it.
             self.parameters[self.fragment].data += 9.0
         mine = Contribution(fragment=self.fragment, row=self.row, trained=0, progress=self.progress, stored=kept)
-        return self.pilot.run(mine, self.feedback)
+        return self.runner.run(mine, self.feedback)
 
     def agreed(self) -> list[int]:
         """What no attempt may touch: the outer state, and the parameters."""
@@ -153,7 +153,7 @@ class World:
         """Anchor and momentum of the candidate, in float64."""
         state = self.members[0].fragments[fragment].committed
         anchor, momentum = state.anchor.double(), state.momentum.double()
-        outer = self.members[0].pilot._outer
+        outer = self.members[0].runner._outer
         g = outer.weight_decay * anchor
         for member, weight in zip(self.members, weights, strict=True):
             if weight:
@@ -210,18 +210,18 @@ def test_all_members_compute_the_weighted_step(world: int, weighting: str, store
         ends = quorum.run(stored=stored)
         assert not any(member.gave_up for member in quorum.members)
 
-    for member, flown in zip(quorum.members, ends, strict=True):
-        assert flown.error is None
-        assert flown.complete
-        assert flown.standing is MemberStatus.OK
+    for member, attempted in zip(quorum.members, ends, strict=True):
+        assert attempted.error is None
+        assert attempted.complete
+        assert attempted.standing is MemberStatus.OK
         check_candidate(member, expected)
-        assert flown.candidate == member.fragments[0].candidate.hash()
-        assert [row.slot for row in flown.counted] == list(range(world))
-        assert flown.formed == member.formed
-        assert flown.progress is not None
-        assert flown.progress.tolist() == [[sum(10**rank for rank in range(world))] * 4] * 2
+        assert attempted.candidate == member.fragments[0].candidate.hash()
+        assert [row.slot for row in attempted.counted] == list(range(world))
+        assert attempted.formed == member.formed
+        assert attempted.progress is not None
+        assert attempted.progress.tolist() == [[sum(10**rank for rank in range(world))] * 4] * 2
         assert member.points == ["reduce"]
-    assert len({flown.candidate for flown in ends}) == 1
+    assert len({attempted.candidate for attempted in ends}) == 1
 
 
 @pytest.mark.parametrize("outer_step", [NEWEST, NEWEST + 1])
@@ -263,7 +263,7 @@ def test_what_is_compressed_is_the_same_on_all_and_near_the_truth(
 
     ends = quorum.run()
 
-    assert len({flown.candidate for flown in ends}) == 1
+    assert len({attempted.candidate for attempted in ends}) == 1
     for member in quorum.members:
         check_candidate(member, expected, rtol=0.0, atol=atol)
 
@@ -273,7 +273,7 @@ def test_an_attempt_that_is_made_again_comes_to_the_same(pair: Members) -> None:
 
     first, second = quorum.run(), quorum.run()
 
-    assert [flown.candidate for flown in first] == [flown.candidate for flown in second]
+    assert [attempted.candidate for attempted in first] == [attempted.candidate for attempted in second]
 
 
 def test_who_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members) -> None:
@@ -283,7 +283,7 @@ def test_who_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members)
 
     ends = quorum.run()
 
-    assert len({flown.candidate for flown in ends}) == 1
+    assert len({attempted.candidate for attempted in ends}) == 1
     assert ends[1].standing is MemberStatus.OK
     check_candidate(quorum.members[1], expected)
 
@@ -293,8 +293,8 @@ def test_a_fragment_without_parameters_is_synced_all_the_same(pair: Members) -> 
 
     ends = quorum.run()
 
-    assert all(flown.complete for flown in ends)
-    assert len({flown.candidate for flown in ends}) == 1
+    assert all(attempted.complete for attempted in ends)
+    assert len({attempted.candidate for attempted in ends}) == 1
     assert [member.points for member in quorum.members] == [["reduce"]] * 2
 
 
@@ -306,7 +306,7 @@ def test_members_are_told_the_quorum_by_the_number_that_never_goes_back(pair: Me
     ends = quorum.run()
 
     assert [member.quorums for member in quorum.members] == [[(43, [0, 1])]] * 2
-    assert [[row.id_base for row in flown.rows] for flown in ends] == [[0, 40]] * 2
+    assert [[row.id_base for row in attempted.rows] for attempted in ends] == [[0, 40]] * 2
 
 
 # -- members that do not count -----------------------------------------------------------------------------------------
@@ -320,13 +320,13 @@ def check_left_out(quorum: World, left_out: int, standing: MemberStatus, **how: 
 
     ends = quorum.run(**how)
 
-    for flown in ends:
-        assert flown.error is None
-        assert flown.complete
-        assert flown.newest == NEWEST
-        assert [row.slot for row in flown.counted] == others
-        assert flown.progress is not None
-        assert flown.progress.tolist() == [[sum(10**rank for rank in others)] * 4] * 2
+    for attempted in ends:
+        assert attempted.error is None
+        assert attempted.complete
+        assert attempted.newest == NEWEST
+        assert [row.slot for row in attempted.counted] == others
+        assert attempted.progress is not None
+        assert attempted.progress.tolist() == [[sum(10**rank for rank in others)] * 4] * 2
     assert ends[left_out].standing is standing
     assert ends[left_out].candidate == 0
     assert ([fragment.committed.hash() for fragment in member.fragments], member.candidates()) == before
@@ -366,7 +366,7 @@ def test_if_nobody_is_finite_there_is_no_candidate(pair: Members) -> None:
 
     ends = quorum.run()
 
-    assert [(flown.complete, flown.candidate, flown.counted) for flown in ends] == [(True, 0, [])] * 2
+    assert [(attempted.complete, attempted.candidate, attempted.counted) for attempted in ends] == [(True, 0, [])] * 2
 
 
 # -- attempts that fail ------------------------------------------------------------------------------------------------
@@ -383,12 +383,12 @@ def test_who_runs_another_config_learns_it_and_the_others_who_it_is(
 
         def act(rank: int) -> str:
             try:
-                flown = quorum.members[rank].run()
+                attempted = quorum.members[rank].run()
             except IncompatibleReplica as error:
                 return f"foreign: {error}"
-            assert not flown.complete
-            assert flown.candidate == 0
-            return str(flown.error)
+            assert not attempted.complete
+            assert attempted.candidate == 0
+            return str(attempted.error)
 
         ends = joined.each(act)
 
@@ -416,12 +416,12 @@ def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> 
         # So that nobody waits for it.
         assert all(member.gave_up for member in quorum.members)
 
-    for rank, flown in enumerate(ends):
-        assert isinstance(flown.error, LiveMemberMissing if rank in guarded else ExchangeError)
-        assert not flown.complete
-        assert flown.candidate == 0
-        assert flown.formed == quorum.members[rank].formed
-        assert len(flown.rows) == 2
+    for rank, attempted in enumerate(ends):
+        assert isinstance(attempted.error, LiveMemberMissing if rank in guarded else ExchangeError)
+        assert not attempted.complete
+        assert attempted.candidate == 0
+        assert attempted.formed == quorum.members[rank].formed
+        assert len(attempted.rows) == 2
     assert [(member.agreed(), member.candidates()) for member in quorum.members] == before
 
 
@@ -439,8 +439,8 @@ def test_an_anchor_that_is_no_number_any_more_fails_the_attempt_of_all(
 
         ends = quorum.run()
 
-    assert [type(flown.error) for flown in ends] == [NonFiniteMean] * world
-    assert not any(flown.complete or flown.candidate for flown in ends)
+    assert [type(attempted.error) for attempted in ends] == [NonFiniteMean] * world
+    assert not any(attempted.complete or attempted.candidate for attempted in ends)
     assert [member.agreed() for member in quorum.members] == before
 
 
@@ -469,7 +469,7 @@ def test_who_stops_in_the_middle_of_the_data_stops_the_others(failing: int) -> N
 
     assert isinstance(ends[failing].error, OSError)
     assert isinstance(ends[1 - failing].error, ExchangeError)
-    assert not any(flown.complete or flown.candidate for flown in ends)
+    assert not any(attempted.complete or attempted.candidate for attempted in ends)
     assert [member.agreed() for member in quorum.members] == before
 
 
@@ -478,10 +478,10 @@ def test_a_quorum_that_came_to_nothing_is_the_end_of_the_attempt() -> None:
         quorum = World(joined)
         quorum.members[0].seat._answer = QuorumFailed("the Lighthouse is gone")
 
-        (flown,) = quorum.run()
+        (attempted,) = quorum.run()
 
-    assert isinstance(flown.error, QuorumFailed)
-    assert (flown.formed, flown.rows, flown.complete) == (None, [], False)
+    assert isinstance(attempted.error, QuorumFailed)
+    assert (attempted.formed, attempted.rows, attempted.complete) == (None, [], False)
     assert quorum.members[0].quorums == []
 
 
@@ -509,19 +509,19 @@ def test_an_attempt_is_called_back_while_it_waits() -> None:
     seat, flights = Seat(), []
 
     def run() -> AttemptResult:
-        flights.append("flown")
+        flights.append("attempted")
         return AttemptResult()
 
-    flight = BackgroundAttempt(seat, Line(), fly)
+    background = BackgroundAttempt(seat, Line(), fly)
     assert seat.waits.wait(TIMEOUT_S)
 
-    assert flight.cancel()
+    assert background.cancel()
 
     # It ended, so a quorum that comes now is another's to take.
-    assert not flight._thread.is_alive()
+    assert not background._thread.is_alive()
     seat.here.set()
     assert flights == []
-    assert not flight.began
+    assert not background.began
 
 
 def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
@@ -532,15 +532,15 @@ def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
         assert go.wait(TIMEOUT_S)
         return end
 
-    flight = BackgroundAttempt(seat, Line(), fly)
+    background = BackgroundAttempt(seat, Line(), fly)
     seat.here.set()
     assert flies.wait(TIMEOUT_S)
 
-    assert not flight.cancel()
-    assert flight.began
+    assert not background.cancel()
+    assert background.began
     go.set()
-    assert flight.wait(lambda: None) is end
-    assert not flight.cancel()
+    assert background.wait(lambda: None) is end
+    assert not background.cancel()
 
 
 def test_a_flight_takes_the_quorum_that_was_there_before_it() -> None:
@@ -580,9 +580,9 @@ def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
         assert line.looked_often.wait(TIMEOUT_S)
         return AttemptResult()
 
-    flight = BackgroundAttempt(seat, line, fly)
+    background = BackgroundAttempt(seat, line, fly)
     seat.here.set()
-    flight.wait(lambda: signs.append(line.begun))
+    background.wait(lambda: signs.append(line.begun))
 
     assert line.looks > 5
     # The first look may be from before it hung.
@@ -596,11 +596,11 @@ def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) 
     def run() -> AttemptResult:
         raise error
 
-    flight = BackgroundAttempt(seat, Line(), fly)
+    background = BackgroundAttempt(seat, Line(), fly)
     seat.here.set()
 
     with pytest.raises(type(error)) as raised:
-        flight.wait(lambda: None)
+        background.wait(lambda: None)
     assert raised.value is error
 
 

@@ -118,7 +118,7 @@ class World:
             replace(ROW, slot=slot, incarnation=10 + slot, **(rows or {}).get(slot, {})) for slot in range(replicas)
         ]
         self.standings = classify(self.rows)
-        self.dockets = [AttemptLog() for _ in range(replicas)]
+        self.attempt_logs = [AttemptLog() for _ in range(replicas)]
         self.points: dict[Place, list[str]] = {place: [] for place in self.places}
         self.questions: list[tuple[int, int]] = []
         self.alive = 0
@@ -137,26 +137,26 @@ class World:
         """Let all land at the same time. Raises what the first of them raises."""
         controls = [Meeting(self.ranks) for _ in range(self.replicas)]
         with ThreadPoolExecutor(len(self.places)) as pool:
-            landing = {
+            commit_outcome = {
                 (slot, rank): pool.submit(self._land, slot, rank, Control(rank, controls[slot]))
                 for slot, rank in self.places
             }
-        return {place: landed.result() for place, landed in landing.items()}
+        return {place: decided.result() for place, decided in commit_outcome.items()}
 
     def of_replicas(self) -> list[CommitResult]:
         """Let all land; the end of each replica's attempt, which is the same on all its ranks but for the time."""
-        ends = {place: replace(landed, doubt_s=0.0) for place, landed in self.run().items()}
+        ends = {place: replace(decided, doubt_s=0.0) for place, decided in self.run().items()}
         assert all(ends[slot, rank] == ends[slot, 0] for slot, rank in self.places)
         return [ends[slot, 0] for slot in range(self.replicas)]
 
     def said(self) -> list[AttemptReply]:
         """What the docket of each replica says of the attempt."""
-        return [docket.answer(ATTEMPT, ()) for docket in self.dockets]
+        return [attempt_log.answer(ATTEMPT, ()) for attempt_log in self.attempt_logs]
 
     def candidate(self, slot: int) -> int:
         return combine([self.parts.get((slot, rank), rank) for rank in range(self.ranks)])
 
-    def flown(self, slot: int, rank: int) -> AttemptResult:
+    def attempted(self, slot: int, rank: int) -> AttemptResult:
         fault = self.faults.get((slot, rank))
         if fault == "ignorant":
             return AttemptResult()
@@ -177,14 +177,14 @@ class World:
             slot=slot,
             control=control,  # type: ignore[arg-type]
             wire=self.wires[slot, rank],  # type: ignore[arg-type]
-            docket=self.dockets[slot],
+            attempt_log=self.attempt_logs[slot],
             peers=self,  # type: ignore[arg-type]
             at_point=self.points[slot, rank].append,
             alive=self._is_alive,
             doubt_bound_s=self.doubt_bound_s,
             combine=combine,
         )
-        return agreement.run(self.flown(slot, rank), self.parts.get((slot, rank), rank))
+        return agreement.run(self.attempted(slot, rank), self.parts.get((slot, rank), rank))
 
     def _is_alive(self) -> None:
         self.alive += 1
@@ -193,7 +193,7 @@ class World:
 
     def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         self.questions.append((slot, incarnation))
-        return None if slot in self.silent else self.dockets[slot].answer(attempt, dead)
+        return None if slot in self.silent else self.attempt_logs[slot].answer(attempt, dead)
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         assert incarnation == 10 + slot
@@ -218,7 +218,10 @@ def test_all_hold_the_same_and_commit(ranks: int) -> None:
 
     ends = world.of_replicas()
 
-    assert ends == [CommitResult(landing=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=True)] * 2
+    assert (
+        ends
+        == [CommitResult(commit_outcome=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=True)] * 2
+    )
     assert world.said() == [committed(candidate)] * 2
     assert set(map(tuple, world.points.values())) == {("vote", "commit")}
     assert world.questions == []
@@ -232,9 +235,9 @@ def test_a_replica_with_a_rank_that_lacks_data_lets_nobody_commit(fault: Fault, 
 
     sound, lacking = world.of_replicas()
 
-    assert (lacking.landing, lacking.voted, lacking.unbroken) == (CommitOutcome.ABORTED, False, False)
+    assert (lacking.commit_outcome, lacking.voted, lacking.unbroken) == (CommitOutcome.ABORTED, False, False)
     assert lacking.why == "another rank of this replica lacks data"
-    assert (sound.landing, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
+    assert (sound.commit_outcome, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
     assert sound.why == "a replica voted no"
     # With another name for the attempt, or none, nobody will ever ask for it under this one.
     unnamed = rank == 0 and fault in ("ignorant", "elsewhere")
@@ -247,7 +250,7 @@ def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name(
 
     world.run()
 
-    assert world.dockets[1].answer("ac.7", ()) == NOVOTE
+    assert world.attempt_logs[1].answer("ac.7", ()) == NOVOTE
 
 
 @pytest.mark.parametrize(
@@ -259,8 +262,8 @@ def test_who_is_not_in_the_average_abstains_and_keeps_nobody_from_it(row: dict[s
 
     *ends, left_out = world.of_replicas()
 
-    assert [end.landing for end in ends] == [CommitOutcome.COMMITTED] * 2
-    assert (left_out.landing, left_out.voted, left_out.unbroken) == (CommitOutcome.LEFT_OUT, False, True)
+    assert [end.commit_outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
+    assert (left_out.commit_outcome, left_out.voted, left_out.unbroken) == (CommitOutcome.LEFT_OUT, False, True)
     # Who abstains has no say in whether the others committed.
     assert world.said() == [committed(world.candidate(0))] * 2 + [UNKNOWN]
     assert world.points[2, 0] == ["vote"]
@@ -275,8 +278,8 @@ def test_who_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
 
     # The others heard the vote of rank 0.
     assert world.wires[2, 0].vote == Vote(choice=VoteChoice.NO)
-    assert [end.landing for end in ends] == [CommitOutcome.COMMITTED] * 2
-    assert (lacking.landing, lacking.voted) == (CommitOutcome.ABORTED, False)
+    assert [end.commit_outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
+    assert (lacking.commit_outcome, lacking.voted) == (CommitOutcome.ABORTED, False)
     assert world.said()[2] == UNKNOWN
 
 
@@ -286,7 +289,7 @@ def test_other_candidates_are_committed_by_nobody(replicas: int, other: int, min
 
     ends = world.of_replicas()
 
-    assert {end.landing for end in ends} == {CommitOutcome.MISMATCH}
+    assert {end.commit_outcome for end in ends} == {CommitOutcome.MISMATCH}
     assert [slot for slot, end in enumerate(ends) if end.in_minority] == minority
     assert {end.why for end in ends} == {"replicas computed different candidates from the same data"}
     assert not any(end.unbroken or end.voted for end in ends)
@@ -298,7 +301,7 @@ def test_a_mismatch_that_one_rank_saw_is_known_to_the_other() -> None:
 
     ends = world.of_replicas()
 
-    assert {(end.landing, end.doubt) for end in ends} == {(CommitOutcome.MISMATCH, None)}
+    assert {(end.commit_outcome, end.doubt) for end in ends} == {(CommitOutcome.MISMATCH, None)}
     assert [end.in_minority for end in ends] == [False, False, True]
 
 
@@ -308,9 +311,9 @@ def test_one_rank_that_sees_the_vote_pass_speaks_for_its_replica(rank: int) -> N
 
     sound, torn = world.of_replicas()
 
-    assert (sound.landing, sound.unbroken) == (CommitOutcome.COMMITTED, True)
+    assert (sound.commit_outcome, sound.unbroken) == (CommitOutcome.COMMITTED, True)
     # Its group must be set up anew all the same.
-    assert (torn.landing, torn.unbroken, torn.doubt) == (CommitOutcome.COMMITTED, False, None)
+    assert (torn.commit_outcome, torn.unbroken, torn.doubt) == (CommitOutcome.COMMITTED, False, None)
     assert world.said() == [committed(world.candidate(0))] * 2
     assert world.points[1, rank] == ["vote", "commit"]
     assert [place for place, wire in world.wires.items() if wire.aborted] == [(1, rank)]
@@ -321,7 +324,7 @@ def test_a_refusal_that_one_rank_saw_is_no_doubt() -> None:
 
     sound, _ = world.of_replicas()
 
-    assert (sound.landing, sound.doubt) == (CommitOutcome.ABORTED, None)
+    assert (sound.commit_outcome, sound.doubt) == (CommitOutcome.ABORTED, None)
     assert world.questions == []
     assert world.said() == [ABORTED, NOVOTE]
 
@@ -332,9 +335,9 @@ def test_who_saw_nothing_learns_that_a_peer_committed() -> None:
 
     sound, doubted = world.of_replicas()
 
-    assert (sound.landing, sound.doubt) == (CommitOutcome.COMMITTED, None)
+    assert (sound.commit_outcome, sound.doubt) == (CommitOutcome.COMMITTED, None)
     assert doubted == CommitResult(
-        landing=CommitOutcome.COMMITTED,
+        commit_outcome=CommitOutcome.COMMITTED,
         candidate=candidate,
         voted=True,
         why="the vote broke off, and no replica had seen it pass",
@@ -350,8 +353,8 @@ def test_who_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
 
     lacking, doubted = world.of_replicas()
 
-    assert lacking.landing is CommitOutcome.ABORTED
-    assert (doubted.landing, doubted.doubt, doubted.voted) == (CommitOutcome.ABORTED, "abort", True)
+    assert lacking.commit_outcome is CommitOutcome.ABORTED
+    assert (doubted.commit_outcome, doubted.doubt, doubted.voted) == (CommitOutcome.ABORTED, "abort", True)
     assert world.said() == [NOVOTE, ABORTED]
     assert world.points[1, 0] == ["vote"]
 
@@ -361,7 +364,7 @@ def test_if_nobody_saw_it_pass_nobody_commits() -> None:
 
     ends = world.of_replicas()
 
-    assert {(end.landing, end.doubt) for end in ends} == {(CommitOutcome.ABORTED, "abort")}
+    assert {(end.commit_outcome, end.doubt) for end in ends} == {(CommitOutcome.ABORTED, "abort")}
     assert world.said() == [ABORTED] * 3
 
 
@@ -398,7 +401,7 @@ def test_who_abstained_is_not_asked() -> None:
     *ends, left_out = world.of_replicas()
 
     assert {end.doubt for end in ends} == {"abort"}
-    assert left_out.landing is CommitOutcome.LEFT_OUT
+    assert left_out.commit_outcome is CommitOutcome.LEFT_OUT
     assert {slot for slot, _ in world.questions} == {0, 1}
 
 
@@ -415,7 +418,7 @@ def test_a_doubt_is_no_standstill_to_whoever_watches() -> None:
 
     world.ask = answers_late  # type: ignore[method-assign]
 
-    assert world.of_replicas()[1].landing is CommitOutcome.COMMITTED
+    assert world.of_replicas()[1].commit_outcome is CommitOutcome.COMMITTED
     assert world.alive >= 2
 
 
@@ -434,7 +437,7 @@ def test_whatever_befalls_the_ranks_no_two_replicas_end_apart(first: Fault | Non
         lacking = "incomplete" in faults.values()
         seen = list(faults.values()).count("deaf") < 4
         expected = CommitOutcome.COMMITTED if seen and not lacking else CommitOutcome.ABORTED
-        assert [end.landing for end in ends] == [expected] * 2, faults
+        assert [end.commit_outcome for end in ends] == [expected] * 2, faults
         assert {answer.word for answer in world.said()} <= (
             {AttemptState.COMMITTED}
             if expected is CommitOutcome.COMMITTED

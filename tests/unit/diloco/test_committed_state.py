@@ -19,38 +19,38 @@ from tests.support.replica_groups import Alone, each, together
 MEMBERS = [(0, 3), (2, 0)]
 
 
-def ledger_of(*sizes: int, control: ReplicaGroup | None = None, first: float = 0.0) -> CommittedState:
+def committed_state_of(*sizes: int, control: ReplicaGroup | None = None, first: float = 0.0) -> CommittedState:
     """Of fragments of those sizes, whose numbers count up."""
     modules = [nn.ParameterList([nn.Parameter(torch.arange(float(size)) + first)]) for size in sizes]
     return CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), control or Alone())
 
 
-def commit(ledger: CommittedState, outer_step: int, fragment: int, value: float) -> int:
+def commit(committed_state: CommittedState, outer_step: int, fragment: int, value: float) -> int:
     """An outer step whose candidate is ``value`` throughout; the hash of it."""
-    candidate = ledger.fragments[fragment].candidate
+    candidate = committed_state.fragments[fragment].candidate
     candidate.anchor.fill_(value)
     candidate.momentum.fill_(-value)
     part = candidate.hash()
-    state_hash = combine([ledger.rank_hash_with(fragment, part)])
-    ledger.commit(outer_step, fragment, part=part, state_hash=state_hash, members=MEMBERS)
+    state_hash = combine([committed_state.rank_hash_with(fragment, part)])
+    committed_state.commit(outer_step, fragment, part=part, state_hash=state_hash, members=MEMBERS)
     return state_hash
 
 
-def shown(ledger: CommittedState, outer_step: int, **header: Any) -> Snapshot:
+def shown(committed_state: CommittedState, outer_step: int, **header: Any) -> Snapshot:
     """What a peer gets of it."""
     outer: dict[str, torch.Tensor] = {}
-    for index, fragment in enumerate(ledger.fragments):
+    for index, fragment in enumerate(committed_state.fragments):
         outer[f"{index}.anchor"] = fragment.committed.anchor.clone()
         outer[f"{index}.momentum"] = fragment.committed.momentum.clone()
-    return Snapshot({**ledger.header(outer_step), **header}, {OUTER: outer})
+    return Snapshot({**committed_state.header(outer_step), **header}, {OUTER: outer})
 
 
 def test_all_replicas_begin_with_the_same_hash() -> None:
-    one, other = ledger_of(3, 2), ledger_of(3, 2)
+    one, other = committed_state_of(3, 2), committed_state_of(3, 2)
 
     assert one.state_hash == other.state_hash == combine([one.rank_hash])
     assert one.rank_hash == combine([fragment.committed.hash() for fragment in one.fragments])
-    assert ledger_of(3, 2, first=1.0).state_hash != one.state_hash
+    assert committed_state_of(3, 2, first=1.0).state_hash != one.state_hash
     assert one.is_sound()
     assert (one.history, one.members) == ({}, [])
 
@@ -58,47 +58,51 @@ def test_all_replicas_begin_with_the_same_hash() -> None:
 def test_the_state_is_that_of_all_ranks_in_their_order() -> None:
     controls = together(2)
 
-    ranks = each(2, lambda rank: ledger_of(3, control=controls[rank], first=float(rank)))
+    ranks = each(2, lambda rank: committed_state_of(3, control=controls[rank], first=float(rank)))
 
     assert ranks[0].rank_hash != ranks[1].rank_hash
-    assert [ledger.state_hash for ledger in ranks] == [combine([ledger.rank_hash for ledger in ranks])] * 2
+    assert [committed_state.state_hash for committed_state in ranks] == [
+        combine([committed_state.rank_hash for committed_state in ranks])
+    ] * 2
 
 
 def test_a_candidate_changes_nothing_until_it_is_committed() -> None:
-    ledger = ledger_of(3, 2)
-    before = ledger.rank_hash, ledger.state_hash
+    committed_state = committed_state_of(3, 2)
+    before = committed_state.rank_hash, committed_state.state_hash
 
-    ledger.fragments[1].candidate.anchor.fill_(7.0)
-    foreseen = ledger.rank_hash_with(1, ledger.fragments[1].candidate.hash())
+    committed_state.fragments[1].candidate.anchor.fill_(7.0)
+    foreseen = committed_state.rank_hash_with(1, committed_state.fragments[1].candidate.hash())
 
-    assert (ledger.rank_hash, ledger.state_hash) == before
-    assert ledger.is_sound()
-    assert foreseen != ledger.rank_hash
-    assert ledger.rank_hash_with(1, ledger.fragments[1].committed.hash()) == ledger.rank_hash
+    assert (committed_state.rank_hash, committed_state.state_hash) == before
+    assert committed_state.is_sound()
+    assert foreseen != committed_state.rank_hash
+    assert committed_state.rank_hash_with(1, committed_state.fragments[1].committed.hash()) == committed_state.rank_hash
 
 
 @pytest.mark.parametrize("fragment", [0, 1])
 def test_a_commit_is_what_was_foreseen(fragment: int) -> None:
-    ledger = ledger_of(3, 2)
-    other = ledger.fragments[1 - fragment].committed
-    ledger.fragments[fragment].candidate.anchor.fill_(5.0)
-    foreseen = ledger.rank_hash_with(fragment, ledger.fragments[fragment].candidate.hash())
+    committed_state = committed_state_of(3, 2)
+    other = committed_state.fragments[1 - fragment].committed
+    committed_state.fragments[fragment].candidate.anchor.fill_(5.0)
+    foreseen = committed_state.rank_hash_with(fragment, committed_state.fragments[fragment].candidate.hash())
 
-    ledger.commit(4, fragment, part=ledger.fragments[fragment].candidate.hash(), state_hash=-9, members=MEMBERS)
+    committed_state.commit(
+        4, fragment, part=committed_state.fragments[fragment].candidate.hash(), state_hash=-9, members=MEMBERS
+    )
 
-    assert ledger.rank_hash == foreseen
-    assert set(ledger.fragments[fragment].committed.anchor.tolist()) == {5.0}
-    assert ledger.fragments[1 - fragment].committed is other
-    assert (ledger.state_hash, ledger.history, ledger.members) == (-9, {4: -9}, MEMBERS)
-    assert ledger.is_sound()
+    assert committed_state.rank_hash == foreseen
+    assert set(committed_state.fragments[fragment].committed.anchor.tolist()) == {5.0}
+    assert committed_state.fragments[1 - fragment].committed is other
+    assert (committed_state.state_hash, committed_state.history, committed_state.members) == (-9, {4: -9}, MEMBERS)
+    assert committed_state.is_sound()
 
 
 def test_only_the_last_outer_steps_are_remembered() -> None:
-    ledger = ledger_of(3, 2)
+    committed_state = committed_state_of(3, 2)
 
-    hashes = {step: commit(ledger, step, step % 2, float(step)) for step in range(1, 12)}
+    hashes = {step: commit(committed_state, step, step % 2, float(step)) for step in range(1, 12)}
 
-    assert ledger.history == {step: hashes[step] for step in range(4, 12)}
+    assert committed_state.history == {step: hashes[step] for step in range(4, 12)}
     assert len(set(hashes.values())) == 11
 
 
@@ -106,31 +110,31 @@ def test_only_the_last_outer_steps_are_remembered() -> None:
 @pytest.mark.parametrize("fragment", [0, 1])
 @pytest.mark.parametrize("bit", [0, 30])
 def test_one_bit_that_flips_in_memory_is_found(kind: str, fragment: int, bit: int) -> None:
-    ledger = ledger_of(3, 2)
+    committed_state = committed_state_of(3, 2)
     for step in range(1, 4):
-        commit(ledger, step, step % 2, float(step))
-    agreed = ledger.rank_hash
+        commit(committed_state, step, step % 2, float(step))
+    agreed = committed_state.rank_hash
 
-    word = getattr(ledger.fragments[fragment].committed, kind).view(torch.int32)
+    word = getattr(committed_state.fragments[fragment].committed, kind).view(torch.int32)
     word[1] ^= 1 << bit
 
-    assert not ledger.is_sound()
+    assert not committed_state.is_sound()
     # What was agreed on is what it was.
-    assert ledger.rank_hash == agreed
+    assert committed_state.rank_hash == agreed
     word[1] ^= 1 << bit
-    assert ledger.is_sound()
+    assert committed_state.is_sound()
 
 
 def test_a_candidate_that_is_being_computed_is_no_damage() -> None:
-    ledger = ledger_of(3)
+    committed_state = committed_state_of(3)
 
-    ledger.fragments[0].candidate.momentum.fill_(torch.nan)
+    committed_state.fragments[0].candidate.momentum.fill_(torch.nan)
 
-    assert ledger.is_sound()
+    assert committed_state.is_sound()
 
 
 def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
-    donor, joiner = ledger_of(3, 2), ledger_of(3, 2, first=50.0)
+    donor, joiner = committed_state_of(3, 2), committed_state_of(3, 2, first=50.0)
     donor.count.see(Quorum(key=1, number=6, replica_ids=("a", "b"), rank=0))
     donor.count.agree([40])
     for step in range(1, 4):
@@ -145,17 +149,17 @@ def test_a_peer_that_adopts_a_state_has_it_with_all_its_proofs() -> None:
     assert joiner.count.to_list() == donor.count.to_list() == [40, 6, 1]
     assert json.loads(json.dumps(joiner.header(3))) == json.loads(json.dumps(donor.header(3)))
     # And both go on alike.
-    assert [commit(ledger, 4, 0, 4.5) for ledger in (donor, joiner)] == [donor.state_hash] * 2
+    assert [commit(committed_state, 4, 0, 4.5) for committed_state in (donor, joiner)] == [donor.state_hash] * 2
     assert joiner.history == donor.history
 
 
 def test_the_header_names_the_state_and_its_outer_step() -> None:
-    ledger = ledger_of(3)
-    state_hash = commit(ledger, 1, 0, 2.0)
+    committed_state = committed_state_of(3)
+    state_hash = commit(committed_state, 1, 0, 2.0)
 
-    assert json.loads(json.dumps(ledger.header(1))) == {
+    assert json.loads(json.dumps(committed_state.header(1))) == {
         "outer_step": 1,
-        "rank_hash": ledger.rank_hash,
+        "rank_hash": committed_state.rank_hash,
         "state_hash": state_hash,
         "history": {"1": state_hash},
         "members": [[0, 3], [2, 0]],
@@ -168,37 +172,37 @@ def test_the_header_names_the_state_and_its_outer_step() -> None:
 def test_fragments_that_are_carried_keep_what_they_have_learned(carried: set[int]) -> None:
     parameters = [nn.Parameter(torch.arange(float(size))) for size in (3, 2)]
     modules = [nn.ParameterList([parameter]) for parameter in parameters]
-    ledger = CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), Alone())
-    donor = ledger_of(3, 2, first=8.0)
+    committed_state = CommittedState(flatten(modules, device=torch.device("cpu"), pin_memory=False), Alone())
+    donor = committed_state_of(3, 2, first=8.0)
     for parameter in parameters:
         parameter.data += 0.5
 
-    ledger.stage(shown(donor, 3))
-    ledger.adopt(shown(donor, 3).header, carried=carried)
+    committed_state.stage(shown(donor, 3))
+    committed_state.adopt(shown(donor, 3).header, carried=carried)
 
     for index, (parameter, fragment) in enumerate(zip(parameters, donor.fragments, strict=True)):
         assert torch.equal(parameter.detach(), fragment.committed.anchor + 0.5 * (index in carried))
-    assert ledger.is_sound()
-    assert ledger.rank_hash == donor.rank_hash
+    assert committed_state.is_sound()
+    assert committed_state.rank_hash == donor.rank_hash
 
 
 def test_the_parts_of_a_snapshot_hash_as_its_owner_says() -> None:
-    ledger = ledger_of(3, 2)
-    commit(ledger, 1, 1, 2.0)
+    committed_state = committed_state_of(3, 2)
+    commit(committed_state, 1, 1, 2.0)
 
-    snapshot = shown(ledger, 1)
+    snapshot = shown(committed_state, 1)
 
-    assert ledger.stage(snapshot) == snapshot.header["rank_hash"]
+    assert committed_state.stage(snapshot) == snapshot.header["rank_hash"]
     with pytest.raises(KeyError):
-        ledger_of(*[fragment.numel for fragment in ledger.fragments] * 2).stage(snapshot)
+        committed_state_of(*[fragment.numel for fragment in committed_state.fragments] * 2).stage(snapshot)
 
 
 @pytest.mark.parametrize("sizes", [(4, 2), (3, 1)])
 def test_a_state_of_other_sizes_is_refused(sizes: tuple[int, int]) -> None:
-    ledger = ledger_of(3, 2)
-    before = [fragment.committed.hash() for fragment in ledger.fragments], ledger.header(0)
+    committed_state = committed_state_of(3, 2)
+    before = [fragment.committed.hash() for fragment in committed_state.fragments], committed_state.header(0)
 
     with pytest.raises(StateMismatch):
-        ledger.stage(shown(ledger_of(*sizes), 3))
+        committed_state.stage(shown(committed_state_of(*sizes), 3))
 
-    assert ([fragment.committed.hash() for fragment in ledger.fragments], ledger.header(0)) == before
+    assert ([fragment.committed.hash() for fragment in committed_state.fragments], committed_state.header(0)) == before

@@ -141,13 +141,13 @@ class Replica:
         self.moment = torch.full((2,), float(slot))
         self.points: list[str] = []
         self.strike: Callable[[str], None] = lambda point: None
-        self.journal = Journal()
+        self.sync_events = Journal()
         self.followed: list[bool] = []
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
         self.seat = Seat(slot, lighthouse, self.group)
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
-        trainee: Any = self
-        journal: Any = self.journal
+        hooks: Any = self
+        sync_events: Any = self.sync_events
         self.engine = ElasticEngine(
             EngineSettings(
                 slot=slot,
@@ -164,9 +164,9 @@ class Replica:
             fragments=flatten(modules, device=CPU, pin_memory=False),
             control=Alone(),
             group=self.group,
-            make_seat=lambda: self.seat,
-            trainee=trainee,
-            journal=journal,
+            make_quorum_request=lambda: self.seat,
+            hooks=hooks,
+            sync_events=sync_events,
         )
 
     # What the engine asks of a trainee.
@@ -343,7 +343,7 @@ def test_a_replica_is_given_up_once_all_members_know_of_it(monkeypatch: pytest.M
         # Who comes later takes it over with the state.
         late = run.add()
         late.engine.join()
-        assert late.engine._ledger.retired == (7, 5)
+        assert late.engine._committed_state.retired == (7, 5)
 
 
 def test_a_run_goes_on_to_its_end_and_leaves_the_membership() -> None:
@@ -406,7 +406,7 @@ def test_an_attempt_that_fails_is_made_again_with_the_same_contribution() -> Non
         undisturbed.interval()
 
         assert [sync.kind for sync in syncs] == [SyncKind.COMMITTED] * 2
-        assert [told[1:4] for told in one.journal.of("retried")] == [(1, 1, "no memory")]
+        assert [told[1:4] for told in one.sync_events.of("retried")] == [(1, 1, "no memory")]
         assert one.anchor_hash() == undisturbed.replicas[0].anchor_hash()
 
 
@@ -423,7 +423,7 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         with pytest.raises(SyncFailed, match="3 attempts at outer step 1 failed, the last: no memory"):
             replica.sync()
 
-        assert [told[2] for told in replica.journal.of("retried")] == [1, 2, 3]
+        assert [told[2] for told in replica.sync_events.of("retried")] == [1, 2, 3]
         assert torch.equal(replica.engine.anchor()["0"], torch.arange(5.0))
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
 
@@ -436,12 +436,12 @@ def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before
         one, two = run.replicas
         one.train(1.0)
         two.train(1.0)
-        one.journal.told.clear()
+        one.sync_events.told.clear()
         run.lighthouse.expect(0)
 
         def sync(replica: Replica) -> Sync:
             if replica is two:
-                _, _, explain = wait_until(lambda: one.journal.of("waits")[2:])[0]
+                _, _, explain = wait_until(lambda: one.sync_events.of("waits")[2:])[0]
                 assert explain() == "replica 1 has not reached the sync"
                 run.lighthouse.expect(0, 1)
             return replica.sync()
@@ -449,7 +449,7 @@ def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before
         syncs = run.each(sync)
 
         assert [sync.participants for sync in syncs] == [(0, 1)] * 2
-        assert one.journal.of("retried", "quorum") == [("quorum", intervals_before + 2, [0, 1])]
+        assert one.sync_events.of("retried", "quorum") == [("quorum", intervals_before + 2, [0, 1])]
         assert one.anchor_hash() == two.anchor_hash()
 
 
@@ -476,7 +476,7 @@ def test_a_peer_that_has_left_is_not_waited_for_and_still_gives_its_state() -> N
         sync = one.sync()
 
         assert (sync.kind, sync.outer_step, sync.participants) == (SyncKind.COMMITTED, 2, (0,))
-        assert one.journal.of("retried") == []
+        assert one.sync_events.of("retried") == []
 
 
 def test_a_commit_of_a_peer_that_has_left_is_not_made_again() -> None:
@@ -485,7 +485,7 @@ def test_a_commit_of_a_peer_that_has_left_is_not_made_again() -> None:
         gone, behind = run.replicas
         run.lighthouse.expect(0)
         # As a peer that it is right to leave behind, for the sake of the test.
-        gone.engine._ledger.members = [(0, 0)]
+        gone.engine._committed_state.members = [(0, 0)]
         gone.train(1.0)
         gone.sync()
         gone.engine.leave()
@@ -506,7 +506,7 @@ def test_one_that_no_peer_mends_says_so(monkeypatch: pytest.MonkeyPatch) -> None
         for replica in run.replicas:
             replica.train(1.0)
         broken.parameters[0].data[2] = math.nan
-        monkeypatch.setattr(broken.engine._adoption, "heal_from_any", lambda at_least, among: None)
+        monkeypatch.setattr(broken.engine._healer, "heal_from_any", lambda at_least, among: None)
 
         def sync(replica: Replica) -> str:
             if replica is not broken:
@@ -518,7 +518,7 @@ def test_one_that_no_peer_mends_says_so(monkeypatch: pytest.MonkeyPatch) -> None
         said = run.each(sync)[1]
 
         assert "no peer's state mended it" in said
-        assert broken.journal.of("fenced", "heal_failed") == [
+        assert broken.sync_events.of("fenced", "heal_failed") == [
             ("fenced", "non_finite", 1),
             ("heal_failed", "non_finite", said),
         ]
@@ -536,7 +536,7 @@ def test_one_whose_parameters_are_no_numbers_is_mended_in_place() -> None:
 
         assert [sync.kind for sync in syncs] == [SyncKind.COMMITTED, SyncKind.HEALED, SyncKind.COMMITTED]
         assert [syncs[0].participants, syncs[2].participants] == [(0, 2)] * 2
-        assert broken.journal.of("fenced") == [("fenced", "non_finite", 1)]
+        assert broken.sync_events.of("fenced") == [("fenced", "non_finite", 1)]
         assert torch.equal(broken.parameters[0].detach(), broken.engine.anchor()["0"])
         assert bool(torch.isfinite(broken.parameters[0]).all())
         # Whoever healed it, it is that one's moments that it has.
@@ -574,11 +574,11 @@ def test_one_whose_memory_changed_takes_a_peers_state(kind: str) -> None:
             [SyncKind.HEALED, SyncKind.COMMITTED],
         ]
         assert {of_one[-1].participants for of_one in syncs} == {(0, 1, 2)}
-        assert struck.journal.of("fenced") == [("fenced", "diverged", 1)]
-        assert struck.journal.of("joined") == [("joined", 1, 3)]
+        assert struck.sync_events.of("fenced") == [("fenced", "diverged", 1)]
+        assert struck.sync_events.of("joined") == [("joined", 1, 3)]
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         # Nobody else takes a peer's state for it.
-        assert not any(replica.journal.of("fenced") for replica in run.replicas[:2])
+        assert not any(replica.sync_events.of("fenced") for replica in run.replicas[:2])
 
 
 def test_a_joiner_takes_a_peers_state_and_is_in_the_next_sync() -> None:
@@ -607,7 +607,7 @@ def test_a_joiner_takes_a_peers_state_and_is_in_the_next_sync() -> None:
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         # With the steps that it had done when the quorum was there.
         assert syncs[2][-1].tokens in (TOKENS[2], 2 * TOKENS[2])
-        assert len(late.journal.of("heal_finished")) == 1
+        assert len(late.sync_events.of("heal_finished")) == 1
 
 
 @pytest.mark.parametrize("knows", ["waits", "votes"])
@@ -617,7 +617,7 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
         ahead, behind = run.replicas
         run.lighthouse.expect(0)
         # As a peer that it is right to leave behind, for the sake of the test.
-        ahead.engine._ledger.members = [(0, 0)]
+        ahead.engine._committed_state.members = [(0, 0)]
         ahead.train(1.0)
         ahead.sync()
         behind.train(1.0)
@@ -625,7 +625,7 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
             # It hears of it from the metadata, before it looks for itself.
             ahead.train(1.0)
             run.lighthouse.expect(0, 1)
-            look, published = behind.engine._adoption.look, threading.Event()
+            look, published = behind.engine._healer.look, threading.Event()
 
             def look_late(*arguments: Any) -> DonorOffer | None:
                 assert published.wait(TIMEOUT_S)
@@ -636,7 +636,7 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
                 published.set()
                 return ended
 
-            monkeypatch.setattr(behind.engine._adoption, "look", look_late)
+            monkeypatch.setattr(behind.engine._healer, "look", look_late)
             syncs = run.each(sync)
             assert syncs[0].participants == (0,)
             caught_up = syncs[1]

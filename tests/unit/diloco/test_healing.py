@@ -187,21 +187,21 @@ class Replica:
             allocate=memory and memory.allocate,
             blank=remains is not None,
         )
-        self.ledger = CommittedState(self.fragments, self.control)
+        self.committed_state = CommittedState(self.fragments, self.control)
         self.interval = Interval(SCHEDULE)
-        self.rank, self.journal, self.market = Rank(first), Journal(), Market()
-        trainee: Any = self.rank
-        self.publication = SnapshotPublisher(trainee, self.fragments, trainee, memory=memory)
+        self.rank, self.sync_events, self.market = Rank(first), Journal(), Market()
+        hooks: Any = self.rank
+        self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
         peers: Any = self.market
-        journal: Any = self.journal
-        self.adoption = Healer(
+        sync_events: Any = self.sync_events
+        self.healer = Healer(
             control=self.control,
             peers=peers,
-            ledger=self.ledger,
+            committed_state=self.committed_state,
             interval=self.interval,
-            publication=self.publication,
-            trainee=trainee,
-            journal=journal,
+            publisher=self.publisher,
+            hooks=hooks,
+            sync_events=sync_events,
             timeout_s=timeout_s,
             remains=remains,
         )
@@ -213,22 +213,22 @@ class Replica:
         self.interval.add(Trained(tokens=tokens, seconds=1.0))
 
     def shows(self, outer_step: int) -> Snapshot:
-        self.publication.publish(self.ledger.header(outer_step))
-        self.publication.settle()
+        self.publisher.publish(self.committed_state.header(outer_step))
+        self.publisher.settle()
         return self.rank.shown[-1]
 
     def is_offered(self, snapshot: Snapshot | Exception, source: DonorOffer) -> None:
         self.market.offers[source] = snapshot
 
     def catch_up(self, source: DonorOffer, voted: tuple[int, int, Contribution] | None = None) -> Sync | None:
-        return self.adoption.catch_up(source, voted)
+        return self.healer.catch_up(source, voted)
 
     def everything(self) -> tuple[Any, ...]:
         """What must be the same where nothing was taken over."""
         return (
             [parameter.tolist() for parameter in self.parameters],
             [fragment.committed.hash() for fragment in self.fragments],
-            self.ledger.header(0),
+            self.committed_state.header(0),
             self.rank.moment.tolist(),
             self.rank.counter,
             (self.rank.followed, self.rank.taken),
@@ -244,10 +244,10 @@ def donor_at(outer_step: int, *, slot: int = DONOR, first: float = 100.0) -> tup
         fragment.candidate.anchor.copy_(fragment.committed.anchor + 10 * (index + 1))
         fragment.candidate.momentum.fill_(index + 1.0)
         part = fragment.candidate.hash()
-        state_hash = combine([replica.ledger.rank_hash_with(index, part)])
+        state_hash = combine([replica.committed_state.rank_hash_with(index, part)])
         at = outer_step - len(SIZES) + 1 + index
-        replica.ledger.commit(at, index, part=part, state_hash=state_hash, members=[(slot, 0)])
-    state = DonorOffer(outer_step=outer_step, state_hash=replica.ledger.state_hash, donors=((slot, 0),))
+        replica.committed_state.commit(at, index, part=part, state_hash=state_hash, members=[(slot, 0)])
+    state = DonorOffer(outer_step=outer_step, state_hash=replica.committed_state.state_hash, donors=((slot, 0),))
     return state, replica.shows(outer_step)
 
 
@@ -264,7 +264,7 @@ def learned(replica: Replica) -> list[float]:
 def holds(replica: Replica, snapshot: Snapshot) -> bool:
     """Whether the outer state is that of the snapshot."""
     outer = snapshot.sections[OUTER]
-    return replica.ledger.is_sound() and all(
+    return replica.committed_state.is_sound() and all(
         torch.equal(fragment.committed.anchor, outer[f"{index}.anchor"])
         and torch.equal(fragment.committed.momentum, outer[f"{index}.momentum"])
         for index, fragment in enumerate(replica.fragments)
@@ -304,9 +304,9 @@ def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried:
     assert learned(replica) == carried
     assert replica.interval.unsettled == left
     assert (replica.interval.outer_step, replica.interval.done) == (outer_step, 0)
-    assert replica.ledger.state_hash == source.state_hash
+    assert replica.committed_state.state_hash == source.state_hash
     assert replica.rank.followed == [False]
-    assert replica.journal.told == [("caught_up", outer_step, settled, DONOR)]
+    assert replica.sync_events.told == [("caught_up", outer_step, settled, DONOR)]
     # The inner optimizer's own state stays.
     assert replica.rank.moment.tolist() == [0.0] * 4
     assert replica.rank.taken == []
@@ -334,7 +334,7 @@ def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
         4 if index == fragment else OWN_TOKENS + 4 for index in range(2)
     ]
     assert replica.rank.followed == [True]
-    assert replica.journal.told == [("caught_up", LAST - 2, OWN_TOKENS, DONOR)]
+    assert replica.sync_events.told == [("caught_up", LAST - 2, OWN_TOKENS, DONOR)]
 
 
 @pytest.mark.parametrize("other", ["hash", "step"])
@@ -419,9 +419,9 @@ def test_a_state_that_is_not_the_one_named_on_one_rank_is_refused_on_all(way: st
         replica.shows(0)
         replica.is_offered(REFUSED[kind](parts[mine]) if mine == rank else parts[mine], source)
         before = replica.everything()
-        taken = replica.catch_up(source) if way == "catch_up" else replica.adoption.heal_from_any(0, None)
+        taken = replica.catch_up(source) if way == "catch_up" else replica.healer.heal_from_any(0, None)
         assert replica.market.fetched
-        assert not [told for told in replica.journal.told if told[0] != "heal_started"]
+        assert not [told for told in replica.sync_events.told if told[0] != "heal_started"]
         return taken is None and replica.everything() == before
 
     assert each(2, refuses) == [True, True]
@@ -437,7 +437,7 @@ def test_the_same_state_whole_on_all_ranks_is_taken_by_all() -> None:
         replica = Replica(controls[mine])
         replica.is_offered(parts[mine], source)
         # Rank 0 finds the donor, and the others hear of it.
-        taken = replica.adoption.heal_from_any(0, None)
+        taken = replica.healer.heal_from_any(0, None)
         assert bool(replica.market.looks) is (mine == 0)
         return taken is not None and holds(replica, parts[mine])
 
@@ -467,7 +467,7 @@ def test_a_heal_takes_everything_and_forgets_its_own() -> None:
     source, snapshot = donor_at(LAST - 2)
     replica.is_offered(snapshot, source)
 
-    sync = replica.adoption.heal_from_any(0, None)
+    sync = replica.healer.heal_from_any(0, None)
 
     assert sync == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
     assert holds(replica, snapshot)
@@ -477,7 +477,7 @@ def test_a_heal_takes_everything_and_forgets_its_own() -> None:
     assert [replica.interval.unsettled_of(index) for index in range(2)] == [0, 0]
     assert (replica.interval.outer_step, replica.interval.done, replica.interval.unsettled) == (LAST - 2, 0, 0)
     size = 2 * 4 * sum(SIZES) + 4 * 4
-    assert replica.journal.told == [
+    assert replica.sync_events.told == [
         ("heal_started", DONOR, LAST - 2),
         ("heal_finished", DONOR, LAST - 2, size, snapshot.header["whole_hash"]),
     ]
@@ -493,12 +493,12 @@ def test_after_one_donor_failed_another_is_asked(kind: str) -> None:
     replica.is_offered(REFUSED[kind](bad_snapshot), bad)
     replica.is_offered(good_snapshot, good)
 
-    sync = replica.adoption.heal_from_any(0, None)
+    sync = replica.healer.heal_from_any(0, None)
 
     assert sync == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
     assert replica.market.fetched == [3, 4]
     assert holds(replica, good_snapshot)
-    assert [told[:2] for told in replica.journal.told] == [
+    assert [told[:2] for told in replica.sync_events.told] == [
         ("heal_started", 3),
         ("heal_started", 4),
         ("heal_finished", 4),
@@ -512,7 +512,7 @@ def test_the_search_for_a_donor_has_a_bound(offered: bool) -> None:
     if offered:
         replica.is_offered(TransferFailed("gone"), donor_at(LAST - 2)[0])
 
-    assert replica.adoption.heal_from_any(0, None) is None
+    assert replica.healer.heal_from_any(0, None) is None
 
     assert replica.everything() == before
     assert bool(replica.market.fetched) is offered
@@ -532,7 +532,7 @@ def test_the_search_for_a_donor_goes_on_until_one_is_there() -> None:
 
     replica.market.offer = appears  # type: ignore[method-assign]
 
-    assert replica.adoption.heal_from_any(0, None) is not None
+    assert replica.healer.heal_from_any(0, None) is not None
     assert looks == [(0, None)] * 3
 
 
@@ -542,10 +542,10 @@ def test_only_a_donor_that_fits_is_asked() -> None:
         source, snapshot = donor_at(outer_step, slot=slot)
         replica.is_offered(snapshot, source)
 
-    assert replica.adoption.heal_from_any(LAST - 2, [3]) is None
-    assert replica.adoption.look(LAST - 3, [3]) is not None
+    assert replica.healer.heal_from_any(LAST - 2, [3]) is None
+    assert replica.healer.look(LAST - 3, [3]) is not None
     assert replica.market.fetched == []
-    assert replica.adoption.heal_from_any(LAST - 2, [1, 3]) is not None
+    assert replica.healer.heal_from_any(LAST - 2, [1, 3]) is not None
     assert replica.market.fetched == [1]
 
 
@@ -560,9 +560,9 @@ def test_a_state_that_differs_once_it_is_in_place_is_no_state() -> None:
     replica.rank.after_take = flip
 
     with pytest.raises(NoPeerState, match="differs from the donor's"):
-        replica.adoption.heal_from_any(0, None)
+        replica.healer.heal_from_any(0, None)
 
-    assert [told[0] for told in replica.journal.told] == ["heal_started"]
+    assert [told[0] for told in replica.sync_events.told] == ["heal_started"]
 
 
 def test_moments_that_were_damaged_on_the_way_are_found() -> None:
@@ -573,7 +573,7 @@ def test_moments_that_were_damaged_on_the_way_are_found() -> None:
     replica.is_offered(Snapshot(snapshot.header, {**snapshot.sections, INNER: inner}), source)
 
     with pytest.raises(NoPeerState, match="differs from the donor's"):
-        replica.adoption.heal_from_any(0, None)
+        replica.healer.heal_from_any(0, None)
 
 
 @pytest.mark.parametrize("same", [True, False])
@@ -587,7 +587,7 @@ def test_moments_come_from_one_replica_for_all_ranks(same: bool) -> None:
         replica = Replica(controls[mine], timeout_s=0.0)
         replica.is_offered(parts[mine], source)
         replica.market.primary = (DONOR, 0) if same or mine == 0 else (4, 0)
-        return replica.adoption.heal_from_any(0, None) is not None
+        return replica.healer.heal_from_any(0, None) is not None
 
     assert each(2, takes) == [same, same]
 
@@ -607,7 +607,7 @@ def test_who_has_only_moved_on_is_asked_again_at_once() -> None:
     replica.market.offer = offers  # type: ignore[method-assign]
     replica.is_offered(snapshot, newer)
 
-    assert replica.adoption.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
+    assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
 
 # -- what an earlier incarnation has left ------------------------------------------------------------------------------
@@ -668,7 +668,7 @@ def heals(left: Left, rank: int, control: ReplicaGroup, now: Mapping[Member, tup
     whole = combine([part.header["rank_hash"], hash_tensors(inner)])
     replica.is_offered(Snapshot({**part.header, "whole_hash": whole}, {**part.sections, INNER: inner}), left.offer)
     replica.market.now.update(now)
-    assert replica.adoption.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
+    assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
     assert holds(replica, part)
     assert learned(replica) == [0.0, 0.0]
     assert replica.rank.counter == 100.0 * (rank + 1)
@@ -688,8 +688,8 @@ def test_a_state_that_is_still_the_runs_is_taken_from_memory(left: Left) -> None
         assert replica.market.released_count == 1
         assert torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1)))
         whole = left.parts[rank].header["whole_hash"]
-        assert replica.journal.told[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
-        assert replica.journal.sources == [StateSource.MEMORY]
+        assert replica.sync_events.told[1:] == [("heal_finished", 4, LAST - 2, 0, whole)]
+        assert replica.sync_events.sources == [StateSource.MEMORY]
 
 
 def flip(tensor: torch.Tensor) -> None:
@@ -720,7 +720,7 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str
     def act(rank: int) -> tuple[bool, list[int], list[StateSource]]:
         replica = heals(left, rank, controls[rank], now)
         moved = torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1) + 1))
-        return moved, replica.market.fetched, replica.journal.sources
+        return moved, replica.market.fetched, replica.sync_events.sources
 
     assert each(2, act) == [(True, [DONOR], [StateSource.PEERS])] * 2
 
@@ -734,10 +734,10 @@ def test_memory_is_looked_at_once(left: Left) -> None:
     # In the second look it would fit.
     replica.market.now[DONOR, 0] = (LAST - 2, offer.state_hash)
 
-    assert replica.adoption.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
+    assert replica.healer.heal_from_any(0, None) == Sync(kind=SyncKind.HEALED, outer_step=LAST - 2)
 
     assert replica.market.fetched == [3, DONOR]
-    assert replica.journal.sources == [StateSource.PEERS]
+    assert replica.sync_events.sources == [StateSource.PEERS]
 
 
 def test_a_state_is_received_where_it_stays() -> None:
@@ -745,7 +745,7 @@ def test_a_state_is_received_where_it_stays() -> None:
     source, snapshot = donor_at(LAST - 2)
     replica.is_offered(snapshot, source)
 
-    replica.adoption.heal_from_any(0, None)
+    replica.healer.heal_from_any(0, None)
 
     received, shown = replica.rank.taken[0].sections, replica.shows(LAST - 2).sections
     assert all(tensor is shown[section][name] for section in shown for name, tensor in received[section].items())
@@ -759,10 +759,10 @@ def test_incarnations_hand_a_state_on_in_the_same_pages(left: Left) -> None:
         replica = Replica(remains=memory.remains, memory=memory)
         replica.is_offered(snapshot, source)
         replica.market.now[DONOR, 0] = (LAST - 2, source.state_hash)
-        replica.adoption.heal_from_any(0, None)
+        replica.healer.heal_from_any(0, None)
         assert replica.shows(LAST - 2).header["whole_hash"] == snapshot.header["whole_hash"]
         assert holds(replica, snapshot)
-        sources += replica.journal.sources
+        sources += replica.sync_events.sources
         blocks.add(os.fstat(left.files[0]).st_blocks)
 
     assert sources == [StateSource.PEERS, *[StateSource.MEMORY] * 3]

@@ -27,13 +27,13 @@ COMMITTED = AttemptReply(word=AttemptState.COMMITTED, candidate=HASH)
 
 
 def voted_yes() -> AttemptLog:
-    docket = AttemptLog()
-    docket.open(ATTEMPT)
-    return docket
+    attempt_log = AttemptLog()
+    attempt_log.open(ATTEMPT)
+    return attempt_log
 
 
 def settled(
-    docket: AttemptLog,
+    attempt_log: AttemptLog,
     peers: Collection[int],
     ask: Ask,
     is_dead: Callable[[int], bool] = lambda slot: False,
@@ -45,7 +45,7 @@ def settled(
         ATTEMPT,
         HASH,
         peers,
-        docket,
+        attempt_log,
         ask=ask,
         is_dead=is_dead,
         bound_s=bound_s,
@@ -74,49 +74,49 @@ class Script:
 def test_a_doubt_is_void_once_a_death_is_known() -> None:
     """A commits; C hears "doubt" from B; B hears "committed" from A and commits; A dies. C must not add up the old
     doubt and the death."""
-    docket_a, docket_b, docket_c = voted_yes(), voted_yes(), voted_yes()
-    docket_a.committed(ATTEMPT, HASH)
-    docket_b.doubt(ATTEMPT)
+    attempt_log_a, attempt_log_b, attempt_log_c = voted_yes(), voted_yes(), voted_yes()
+    attempt_log_a.committed(ATTEMPT, HASH)
+    attempt_log_b.doubt(ATTEMPT)
     dead: set[int] = set()
     asked: list[tuple[int, frozenset[int], AttemptState | None]] = []
 
     def ask(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
-        answer = docket_b.answer(attempt, known_dead) if slot == B else None
+        answer = attempt_log_b.answer(attempt, known_dead) if slot == B else None
         asked.append((slot, known_dead, answer.word if answer else None))
         if slot == B and not dead:
-            assert docket_b.accept(attempt, A, docket_a.answer(attempt, ()).candidate)
+            assert attempt_log_b.accept(attempt, A, attempt_log_a.answer(attempt, ()).candidate)
             dead.add(A)
         return answer
 
-    assert settled(docket_c, {A, B}, ask, dead.__contains__) is Resolution.COMMIT
+    assert settled(attempt_log_c, {A, B}, ask, dead.__contains__) is Resolution.COMMIT
     assert asked == [
         (A, frozenset(), None),
         (B, frozenset(), AttemptState.DOUBT),
         (B, frozenset({A}), AttemptState.COMMITTED),
     ]
-    assert docket_c.answer(ATTEMPT, ()) == COMMITTED
+    assert attempt_log_c.answer(ATTEMPT, ()) == COMMITTED
 
 
 def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count() -> None:
     """The other order: A's "committed" reaches B only after B has told C "doubt" with A dead, and C has aborted."""
-    docket_a, docket_b, docket_c = voted_yes(), voted_yes(), voted_yes()
-    docket_a.committed(ATTEMPT, HASH)
+    attempt_log_a, attempt_log_b, attempt_log_c = voted_yes(), voted_yes(), voted_yes()
+    attempt_log_a.committed(ATTEMPT, HASH)
     dead: set[int] = set()
     of_c: list[Resolution] = []
 
     def c_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
         assert slot == B
-        return docket_b.answer(attempt, known_dead)
+        return attempt_log_b.answer(attempt, known_dead)
 
     def b_asks(slot: int, attempt: str, known_dead: frozenset[int]) -> AttemptReply | None:
         if slot == C:
-            return docket_c.answer(attempt, known_dead)
-        answer = docket_a.answer(attempt, known_dead)
+            return attempt_log_c.answer(attempt, known_dead)
+        answer = attempt_log_a.answer(attempt, known_dead)
         dead.add(A)
-        of_c.append(settled(docket_c, {A, B}, c_asks, dead.__contains__))
+        of_c.append(settled(attempt_log_c, {A, B}, c_asks, dead.__contains__))
         return answer
 
-    assert settled(docket_b, {A, C}, b_asks, dead.__contains__) is Resolution.ABORT
+    assert settled(attempt_log_b, {A, C}, b_asks, dead.__contains__) is Resolution.ABORT
     assert of_c == [Resolution.ABORT]
 
 
@@ -124,29 +124,29 @@ def test_an_answer_that_was_under_way_when_the_promise_was_given_does_not_count(
 
 
 def test_a_peer_that_committed_my_candidate_commits_me() -> None:
-    docket = voted_yes()
+    attempt_log = voted_yes()
 
-    assert settled(docket, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Resolution.COMMIT
-    assert docket.answer(ATTEMPT, ()) == COMMITTED
+    assert settled(attempt_log, {1, 2}, Script(r1=[None], r2=[OPEN, COMMITTED])) is Resolution.COMMIT
+    assert attempt_log.answer(ATTEMPT, ()) == COMMITTED
 
 
 @pytest.mark.parametrize("first", [DOUBT, ABORTED])
 def test_all_in_doubt_or_aborted_abort(first: AttemptReply) -> None:
-    docket = voted_yes()
+    attempt_log = voted_yes()
     script = Script(r1=[first], r2=[None, OPEN, DOUBT])
 
-    assert settled(docket, {1, 2}, script) is Resolution.ABORT
-    assert docket.answer(ATTEMPT, ()) == ABORTED
+    assert settled(attempt_log, {1, 2}, script) is Resolution.ABORT
+    assert attempt_log.answer(ATTEMPT, ()) == ABORTED
     assert [slot for slot, _ in script.asked] == [1, 2, 2, 2], "an answer that still counts is not asked for again"
 
 
 def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
-    docket = voted_yes()
+    attempt_log = voted_yes()
     script = Script(r1=[NOVOTE], r2=[None])
 
-    assert settled(docket, {1, 2}, script) is Resolution.ABORT
+    assert settled(attempt_log, {1, 2}, script) is Resolution.ABORT
     assert script.asked == [(1, frozenset())]
-    assert docket.answer(ATTEMPT, ()) == ABORTED
+    assert attempt_log.answer(ATTEMPT, ()) == ABORTED
 
 
 def test_nobody_left_aborts() -> None:
@@ -158,12 +158,12 @@ def test_nobody_left_aborts() -> None:
 
 @pytest.mark.parametrize("says", [None, OPEN, UNKNOWN, AttemptReply(word=AttemptState.COMMITTED, candidate=OTHER_HASH)])
 def test_what_settles_nothing_lasts_to_the_bound(says: AttemptReply | None) -> None:
-    docket = voted_yes()
+    attempt_log = voted_yes()
     script = Script(r1=[DOUBT], r2=[says])
 
-    assert settled(docket, {1, 2}, script, bound_s=1.0) is Resolution.UNSETTLED
+    assert settled(attempt_log, {1, 2}, script, bound_s=1.0) is Resolution.UNSETTLED
     assert len(script.asked) > 10
-    assert docket.answer(ATTEMPT, ()) == DOUBT
+    assert attempt_log.answer(ATTEMPT, ()) == DOUBT
 
 
 def test_a_peer_is_asked_at_least_once_however_short_the_bound() -> None:
@@ -190,97 +190,97 @@ def test_each_newly_known_death_asks_everybody_again() -> None:
 
 
 def test_a_renounced_member_is_not_believed_while_it_still_answers() -> None:
-    docket = voted_yes()
-    docket.answer(ATTEMPT, {1})
+    attempt_log = voted_yes()
+    attempt_log.answer(ATTEMPT, {1})
 
-    assert settled(docket, {1}, Script(r1=[COMMITTED])) is Resolution.UNSETTLED
-    assert settled(docket, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Resolution.ABORT
+    assert settled(attempt_log, {1}, Script(r1=[COMMITTED])) is Resolution.UNSETTLED
+    assert settled(attempt_log, {1}, Script(r1=[COMMITTED]), lambda slot: True) is Resolution.ABORT
 
 
 def test_a_doubt_about_what_is_settled_is_an_error() -> None:
-    docket = voted_yes()
-    docket.committed(ATTEMPT, HASH)
+    attempt_log = voted_yes()
+    attempt_log.committed(ATTEMPT, HASH)
 
     with pytest.raises(IllegalWord, match=r"attempt 17\.3 is committed and cannot become doubt"):
-        settled(docket, {1}, Script())
+        settled(attempt_log, {1}, Script())
 
 
 # ---- the docket ----
 
 
 def test_a_docket_answers_what_was_said_last() -> None:
-    docket = AttemptLog()
-    assert docket.answer("1", ()) == UNKNOWN
-    docket.open("1")
-    assert docket.answer("1", ()) == OPEN
-    docket.doubt("1")
-    assert docket.answer("1", ()) == DOUBT
-    docket.committed("1", HASH)
-    assert docket.answer("1", ()) == COMMITTED
+    attempt_log = AttemptLog()
+    assert attempt_log.answer("1", ()) == UNKNOWN
+    attempt_log.open("1")
+    assert attempt_log.answer("1", ()) == OPEN
+    attempt_log.doubt("1")
+    assert attempt_log.answer("1", ()) == DOUBT
+    attempt_log.committed("1", HASH)
+    assert attempt_log.answer("1", ()) == COMMITTED
 
 
 @pytest.mark.parametrize("last", ["novote", "aborted", "committed"])
 @pytest.mark.parametrize("then", ["novote", "doubt", "aborted", "committed", "other"])
 def test_a_final_word_stands(last: str, then: str) -> None:
     says: dict[str, Callable[[AttemptLog], None]] = {
-        "novote": lambda docket: docket.novote(ATTEMPT),
-        "doubt": lambda docket: docket.doubt(ATTEMPT),
-        "aborted": lambda docket: docket.aborted(ATTEMPT),
-        "committed": lambda docket: docket.committed(ATTEMPT, HASH),
-        "other": lambda docket: docket.committed(ATTEMPT, OTHER_HASH),
+        "novote": lambda attempt_log: attempt_log.novote(ATTEMPT),
+        "doubt": lambda attempt_log: attempt_log.doubt(ATTEMPT),
+        "aborted": lambda attempt_log: attempt_log.aborted(ATTEMPT),
+        "committed": lambda attempt_log: attempt_log.committed(ATTEMPT, HASH),
+        "other": lambda attempt_log: attempt_log.committed(ATTEMPT, OTHER_HASH),
     }
-    docket = voted_yes()
-    says[last](docket)
-    said = docket.answer(ATTEMPT, ())
+    attempt_log = voted_yes()
+    says[last](attempt_log)
+    said = attempt_log.answer(ATTEMPT, ())
 
     if then == last:
-        says[then](docket)
+        says[then](attempt_log)
     else:
         with pytest.raises(IllegalWord, match="cannot become"):
-            says[then](docket)
-    assert docket.answer(ATTEMPT, ()) == said
+            says[then](attempt_log)
+    assert attempt_log.answer(ATTEMPT, ()) == said
 
 
 def test_who_voted_yes_cannot_take_it_back() -> None:
-    docket = voted_yes()
-    docket.doubt(ATTEMPT)
+    attempt_log = voted_yes()
+    attempt_log.doubt(ATTEMPT)
 
     with pytest.raises(IllegalWord, match="is doubt and cannot become novote"):
-        docket.novote(ATTEMPT)
+        attempt_log.novote(ATTEMPT)
 
 
 def test_a_promise_binds_for_its_attempt_and_its_members() -> None:
-    docket = AttemptLog()
+    attempt_log = AttemptLog()
     for attempt in ("1", "2"):
-        docket.open(attempt)
-        docket.doubt(attempt)
-    docket.answer("1", {3})
-    docket.answer("1", ())
+        attempt_log.open(attempt)
+        attempt_log.doubt(attempt)
+    attempt_log.answer("1", {3})
+    attempt_log.answer("1", ())
 
-    assert not docket.accept("1", 3, HASH)
-    assert docket.answer("1", ()) == DOUBT
-    assert docket.accept("2", 3, HASH)
-    assert docket.accept("1", 4, HASH)
+    assert not attempt_log.accept("1", 3, HASH)
+    assert attempt_log.answer("1", ()) == DOUBT
+    assert attempt_log.accept("2", 3, HASH)
+    assert attempt_log.accept("1", 4, HASH)
 
 
 def test_a_docket_forgets_the_oldest_attempts() -> None:
-    docket = AttemptLog(keep=2)
+    attempt_log = AttemptLog(keep=2)
     for attempt in ("1", "2", "3"):
-        docket.open(attempt)
+        attempt_log.open(attempt)
 
-    assert [docket.answer(attempt, ()) for attempt in ("1", "2", "3")] == [UNKNOWN, OPEN, OPEN]
+    assert [attempt_log.answer(attempt, ()) for attempt in ("1", "2", "3")] == [UNKNOWN, OPEN, OPEN]
     with pytest.raises(IllegalWord, match="attempt 1 was never opened, or is forgotten"):
-        docket.aborted("1")
+        attempt_log.aborted("1")
     with pytest.raises(ValueError, match="at least one attempt, not 0"):
         AttemptLog(keep=0)
 
 
 def test_an_attempt_is_opened_once() -> None:
-    docket = voted_yes()
-    docket.novote(ATTEMPT)
+    attempt_log = voted_yes()
+    attempt_log.novote(ATTEMPT)
 
     with pytest.raises(IllegalWord, match=r"attempt 17\.3 was opened before: it is novote"):
-        docket.open(ATTEMPT)
+        attempt_log.open(ATTEMPT)
 
 
 @given(st.sampled_from(AttemptState), st.integers(-(2**63), 2**63 - 1))
@@ -343,7 +343,7 @@ class Member:
     """A member's docket, and the thread that runs its part. Only who holds the baton runs."""
 
     slot: int
-    docket: AttemptLog
+    attempt_log: AttemptLog
     baton: threading.Lock = field(default_factory=threading.Lock)
     thread: threading.Thread | None = None
     clock: ManualClock = field(default_factory=ManualClock)
@@ -361,7 +361,7 @@ class Network:
         seed: int,
         weather: Weather,
         *,
-        make_docket: type[AttemptLog] = AttemptLog,
+        make_attempt_log: type[AttemptLog] = AttemptLog,
         tell_dead: bool = True,
         cache: bool = False,
     ) -> None:
@@ -371,7 +371,9 @@ class Network:
         self._cache = cache
         self._over = threading.Event()
         self._deaths = weather.deaths
-        self.members = [Member(slot=slot, docket=make_docket()) for slot in range(self._rng.choice([2, 3, 3, 4]))]
+        self.members = [
+            Member(slot=slot, attempt_log=make_attempt_log()) for slot in range(self._rng.choice([2, 3, 3, 4]))
+        ]
         self._refuser = self._rng.choice(self.members) if self._happens(weather.novote) else None
 
     def run(self) -> None:
@@ -428,20 +430,20 @@ class Network:
             self._hand_on()
 
     def _attempt(self, member: Member) -> Resolution:
-        member.docket.open(ATTEMPT)
+        member.attempt_log.open(ATTEMPT)
         self._pause(member)
         if member is self._refuser:
-            member.docket.novote(ATTEMPT)
+            member.attempt_log.novote(ATTEMPT)
             return Resolution.ABORT
         member.yes = True
         self._pause(member)
         while not all(other.yes for other in self.members) and self._happens(0.9):
             self._pause(member, 1.0)
         if all(other.yes for other in self.members) and self._happens(self._weather.passes):
-            member.docket.committed(ATTEMPT, HASH)
+            member.attempt_log.committed(ATTEMPT, HASH)
             return Resolution.COMMIT
         if self._refuser is not None and self._happens(0.3):
-            member.docket.aborted(ATTEMPT)
+            member.attempt_log.aborted(ATTEMPT)
             return Resolution.ABORT
         member.by_doubt = True
         heard: dict[int, AttemptReply] = {}
@@ -453,7 +455,7 @@ class Network:
             peer = self.members[slot]
             if self._happens(self._weather.loss) or not peer.alive:
                 return None
-            answer = peer.docket.answer(attempt, dead if self._tell_dead else frozenset())
+            answer = peer.attempt_log.answer(attempt, dead if self._tell_dead else frozenset())
             if self._happens(self._weather.last_words):
                 self._kill(peer)
             for _ in range(self._rng.choice([0, 0, 1, 8])):
@@ -476,7 +478,7 @@ class Network:
             ATTEMPT,
             HASH,
             [other.slot for other in self.members if other is not member],
-            member.docket,
+            member.attempt_log,
             ask=ask,
             is_dead=is_dead,
             bound_s=self._weather.bound_s,
@@ -515,7 +517,7 @@ def test_survivors_never_end_apart() -> None:
         if any(member.outcome is Resolution.COMMIT for member in network.members):
             assert all(member.yes for member in network.members), f"seed {seed}"
         for member in network.survivors:
-            word = member.docket.answer(ATTEMPT, ()).word
+            word = member.attempt_log.answer(ATTEMPT, ()).word
             assert (word is AttemptState.COMMITTED) == (member.outcome is Resolution.COMMIT), f"seed {seed}"
         ends.update((member.outcome, member.by_doubt) for member in network.survivors)
 
@@ -542,7 +544,7 @@ class Credulous(AttemptLog):
 
 
 def test_the_simulation_would_find_promises_not_kept() -> None:
-    assert any(ends_apart(Network(seed, weather_of(seed), make_docket=Credulous)) for seed in SEEDS)
+    assert any(ends_apart(Network(seed, weather_of(seed), make_attempt_log=Credulous)) for seed in SEEDS)
 
 
 def test_the_simulation_would_find_questions_that_do_not_tell_the_dead() -> None:

@@ -37,11 +37,11 @@ class World:
 
     def __init__(self) -> None:
         self.registry = RegistryServer(HOST, 0, TOKEN)
-        self.docket = AttemptLog()
-        self.journal = Journal()
+        self.attempt_log = AttemptLog()
+        self.sync_events = Journal()
         self.made: list[PeerEndpoint] = []
 
-    def presence(
+    def peer_endpoint(
         self, control: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
     ) -> PeerEndpoint:
         identity = EngineSettings(
@@ -54,8 +54,8 @@ class World:
             transfers=Transfers(timeout_s=TIMEOUT_S),
             watchdog_s=TIMEOUT_S,
         )
-        journal: Any = self.journal
-        made = PeerEndpoint(identity, control or Alone(), self.directory(), self.docket, journal)
+        sync_events: Any = self.sync_events
+        made = PeerEndpoint(identity, control or Alone(), self.directory(), self.attempt_log, sync_events)
         self.made.append(made)
         return made
 
@@ -67,8 +67,8 @@ class World:
         return Peers(0, rank, self.directory(), PeerClient(TOKEN))
 
     def close(self) -> None:
-        for presence in self.made:
-            presence.close()
+        for peer_endpoint in self.made:
+            peer_endpoint.close()
         self.registry.close()
 
 
@@ -80,33 +80,33 @@ def world() -> Iterator[World]:
 
 
 def test_until_it_has_a_state_nobody_can_take_one(world: World) -> None:
-    presence = world.presence()
-    presence.register()
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
     peers = world.peers()
     assert peers.lives_on_at(SLOT, INCARNATION, -1) == -1
     assert peers.newest(0) is None
 
-    presence.show(0, -77)
+    peer_endpoint.show(0, -77)
 
     assert peers.newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=0, state_hash=-77)
 
 
 def test_what_is_shown_last_holds(world: World) -> None:
-    presence = world.presence()
-    presence.register()
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
 
-    presence.show(3, 30)
-    presence.show(4, 40)
+    peer_endpoint.show(3, 30)
+    peer_endpoint.show(4, 40)
 
     assert world.peers().newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=4, state_hash=40)
 
 
 def test_nobody_knows_of_it_before_it_registers(world: World) -> None:
-    presence = world.presence()
-    presence.show(3, 30)
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.show(3, 30)
     assert world.peers().newest(0) is None
 
-    presence.register()
+    peer_endpoint.register()
 
     assert world.peers().newest(0) is not None
 
@@ -114,22 +114,22 @@ def test_nobody_knows_of_it_before_it_registers(world: World) -> None:
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_all_ranks_are_found_in_their_order(world: World, ranks: int) -> None:
     controls = together(ranks)
-    presences = [world.presence(control) for control in controls]
+    peer_endpoints = [world.peer_endpoint(control) for control in controls]
 
-    each(ranks, lambda rank: presences[rank].register())
+    each(ranks, lambda rank: peer_endpoints[rank].register())
 
     entry = world.directory().peers()[SLOT]
     assert entry.incarnation == INCARNATION
-    assert entry.addresses == tuple(presence.server.address for presence in presences)
+    assert entry.addresses == tuple(peer_endpoint.server.address for peer_endpoint in peer_endpoints)
     assert len(set(entry.addresses)) == ranks
 
 
 def test_ranks_on_several_hosts_are_found_there(world: World) -> None:
-    presences = [
-        world.presence(control, host=host) for control, host in zip(together(2), (HOST, "127.0.0.20"), strict=True)
+    peer_endpoints = [
+        world.peer_endpoint(control, host=host) for control, host in zip(together(2), (HOST, "127.0.0.20"), strict=True)
     ]
 
-    each(2, lambda rank: presences[rank].register())
+    each(2, lambda rank: peer_endpoints[rank].register())
 
     addresses = world.directory().peers()[SLOT].addresses
     assert [address.rpartition(":")[0] for address in addresses] == ["http://127.0.0.1", "http://127.0.0.20"]
@@ -137,10 +137,10 @@ def test_ranks_on_several_hosts_are_found_there(world: World) -> None:
 
 def test_each_rank_gives_its_own_part(world: World) -> None:
     controls = together(2)
-    presences = [world.presence(control) for control in controls]
-    each(2, lambda rank: presences[rank].register())
-    for rank, presence in enumerate(presences):
-        presence.server.publish(Snapshot({"outer_step": 4}, {OUTER: {"anchor": torch.full((2,), float(rank))}}))
+    peer_endpoints = [world.peer_endpoint(control) for control in controls]
+    each(2, lambda rank: peer_endpoints[rank].register())
+    for rank, peer_endpoint in enumerate(peer_endpoints):
+        peer_endpoint.server.publish(Snapshot({"outer_step": 4}, {OUTER: {"anchor": torch.full((2,), float(rank))}}))
     offer = DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
 
     parts = [world.peers(rank=rank).fetch(offer, [OUTER], [OUTER], alive=lambda: None) for rank in range(2)]
@@ -149,41 +149,41 @@ def test_each_rank_gives_its_own_part(world: World) -> None:
 
 
 def test_an_answer_about_an_attempt_comes_with_the_status(world: World) -> None:
-    presence = world.presence()
-    presence.register()
-    world.docket.open("ab.7")
-    world.docket.doubt("ab.7")
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
+    world.attempt_log.open("ab.7")
+    world.attempt_log.doubt("ab.7")
 
     assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == AttemptReply(word=AttemptState.DOUBT)
 
     # Whoever asked was promised that nothing comes from the dead any more.
-    assert not world.docket.accept("ab.7", 3, 1)
-    assert world.docket.accept("ab.7", 4, -99)
+    assert not world.attempt_log.accept("ab.7", 3, 1)
+    assert world.attempt_log.accept("ab.7", 4, -99)
     assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset()) == AttemptReply(
         word=AttemptState.COMMITTED, candidate=-99
     )
 
 
 def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
-    presence = world.presence()
-    presence.register()
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
     header = {"outer_step": 4, "whole_hash": -123}
-    presence.server.publish(Snapshot(header, {INNER: {"m": torch.zeros(2)}, OUTER: {"anchor": torch.zeros(2)}}))
+    peer_endpoint.server.publish(Snapshot(header, {INNER: {"m": torch.zeros(2)}, OUTER: {"anchor": torch.zeros(2)}}))
     peers, offer = world.peers(), DonorOffer(outer_step=4, state_hash=0, donors=((SLOT, INCARNATION),))
 
     fetched = peers.fetch(offer, [INNER, OUTER], [OUTER], alive=lambda: None)
-    assert world.journal.told == []
+    assert world.sync_events.told == []
     peers.taken(fetched)
 
-    assert world.journal.told == [(4, -123)]
+    assert world.sync_events.told == [(4, -123)]
 
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> None:
-    presence = world.presence(together(2)[rank])
-    presence._directory.register(SLOT, INCARNATION, ["http://here:1", "http://here:2"])
+    peer_endpoint = world.peer_endpoint(together(2)[rank])
+    peer_endpoint._directory.register(SLOT, INCARNATION, ["http://here:1", "http://here:2"])
 
-    presence.holds({"outer_step": 4, "state_hash": -9})
+    peer_endpoint.holds({"outer_step": 4, "state_hash": -9})
 
     assert world.peers().offer(0, [SLOT]) == (
         DonorOffer(outer_step=4, state_hash=-9, donors=((SLOT, INCARNATION),)) if rank == 0 else None
@@ -191,40 +191,40 @@ def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> N
 
 
 def test_who_was_replaced_cannot_register(world: World) -> None:
-    world.presence(incarnation=INCARNATION + 1).register()
+    world.peer_endpoint(incarnation=INCARNATION + 1).register()
 
     with pytest.raises(RegistrationRefused):
-        world.presence().register()
+        world.peer_endpoint().register()
 
 
 def test_a_registry_that_is_away_is_asked_again(world: World) -> None:
-    presence = world.presence()
+    peer_endpoint = world.peer_endpoint()
     port = int(world.registry.url.rpartition(":")[2])
     world.registry.close()
-    assert not presence.register()
+    assert not peer_endpoint.register()
     world.registry = RegistryServer(HOST, port, TOKEN)
-    assert presence.register()
+    assert peer_endpoint.register()
     assert SLOT in world.directory().peers()
 
 
 def test_a_replica_that_left_gives_its_state_and_goes_on_no_more(world: World) -> None:
-    presence = world.presence()
-    presence.register()
-    presence.show(3, 30)
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
+    peer_endpoint.show(3, 30)
     peers = world.peers()
     assert peers.lives_on_at(SLOT, INCARNATION, 3) == 3
 
-    presence.leave()
+    peer_endpoint.leave()
 
     assert peers.lives_on_at(SLOT, INCARNATION, 3) is None
     assert peers.newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=3, state_hash=30)
 
 
 def test_a_replica_that_was_closed_does_not_answer(world: World) -> None:
-    presence = world.presence()
-    presence.register()
-    presence.show(3, 30)
+    peer_endpoint = world.peer_endpoint()
+    peer_endpoint.register()
+    peer_endpoint.show(3, 30)
 
-    presence.close()
+    peer_endpoint.close()
 
     assert world.peers().newest(0) is None

@@ -32,7 +32,7 @@ class Replica:
 
     def __init__(self, slot: int, incarnation: int, outer_step: int) -> None:
         self.slot, self.incarnation, self.outer_step = slot, incarnation, outer_step
-        self.docket = AttemptLog()
+        self.attempt_log = AttemptLog()
         self.left = False
         self.nonsense: dict[str, Any] = {}
         self.state_hash = -(100 + slot)
@@ -43,7 +43,7 @@ class Replica:
         self.served.append((header["outer_step"], joiner))
 
     def status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
-        answer = self.docket.answer(attempt, dead)
+        answer = self.attempt_log.answer(attempt, dead)
         told = status_of(
             slot=self.slot,
             incarnation=self.incarnation,
@@ -211,13 +211,13 @@ def test_one_that_left_lives_on_only_for_those_that_lack_its_last_commit(world: 
 
 def test_a_peer_answers_about_an_attempt_and_hears_who_is_dead(world: World) -> None:
     replica = world.add(0, 4, incarnation=1)
-    replica.docket.open("7f.5")
-    replica.docket.doubt("7f.5")
+    replica.attempt_log.open("7f.5")
+    replica.attempt_log.doubt("7f.5")
     peers = world.peers()
 
     assert peers.ask(0, 1, "7f.5", frozenset({3, 12})) == AttemptReply(word=AttemptState.DOUBT)
-    assert not replica.docket.accept("7f.5", 12, 1)
-    assert replica.docket.accept("7f.5", 4, -99)
+    assert not replica.attempt_log.accept("7f.5", 12, 1)
+    assert replica.attempt_log.accept("7f.5", 4, -99)
     assert peers.ask(0, 1, "7f.5", frozenset()) == AttemptReply(word=AttemptState.COMMITTED, candidate=-99)
     assert peers.ask(0, 1, "other", frozenset()) == AttemptReply(word=AttemptState.UNKNOWN)
 
@@ -225,8 +225,8 @@ def test_a_peer_answers_about_an_attempt_and_hears_who_is_dead(world: World) -> 
 def test_another_incarnations_answer_is_none(world: World) -> None:
     world.add(0, 4, incarnation=1)
     replaced = world.add(0, 4, incarnation=2)
-    replaced.docket.open("7f.5")
-    replaced.docket.novote("7f.5")
+    replaced.attempt_log.open("7f.5")
+    replaced.attempt_log.novote("7f.5")
     peers = world.peers()
 
     assert peers.ask(0, 1, "7f.5", frozenset()) is None

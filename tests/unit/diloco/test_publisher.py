@@ -72,13 +72,13 @@ class Shop:
             pin_memory=False,
             allocate=memory.allocate if memory is not None else None,
         )
-        trainee: Any = self.rank
-        self.publication = SnapshotPublisher(server, self.fragments, trainee, snapshots=snapshots, memory=memory)
+        hooks: Any = self.rank
+        self.publisher = SnapshotPublisher(server, self.fragments, hooks, snapshots=snapshots, memory=memory)
 
     def publish(self, **header: Any) -> Snapshot:
         """Publish, and wait for it."""
-        self.publication.publish({**HEADER, **header})
-        self.publication.settle()
+        self.publisher.publish({**HEADER, **header})
+        self.publisher.settle()
         return self.server.shown[-1]
 
     def fetched(self, *sections: str, outer_step: int = 3) -> Snapshot:
@@ -127,13 +127,13 @@ def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(shop: Shop
         assert go.wait(TIMEOUT_S)
 
     def train() -> None:
-        shop.publication.finish()
+        shop.publisher.finish()
         rank.optimizer_steps()
         changed.set()
 
     rank.at_copy = stop
     before = rank.exp_avg.clone()
-    shop.publication.publish(HEADER)
+    shop.publisher.publish(HEADER)
     trainer = threading.Thread(target=train)
     trainer.start()
     # However long it takes, the trainer does not get past the copy.
@@ -148,9 +148,9 @@ def test_the_trainer_waits_for_the_copy_before_it_changes_the_moments(shop: Shop
 
 
 def test_there_may_be_nothing_to_wait_for(shop: Shop) -> None:
-    shop.publication.finish()
+    shop.publisher.finish()
     shop.publish()
-    shop.publication.finish()
+    shop.publisher.finish()
 
     assert len(shop.server.shown) == 1
 
@@ -160,10 +160,10 @@ def test_what_fails_beside_the_training_fails_the_trainer_once(shop: Shop) -> No
         raise OSError("no memory")
 
     shop.rank.at_copy = fail
-    shop.publication.publish(HEADER)
+    shop.publisher.publish(HEADER)
 
     with pytest.raises(OSError, match="no memory"):
-        shop.publication.finish()
+        shop.publisher.finish()
 
     assert shop.server.shown == []
     shop.rank.at_copy = lambda: None
@@ -214,7 +214,7 @@ def test_the_outer_state_is_shown_where_it_lies(shop: Shop) -> None:
 def commit(shop: Shop, number: int) -> None:
     """An outer step of one fragment, as far as its memory goes."""
     fragment = shop.fragments[number]
-    shop.publication.retire_candidate_of(fragment)
+    shop.publisher.retire_candidate_of(fragment)
     fragment.candidate.anchor.fill_(5.0)
     fragment.swap()
 
@@ -229,11 +229,11 @@ def test_an_older_state_is_given_up_before_a_candidate_is_written_into_it(shop: 
     assert [shown.is_retired(OUTER) for shown in (first, second, third)] == [False, False, False]
 
     # The candidate of fragment 0 is what the first one showed.
-    shop.publication.retire_candidate_of(shop.fragments[0])
+    shop.publisher.retire_candidate_of(shop.fragments[0])
 
     assert [shown.is_retired(OUTER) for shown in (first, second, third)] == [True, False, False]
 
-    shop.publication.retire_candidate_of(shop.fragments[1])
+    shop.publisher.retire_candidate_of(shop.fragments[1])
 
     assert [shown.is_retired(OUTER) for shown in (first, second, third)] == [True, True, False]
     assert shop.fetched(OUTER, outer_step=5).header["outer_step"] == 5
@@ -245,8 +245,8 @@ def test_a_section_of_all_that_was_shown_is_given_up(shop: Shop, section: str, o
     commit(shop, 0)
     second = shop.publish()
 
-    shop.publication.retire(section)
-    shop.publication.retire(section)
+    shop.publisher.retire(section)
+    shop.publisher.retire(section)
 
     assert [shown.is_retired(section) for shown in (first, second)] == [True, True]
     assert not second.is_retired(other)
@@ -332,11 +332,11 @@ def test_a_candidate_over_what_would_be_found_takes_it_away_first(server: Server
     shop.publish(outer_step=3)
     fragment = shop.fragments[0]
 
-    shop.publication.retire_candidate_of(fragment)
+    shop.publisher.retire_candidate_of(fragment)
     assert estate.outer_step == 3
     # A commit whose state is not shown yet, and the next attempt.
     fragment.swap()
-    shop.publication.retire_candidate_of(fragment)
+    shop.publisher.retire_candidate_of(fragment)
 
     assert estate.outer_step is None
 
@@ -346,7 +346,7 @@ def test_a_peers_state_is_put_where_nothing_would_be_found(server: Server, estat
     shop = Shop(server, memory=estate.memory)
     shop.publish(outer_step=3)
 
-    shop.publication.retire(section)
+    shop.publisher.retire(section)
 
     assert estate.outer_step is None
 
@@ -354,7 +354,7 @@ def test_a_peers_state_is_put_where_nothing_would_be_found(server: Server, estat
 def train_and_show(shop: Shop, outer_step: int) -> Snapshot:
     fragment = shop.fragments[outer_step % 2]
     shop.rank.optimizer_steps()
-    shop.publication.retire_candidate_of(fragment)
+    shop.publisher.retire_candidate_of(fragment)
     fragment.candidate.anchor.fill_(outer_step)
     fragment.candidate.momentum.fill_(outer_step)
     fragment.swap()

@@ -92,11 +92,11 @@ class Seat(QuorumRequest):
 
 
 def test_a_quorum_ends_the_wait() -> None:
-    lookout = QuorumWaiter(Alone(), lambda: None)
+    waiter = QuorumWaiter(Alone(), lambda: None)
 
-    assert lookout.wait(Seat(False, False, True), 4, soon()) is None
-    assert lookout.poll(Seat(False), 4) == (False, None)
-    assert lookout.poll(Seat(True), 4) == (True, None)
+    assert waiter.wait(Seat(False, False, True), 4, soon()) is None
+    assert waiter.poll(Seat(False), 4) == (False, None)
+    assert waiter.poll(Seat(True), 4) == (True, None)
 
 
 @pytest.mark.parametrize(
@@ -113,15 +113,15 @@ def test_a_rank_that_waits_shows_that_it_does(control: Alone, seat: Seat) -> Non
 
 
 def test_a_peer_that_is_ahead_ends_the_wait() -> None:
-    lookout = QuorumWaiter(Alone(), lambda: AHEAD)
-    lookout.start(0.001)
+    waiter = QuorumWaiter(Alone(), lambda: AHEAD)
+    waiter.start(0.001)
 
-    assert lookout.wait(Seat(False), 4, soon()) == AHEAD
-    assert lookout.poll(Seat(False), 4) == (False, AHEAD)
+    assert waiter.wait(Seat(False), 4, soon()) == AHEAD
+    assert waiter.poll(Seat(False), 4) == (False, AHEAD)
     # By now this replica is there itself.
-    assert lookout.poll(Seat(False), 5) == (False, None)
-    lookout.stop()
-    assert lookout.poll(Seat(False), 4) == (False, None)
+    assert waiter.poll(Seat(False), 5) == (False, None)
+    waiter.stop()
+    assert waiter.poll(Seat(False), 4) == (False, None)
 
 
 def test_the_wait_has_a_bound() -> None:

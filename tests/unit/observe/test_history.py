@@ -23,7 +23,7 @@ def test_an_outer_step_is_one_over_all_who_took_it(history: RunHistory) -> None:
         (3, (0, 1, 2), 300, 12288),
     ]
     assert [c.wait_s for c in history.commits] == [0.2, 1.5, 0.05]
-    assert sum(c.tokens for c in history.commits) == history.fold.tokens_committed
+    assert sum(c.tokens for c in history.commits) == history.run_state.tokens_committed
 
 
 def test_commits_above_a_restored_snapshot_do_not_count(history: RunHistory) -> None:
@@ -34,11 +34,11 @@ def test_commits_above_a_restored_snapshot_do_not_count(history: RunHistory) -> 
 
 
 def test_what_replicas_did_when_adds_up_to_the_buckets(history: RunHistory) -> None:
-    for slot in history.fold.replicas:
-        stretches = history.fold.stretches(slot)
+    for slot in history.run_state.replicas:
+        stretches = history.run_state.stretches(slot)
         assert (stretches[0].start, stretches[-1].end) == (START, START + 14.0)
         assert all(before.end == after.start for before, after in pairwise(stretches))
-        for bucket, seconds in history.fold.buckets(slot).items():
+        for bucket, seconds in history.run_state.buckets(slot).items():
             assert sum(s.seconds for s in stretches if s.bucket == bucket) == pytest.approx(seconds)
 
 
@@ -78,7 +78,7 @@ def test_a_living_run_is_read_on(tmp_path: Path) -> None:
     assert not log.read()
     walkthrough.write(tmp_path)
     assert log.read()
-    assert history.fold.status == "succeeded"
+    assert history.run_state.status == "succeeded"
     assert not log.read()
 
 

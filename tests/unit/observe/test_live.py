@@ -151,7 +151,7 @@ def test_a_console_that_fails_hurts_nobody(
     with LiveView(console=Console(file=Failing()), notes=["x"]) as view:
         walk_through(view)
     assert len(caplog.records) == complaints
-    assert view.fold.status == "succeeded"
+    assert view.run_state.status == "succeeded"
 
 
 def test_a_small_screen_shows_those_in_trouble() -> None:
@@ -200,7 +200,7 @@ def test_a_loss_that_is_no_number_is_shown_as_such() -> None:
 
 def test_every_event_can_be_told() -> None:
     """The sentences only use fields that the contract promises."""
-    fold = LiveView(console=plain_console()).fold
+    run_state = LiveView(console=plain_console()).run_state
     fields: dict[str, dict[str, Any]] = {
         "run_started": {"replicas": 2, "config_digest": "d"},
         "run_degraded": {"live": 1},
@@ -238,8 +238,8 @@ def test_every_event_can_be_told() -> None:
     untold = {"procs_started", "first_step"}
     for name in messages.TOLD:
         each = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
-        fold.apply(each)
-        assert (messages.event_message(each, fold) is None) == (name in untold), name
+        run_state.apply(each)
+        assert (messages.event_message(each, run_state) is None) == (name in untold), name
 
 
 def test_progress_of_the_preparation_takes_one_line() -> None:

@@ -9,10 +9,10 @@ from tests.support.walkthrough import event, events, metrics_records, states
 
 
 def test_the_walk_through_in_words() -> None:
-    fold = RunState.of(events())
+    run_state = RunState.of(events())
     for record in metrics_records():
-        fold.apply_metrics(record)
-    assert summary_lines(fold) == [
+        run_state.apply_metrics(record)
+    assert summary_lines(run_state) == [
         "run tiny succeeded: 60 of 60 steps, 3 outer steps, 14.0 s",
         "800 of 900 tokens (88 %) are in the model",
         "loss 8.1000 -> 5.2500",
@@ -82,10 +82,10 @@ def test_it_says_where_the_stacks_of_a_failure_are() -> None:
     told = [line.strip() for line in summary_lines(RunState.of(log)) if "stood" in line]
 
     assert told == ["where its threads stood: /runs/a/stacks/replica_1.0"]
-    fold, sentences = RunState(), []
+    run_state, sentences = RunState(), []
     for each in log:
-        fold.apply(each)
-        sentences.append(messages.event_message(each, fold))
+        run_state.apply(each)
+        sentences.append(messages.event_message(each, run_state))
     assert sentences[1:] == [
         "replica 1 failed: no progress: no step for 5 s; where its threads stood: stacks/replica_1.0",
         "replica 0 failed: killed by SIGKILL",
@@ -215,6 +215,6 @@ def test_what_a_sync_met_with_is_a_sentence(name: str, fields: dict[str, object]
 def test_it_is_said_whether_a_replica_goes_on_in_its_standby(standby: bool, said: str, how: str) -> None:
     started = event(2.5, "procs_started", 0, 1, pids=[2], standby=standby)
     log = [event(0.0, "run_started", replicas=1), event(2.0, "failure_detected", 0, 0, cause="hang"), started]
-    fold = RunState.of(log)
-    assert messages.event_message(started, fold) == said
-    assert any(how in line for line in summary_lines(fold))
+    run_state = RunState.of(log)
+    assert messages.event_message(started, run_state) == said
+    assert any(how in line for line in summary_lines(run_state))

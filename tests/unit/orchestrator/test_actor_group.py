@@ -83,7 +83,7 @@ class Scene:
         self.said: list[dict[str, Any]] = []
         self.actors = [Actor(name, self.told) for name in "ab"[:hosts]]
         parts: Any = self.actors
-        self.troupe = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, say=self._say, tell_end=self._tell_end)
+        self.actor_group = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, say=self._say, tell_end=self._tell_end)
         self.incarnation = Incarnation(
             config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=hosts)),
             run_dir=Path("run"),
@@ -99,7 +99,7 @@ class Scene:
         for actor in self.actors:
             actor.answers("prepare", PORT if actor.name == "a" else 0)
             actor.answers("build", None)
-        assert await self.troupe.start(self.incarnation) is None
+        assert await self.actor_group.start(self.incarnation) is None
         self.told.clear()
         self.said.clear()
 
@@ -128,7 +128,7 @@ def test_all_parts_build_at_the_meeting_place_of_the_first_once_all_are_prepared
     async def scenario() -> None:
         scene = Scene()
         first, second = scene.actors
-        starting = asyncio.ensure_future(scene.troupe.start(scene.incarnation))
+        starting = asyncio.ensure_future(scene.actor_group.start(scene.incarnation))
         first.answers("prepare", PORT)
         await until(lambda: bool(second.was_asked("prepare")))
         assert first.was_asked("build") == []
@@ -148,7 +148,7 @@ def test_all_parts_build_at_the_meeting_place_of_the_first_once_all_are_prepared
 def test_those_before_are_gone_from_all_hosts_before_anybody_hears_it_and_the_next_one_starts() -> None:
     async def scenario() -> None:
         scene = Scene()
-        asking = asyncio.ensure_future(scene.troupe.start(scene.incarnation))
+        asking = asyncio.ensure_future(scene.actor_group.start(scene.incarnation))
         await until(lambda: bool(scene.actors[1].was_asked("prepare")))
         assert scene.told == ["a make_room", "b make_room", "ended 2"]
         asking.cancel()
@@ -162,7 +162,7 @@ def test_one_failure_is_told_once_and_ends_all_parts() -> None:
         scene = Scene()
         await scene.started()
         scene.actors[1].answers("train", KILLED)
-        assert await scene.troupe.train() == KILLED
+        assert await scene.actor_group.train() == KILLED
         assert scene.told == ["failure_detected", "a end_incarnation", "b end_incarnation", "ended 3"]
         assert scene.said == [{"event": "failure_detected", **KILLED.fields()}]
         assert scene.actors[0].was_asked("end_incarnation") == [(3, KILLED)]
@@ -174,7 +174,7 @@ def test_what_another_failure_explains_waits_for_that() -> None:
     async def scenario() -> None:
         scene = Scene()
         await scene.started()
-        training = asyncio.ensure_future(scene.troupe.train())
+        training = asyncio.ensure_future(scene.actor_group.train())
         scene.actors[0].answers("train", CUT)
         await asyncio.sleep(0.01)
         assert not training.done()
@@ -191,7 +191,7 @@ def test_what_nobody_explains_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> N
         scene = Scene()
         await scene.started()
         scene.actors[0].answers("train", CUT)
-        assert await scene.troupe.train() == CUT
+        assert await scene.actor_group.train() == CUT
 
     play(scenario)
 
@@ -201,20 +201,20 @@ def test_a_host_that_is_lost_explains_what_the_others_report_and_what_they_have_
         scene = Scene()
         await scene.started()
         scene.actors[1].heard_at = 5.0
-        training = asyncio.ensure_future(scene.troupe.train())
+        training = asyncio.ensure_future(scene.actor_group.train())
         scene.actors[0].answers("train", CUT)
         scene.actors[1].answers("train", LOST)
         with pytest.raises(ReplicaActorLost) as caught:
             await training
         assert caught.value is LOST
         assert scene.told == []
-        assert scene.troupe.lost_heard_at == 5.0
+        assert scene.actor_group.lost_heard_at == 5.0
 
-        await scene.troupe.end_others()
+        await scene.actor_group.end_others()
         assert scene.told == ["a close"]
         # The other one has said that nothing is left.
         scene.actors[0].heard_at = 9.0
-        assert scene.troupe.heard_at == 5.0
+        assert scene.actor_group.heard_at == 5.0
 
     play(scenario)
 
@@ -225,25 +225,25 @@ def test_the_end_is_not_told_while_a_part_may_live() -> None:
         await scene.started()
         scene.actors[0].answers("train", KILLED)
         scene.actors[1].answers("end_incarnation", LOST)
-        assert await scene.troupe.train() == KILLED
+        assert await scene.actor_group.train() == KILLED
         assert scene.told == ["failure_detected", "a end_incarnation", "b end_incarnation"]
 
         scene.told.clear()
         scene.actors[1].closes = False
         scene.actors[1].heard_at = 2.0
-        await scene.troupe.close(0.0)
+        await scene.actor_group.close(0.0)
         assert scene.told == ["a close", "b close"]
-        assert scene.troupe.heard_at == 2.0
+        assert scene.actor_group.heard_at == 2.0
 
         scene.told.clear()
         scene.actors[1].closes = True
-        await scene.troupe.close(0.0)
+        await scene.actor_group.close(0.0)
         assert scene.told == ["a close", "b close", "ended 3"]
 
         scene.told.clear()
-        await scene.troupe.close(0.0)
+        await scene.actor_group.close(0.0)
         assert scene.told == ["a close", "b close"]
-        assert scene.troupe.heard_at is None
+        assert scene.actor_group.heard_at is None
 
     play(scenario)
 
@@ -252,7 +252,7 @@ def test_all_parts_leave_alike_and_a_warning_on_any_host_reaches_rank_0() -> Non
     async def scenario() -> None:
         scene = Scene()
         await scene.started()
-        training = asyncio.ensure_future(scene.troupe.train())
+        training = asyncio.ensure_future(scene.actor_group.train())
         scene.actors[1].answers("warned", 3)
         await until(lambda: bool(scene.actors[0].was_asked("leave")))
         assert scene.actors[0].was_asked("leave") == [(7.0,)]
@@ -271,7 +271,7 @@ def test_a_fault_goes_to_the_host_of_its_rank() -> None:
     async def scenario() -> None:
         scene = Scene()
         for rank in range(4):
-            assert await scene.troupe.inject(FaultSpec(replica=0, rank=rank, step=0, kind="kill"))
+            assert await scene.actor_group.inject(FaultSpec(replica=0, rank=rank, step=0, kind="kill"))
         asked = [[question[0].rank for question in actor.was_asked("inject")] for actor in scene.actors]
         assert asked == [[0, 1], [2, 3]]
 
@@ -281,12 +281,12 @@ def test_a_fault_goes_to_the_host_of_its_rank() -> None:
 def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_again() -> None:
     async def scenario() -> None:
         scene = Scene()
-        written = await scene.troupe.read_segment(1, (10, 20))
+        written = await scene.actor_group.read_segment(1, (10, 20))
         assert written.offsets == (10, 20)
         assert scene.actors[0].was_asked("read_segment") == []
 
         for round_ in range(3):
-            growing = asyncio.ensure_future(scene.troupe.segment_grows([(round_, 0), (0, 0)], 5.0))
+            growing = asyncio.ensure_future(scene.actor_group.segment_grows([(round_, 0), (0, 0)], 5.0))
             await until(lambda round_=round_: len(scene.actors[0].was_asked("segment_grows")) > round_)  # type: ignore[misc]
             assert not growing.done()
             scene.actors[0].answers("segment_grows", None)
@@ -294,7 +294,7 @@ def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_aga
             del scene.actors[0]._answers["segment_grows"]
         assert scene.actors[0].was_asked("segment_grows") == [((0, 0), 5.0), ((1, 0), 5.0), ((2, 0), 5.0)]
         assert scene.actors[1].was_asked("segment_grows") == [((0, 0), 5.0)]
-        await scene.troupe.stop()
+        await scene.actor_group.stop()
         assert scene.told == ["a stop", "b stop"]
 
     play(scenario)
@@ -303,9 +303,9 @@ def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_aga
 def test_who_waits_for_news_outlives_the_actors_that_would_have_told_it() -> None:
     async def scenario() -> None:
         scene = Scene()
-        growing = asyncio.ensure_future(scene.troupe.segment_grows([(0, 0), (0, 0)], 5.0))
+        growing = asyncio.ensure_future(scene.actor_group.segment_grows([(0, 0), (0, 0)], 5.0))
         await until(lambda: bool(scene.actors[1].was_asked("segment_grows")))
-        await scene.troupe.stop()
+        await scene.actor_group.stop()
         await asyncio.wait_for(growing, END_S)
 
     play(scenario)
@@ -314,9 +314,9 @@ def test_who_waits_for_news_outlives_the_actors_that_would_have_told_it() -> Non
 def test_a_standby_is_gone_when_that_on_one_host_is() -> None:
     async def scenario() -> None:
         scene = Scene()
-        await scene.troupe.make_standby(0)
+        await scene.actor_group.make_standby(0)
         assert scene.told == ["a make_standby", "b make_standby"]
-        waiting = asyncio.ensure_future(scene.troupe.standby_gone(0))
+        waiting = asyncio.ensure_future(scene.actor_group.standby_gone(0))
         scene.actors[1].answers("standby_gone", False)
         assert await waiting is False
 
@@ -329,10 +329,10 @@ def test_on_a_single_host_the_actor_says_everything_itself() -> None:
         (actor,) = scene.actors
         actor.answers("prepare", PORT)
         actor.answers("build", None)
-        assert await scene.troupe.start(scene.incarnation) is None
+        assert await scene.actor_group.start(scene.incarnation) is None
         actor.answers("train", CUT)
-        assert await scene.troupe.train() == CUT
-        await scene.troupe.close(0.0)
+        assert await scene.actor_group.train() == CUT
+        await scene.actor_group.close(0.0)
         assert [question[0] for question in actor.asked] == ["prepare", "build", "train"]
         assert scene.told == ["a close"]
         assert scene.said == []

@@ -57,20 +57,20 @@ class Scene:
         snapshot = None if began_at is None else Checkpoint(path=folder, facts=facts)
         self.events = folder / "events.jsonl"
         self.run = context_in(
-            folder, config=config, generation=RunAttempt(barrier=StartBarrier(len(outer_steps)), snapshot=snapshot)
+            folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(len(outer_steps)), snapshot=snapshot)
         )
-        self.fold = RunState()
-        self.run.log.subscribe(self.fold.apply)
+        self.run_state = RunState()
+        self.run.log.subscribe(self.run_state.apply)
         self.replicas = [Replica(slot, self.run.log, outer_step) for slot, outer_step in enumerate(outer_steps)]
 
     def drain(self, *, released: bool = True) -> None:
         async def play() -> None:
-            generation = self.run.generation
+            run_attempt = self.run.run_attempt
             if released:
-                await generation.barrier.release_when_ready(0.0, least=0)
-                generation.holders.update(replica.slot for replica in self.replicas)
+                await run_attempt.barrier.release_when_ready(0.0, least=0)
+                run_attempt.holders.update(replica.slot for replica in self.replicas)
             training: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-            drain = Drain(self.run, cast("list[ReplicaSlot]", self.replicas), self.fold, self.hear)
+            drain = Drain(self.run, cast("list[ReplicaSlot]", self.replicas), self.run_state, self.hear)
             draining = asyncio.ensure_future(drain.run(training))
             if any(replica.finished for replica in self.replicas):
                 await asyncio.sleep(0)
@@ -162,12 +162,12 @@ def test_an_end_that_does_not_come_is_not_waited_for_for_ever(tmp_path: Path) ->
     scene = Scene(tmp_path, 4, 4, config=config)
 
     async def play() -> None:
-        generation = scene.run.generation
-        await generation.barrier.release_when_ready(0.0, least=0)
-        generation.holders.update({0, 1})
+        run_attempt = scene.run.run_attempt
+        await run_attempt.barrier.release_when_ready(0.0, least=0)
+        run_attempt.holders.update({0, 1})
         scene.replicas[1].finished = True
         training: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        await Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.fold, scene.hear).run(training)
+        await Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.run_state, scene.hear).run(training)
         assert not training.done()
 
     asyncio.run(play())

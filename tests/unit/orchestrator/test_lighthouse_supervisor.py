@@ -74,7 +74,7 @@ class World:
             folder,
             config=RunConfig(lighthouse=LighthouseConfig(host=HOST, **settings), recovery=recovery),
             clock=self.clock,
-            generation=None,
+            run_attempt=None,
         )
         self.started: list[tuple[Ports, Membership]] = []
         self.lives: list[Life] = []

@@ -55,7 +55,7 @@ class Scene:
     def __init__(self, folder: Path, config: RunConfig = CONFIG) -> None:
         self.config = config
         self.folder = RunFolder(folder)
-        self.run = context_in(folder, config=config, generation=RunAttempt(barrier=StartBarrier(SLOTS)))
+        self.run = context_in(folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(SLOTS)))
         self.replicas = [Replica(slot) for slot in range(SLOTS)]
         self.heard: Callable[[], None] = lambda: None
 
@@ -71,16 +71,16 @@ class Scene:
 
     async def begin(self) -> RunAttempt:
         """All replicas are ready, and released."""
-        generation = self.run.generation
-        generation.holders.update(replica.slot for replica in self.replicas if not replica.state.is_end)
-        arrivals = [generation.barrier.arrive(slot) for slot in sorted(generation.holders)]
+        run_attempt = self.run.run_attempt
+        run_attempt.holders.update(replica.slot for replica in self.replicas if not replica.state.is_end)
+        arrivals = [run_attempt.barrier.arrive(slot) for slot in sorted(run_attempt.holders)]
         await asyncio.wait_for(asyncio.gather(*arrivals), END_S)
-        return generation
+        return run_attempt
 
     def fail_all(self) -> None:
         for replica in self.replicas:
             replica.last_failure = failure(replica.slot)
-        self.run.generation.holders.clear()
+        self.run.run_attempt.holders.clear()
 
     def events(self, name: str) -> list[dict[str, Any]]:
         return [event for event in read_all(self.folder.events) if event["event"] == name]
@@ -109,8 +109,8 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def over(generation: RunAttempt) -> None:
-    await asyncio.wait_for(generation.over(), END_S)
+async def over(run_attempt: RunAttempt) -> None:
+    await asyncio.wait_for(run_attempt.over(), END_S)
 
 
 def test_all_begin_again_from_the_newest_snapshot(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_one_that_turns_out_to_hold_the_state_is_enough(tmp_path: Path) -> None:
         await asyncio.wait_for(asked.wait(), END_S)
         # Now really.
         scene.heard = lambda: None
-        assert scene.run.generation is first
+        assert scene.run.run_attempt is first
         scene.fail_all()
         await over(first)
         keeping.cancel()
@@ -209,7 +209,7 @@ def test_nobody_goes_back_once_a_replica_has_finished(tmp_path: Path) -> None:
         seen = scene.replicas[0].looks
         await until(lambda: scene.replicas[0].looks >= seen + 3)
         assert not keeping.done()
-        assert scene.run.generation is first
+        assert scene.run.run_attempt is first
         keeping.cancel()
 
     asyncio.run(play())
@@ -220,7 +220,7 @@ def test_a_plea_before_the_release_ends_the_run(tmp_path: Path) -> None:
         scene = Scene(tmp_path)
         scene.snapshot(1)
         keeping = scene.keep()
-        scene.run.generation.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
+        scene.run.run_attempt.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
         end = await asyncio.wait_for(keeping, END_S)
         assert (end.cause, end.reason) == ("exception", "replica 0 cannot start")
 

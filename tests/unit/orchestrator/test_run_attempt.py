@@ -21,7 +21,7 @@ def play(scenario: Coroutine[Any, Any, None]) -> None:
 
 def test_what_is_waited_for_ends_with_the_generation() -> None:
     async def scenario() -> None:
-        generation, ended = RunAttempt(barrier=StartBarrier(1)), asyncio.Event()
+        run_attempt, ended = RunAttempt(barrier=StartBarrier(1)), asyncio.Event()
 
         async def training() -> None:
             try:
@@ -29,10 +29,10 @@ def test_what_is_waited_for_ends_with_the_generation() -> None:
             finally:
                 ended.set()
 
-        waiting = asyncio.ensure_future(generation.unless_over(training()))
+        waiting = asyncio.ensure_future(run_attempt.unless_over(training()))
         await settle()
         assert not waiting.done()
-        generation.end()
+        run_attempt.end()
         with pytest.raises(RunAttemptEnded):
             await waiting
         assert ended.is_set()
@@ -42,24 +42,24 @@ def test_what_is_waited_for_ends_with_the_generation() -> None:
 
 def test_what_is_done_counts_even_at_the_end() -> None:
     async def scenario() -> None:
-        generation = RunAttempt(barrier=StartBarrier(1))
+        run_attempt = RunAttempt(barrier=StartBarrier(1))
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         done.set_result(7)
-        generation.end()
-        assert await generation.unless_over(done) == 7
+        run_attempt.end()
+        assert await run_attempt.unless_over(done) == 7
 
     play(scenario())
 
 
 def test_the_first_plea_counts() -> None:
     async def scenario() -> None:
-        generation = RunAttempt(barrier=StartBarrier(1))
-        asked = asyncio.ensure_future(generation.asked())
+        run_attempt = RunAttempt(barrier=StartBarrier(1))
+        asked = asyncio.ensure_future(run_attempt.asked())
         await settle()
         assert not asked.done()
         first = RestoreRequest(cause="signal", reason="first")
-        generation.ask_to_restore(first)
-        generation.ask_to_restore(RestoreRequest(cause="hang", reason="second"))
+        run_attempt.ask_to_restore(first)
+        run_attempt.ask_to_restore(RestoreRequest(cause="hang", reason="second"))
         assert await asked is first
 
     play(scenario())
@@ -67,17 +67,17 @@ def test_the_first_plea_counts() -> None:
 
 def test_a_joiner_waits_until_somebody_holds_the_state() -> None:
     async def scenario() -> None:
-        generation = RunAttempt(barrier=StartBarrier(1))
+        run_attempt = RunAttempt(barrier=StartBarrier(1))
         # Before the release nobody is a joiner.
-        await asyncio.wait_for(generation.worth_joining(), 1)
-        generation.barrier.give_up(0)
+        await asyncio.wait_for(run_attempt.worth_joining(), 1)
+        run_attempt.barrier.give_up(0)
         with pytest.raises(TimeoutError):
-            await generation.barrier.release_when_ready(0.0, least=1)
-        await generation.barrier.release_when_ready(0.0, least=0)
-        joiner = asyncio.ensure_future(generation.worth_joining())
+            await run_attempt.barrier.release_when_ready(0.0, least=1)
+        await run_attempt.barrier.release_when_ready(0.0, least=0)
+        joiner = asyncio.ensure_future(run_attempt.worth_joining())
         await settle()
         assert not joiner.done()
-        generation.holders.add(1)
+        run_attempt.holders.add(1)
         await asyncio.wait_for(joiner, 10)
 
     play(scenario())

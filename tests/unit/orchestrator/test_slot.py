@@ -87,4 +87,4 @@ def test_the_highest_quorum_that_was_shown_is_known_to_who_begins_after_it(tmp_p
         for incarnation, number in ((0, 41), (1, 42), (0, 40))
     ]
     slot = slot_of_a_lost_actor(tmp_path, "", 1, *quorums)
-    assert slot._run.generation.quorums_shown == 42
+    assert slot._run.run_attempt.quorums_shown == 42

@@ -70,8 +70,8 @@ async def _play(folder: Path, registry: str, surely: bool, within_s: float, ende
     slot = ReplicaSlot(1, run, lambda slot: 1)
     await slot._allocate()
     slot._number = 3
-    troupe: Any = Silent()
-    slot._troupe = troupe
+    actor_group: Any = Silent()
+    slot._actor_group = actor_group
     clock.advance(SILENCE_S)
     failure = slot._supervisor_lost(
         ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host a"), "")

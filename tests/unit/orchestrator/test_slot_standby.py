@@ -69,7 +69,7 @@ def begins(slot: ReplicaSlot, number: int) -> None:
 
 @contextlib.asynccontextmanager
 async def keeping(slot: ReplicaSlot, supervisor: FakeTroupe) -> AsyncIterator[None]:
-    slot._troupe = supervisor  # type: ignore[assignment]
+    slot._actor_group = supervisor  # type: ignore[assignment]
     task = asyncio.ensure_future(slot._keep_standby(0))
     try:
         async with asyncio.timeout(60):
@@ -190,10 +190,10 @@ def test_a_new_replica_actor_has_one_made_as_well(tmp_path: Path) -> None:
         async with keeping(slot, lost):
             await until_asked(lost, "make_standby", "standby_gone")
             begins(slot, 1)
-            slot._troupe = None
+            slot._actor_group = None
             lost.dies()
             await settle()
-            slot._troupe = new  # type: ignore[assignment]
+            slot._actor_group = new  # type: ignore[assignment]
             hears(slot, "first_step", 1)
             await until_asked(new, "make_standby")
             assert len(lost.asked) == 2
@@ -208,10 +208,10 @@ def test_without_a_replica_actor_it_waits_and_lets_the_others_go_on(tmp_path: Pa
         begins(slot, 0)
         hears(slot, "first_step", 0)
         async with keeping(slot, supervisor):
-            slot._troupe = None
+            slot._actor_group = None
             await settle()
             assert supervisor.asked == []
-            slot._troupe = supervisor  # type: ignore[assignment]
+            slot._actor_group = supervisor  # type: ignore[assignment]
             await until_asked(supervisor, "make_standby")
 
     asyncio.run(check())

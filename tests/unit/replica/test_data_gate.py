@@ -13,7 +13,7 @@ from elastic_train.exchange.store import open_store
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sources import Source
 from elastic_train.replica.data_gate import DataGate, behind_gate
-from elastic_train.replica.health.heartbeat import BeaconReader, Heartbeat, Phase
+from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
 from elastic_train.replica.incarnation import Incarnation
 from tests.support.waiting import wait_until
 
@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Path) -> None:
     store = open_store("127.0.0.1")
     client = dist.TCPStore("127.0.0.1", store.port, is_master=False, timeout=timedelta(seconds=60))
-    beacons = [Heartbeat(tmp_path / str(rank)) for rank in range(2)]
+    heartbeats = [Heartbeat(tmp_path / str(rank)) for rank in range(2)]
     hub = Event()
 
     def slow():
@@ -30,15 +30,15 @@ def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Pa
         yield 11
 
     def seen(rank: int) -> Phase | None:
-        sample = BeaconReader(tmp_path / str(rank)).read()
+        sample = HeartbeatReader(tmp_path / str(rank)).read()
         return sample and sample.phase
 
-    for beacon in beacons:
-        beacon.record_progress(Phase.STEP)
+    for heartbeat in heartbeats:
+        heartbeat.record_progress(Phase.STEP)
     keys = store.num_keys()
     with ThreadPoolExecutor(2) as ranks:
-        quick = DataGate(store, 2, beacons[0]).batches([0, 1])
-        others = ranks.submit(list, DataGate(client, 2, beacons[1]).batches(slow()))
+        quick = DataGate(store, 2, heartbeats[0]).batches([0, 1])
+        others = ranks.submit(list, DataGate(client, 2, heartbeats[1]).batches(slow()))
         assert next(quick) == 0
         waiting = ranks.submit(next, quick)
         wait_until(lambda: seen(0) is Phase.DATA)
@@ -48,8 +48,8 @@ def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Pa
     assert (seen(0), seen(1)) == (Phase.STEP, Phase.STEP)
     # Only those of the last batch are left.
     assert store.num_keys() == keys + 2
-    for beacon in beacons:
-        beacon.close()
+    for heartbeat in heartbeats:
+        heartbeat.close()
 
 
 @pytest.mark.parametrize(("kind", "ranks", "gated"), [("hub", 2, True), ("hub", 1, False), ("json", 2, False)])
@@ -66,6 +66,6 @@ def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str
         fired=frozenset(),
     )
     own = [1, 2]
-    beacon = Heartbeat(tmp_path / "beacon")
-    assert (behind_gate(own, incarnation, dist.HashStore(), beacon) is not own) is gated
-    beacon.close()
+    heartbeat = Heartbeat(tmp_path / "heartbeat")
+    assert (behind_gate(own, incarnation, dist.HashStore(), heartbeat) is not own) is gated
+    heartbeat.close()

@@ -28,7 +28,7 @@ class Trainer(SimpleNamespace):
         super().__init__(
             step=7,
             has_state=True,
-            beacon=SimpleNamespace(moved=self.phases.append),
+            heartbeat=SimpleNamespace(moved=self.phases.append),
             faults=SimpleNamespace(passing=lambda point, step: self.points.append((point, step))),
             **fields,
         )
@@ -56,26 +56,26 @@ def test_the_sync_gets_somewhere(has_state: bool, phase: Phase) -> None:
 
 
 def test_a_wait_for_a_quorum_goes_on_in_its_own_phase_until_the_replica_is_to_leave() -> None:
-    notice = DrainRequest()
-    trainer = Trainer(notice=notice, control=Alone())
+    drain_request = DrainRequest()
+    trainer = Trainer(drain_request=drain_request, control=Alone())
     trainer.check_drain = partial(ElasticTrainer.check_drain, trainer)  # type: ignore[arg-type]
-    trainee = ElasticAdapter(trainer)  # type: ignore[arg-type]
+    hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
-    trainee.waiting()
+    hooks.waiting()
     assert trainer.phases == [Phase.QUORUM]
 
-    notice.give(3600.0)
-    trainee.waiting()
-    notice.give(0.0)
+    drain_request.give(3600.0)
+    hooks.waiting()
+    drain_request.give(0.0)
     with pytest.raises(DrainNow):
-        trainee.waiting()
+        hooks.waiting()
 
 
 def test_another_thread_says_nothing_about_the_main_one() -> None:
     trainer = Trainer()
-    trainee = ElasticAdapter(trainer)  # type: ignore[arg-type]
+    hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
-    thread = threading.Thread(target=trainee.alive)
+    thread = threading.Thread(target=hooks.alive)
     thread.start()
     thread.join()
 

@@ -113,14 +113,14 @@ class Rank(Trainer):
         self.run_config = config
         self.schedule = OuterSchedule(steps=config.training.steps, sync_every=10)
         self.control = Alone()
-        self.notice = DrainRequest()
+        self.drain_request = DrainRequest()
         self.incarnation = SimpleNamespace(slot=1)
-        self.beacon = SimpleNamespace(during=lambda phase: contextlib.nullcontext())
+        self.heartbeat = SimpleNamespace(during=lambda phase: contextlib.nullcontext())
         self.reads_data = True
         self.step_s = 1e-6
         self.engine = Engine(self)
         self.told: list[tuple[Any, ...]] = []
-        self.journal = SimpleNamespace(
+        self.sync_events = SimpleNamespace(
             validated=lambda *values: self.told.append(values), note=lambda text: self.told.append((text,))
         )
         trainer: Any = self
@@ -230,8 +230,8 @@ def test_its_time_is_taken_off_the_interval_if_others_would_wait(rank: Rank) -> 
 
 
 def test_one_that_is_to_leave_does_not_evaluate(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank, "notice", DrainRequest())
-    rank.notice.give(60.0)
+    monkeypatch.setattr(rank, "drain_request", DrainRequest())
+    rank.drain_request.give(60.0)
 
     assert rank.evaluate() == ("outer step 1 was not evaluated: the replica is to leave",)
     assert all(part.training for part in rank.model_parts)

@@ -9,7 +9,7 @@ import pytest
 from elastic_train.config.fault_spec import POINTS, FaultSpec
 from elastic_train.replica import fault_injection
 from elastic_train.replica.fault_injection import FaultPlan, InjectedError
-from elastic_train.replica.health.heartbeat import BeaconReader
+from elastic_train.replica.health.heartbeat import HeartbeatReader
 from tests.support.programs import running
 from tests.support.waiting import wait_until
 
@@ -171,13 +171,13 @@ def test_a_stopped_process_stands_still_after_its_announcement() -> None:
 
 
 def test_a_hanging_process_lives_and_runs_no_thread(tmp_path: Path) -> None:
-    path = tmp_path / "beacon"
+    path = tmp_path / "heartbeat"
     beating = "import pathlib, sys; from elastic_train.replica.health.heartbeat import Beacon; Heartbeat(pathlib.Path(sys.argv[3]))"
     with running(beating + PROGRAM, "0.0@5:hang", 0, path) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "0.0@5:hang\n"
 
-        wait_until(lambda: (sample := BeaconReader(path).read()) and time.monotonic() - sample.alive_at > 1.0)
+        wait_until(lambda: (sample := HeartbeatReader(path).read()) and time.monotonic() - sample.alive_at > 1.0)
 
         assert process.poll() is None
 

@@ -13,11 +13,11 @@ from tests.support.replica_groups import Alone
 
 def trainer(sync: Sync, *, told: bool) -> Any:
     """A trainer at the end of an interval."""
-    notice = DrainRequest()
+    drain_request = DrainRequest()
     if told:
-        notice.give(60.0)
+        drain_request.give(60.0)
     engine = SimpleNamespace(due=True, sync=lambda: sync)
-    return SimpleNamespace(engine=engine, settle=lambda sync: None, control=Alone(), notice=notice)
+    return SimpleNamespace(engine=engine, settle=lambda sync: None, control=Alone(), drain_request=drain_request)
 
 
 @pytest.mark.parametrize("told", [False, True])
@@ -40,7 +40,7 @@ def test_a_joiner_that_gets_no_state_says_so() -> None:
 
     joiner: Any = SimpleNamespace(
         engine=SimpleNamespace(join=join),
-        journal=SimpleNamespace(heal_failed=lambda cause, error: told.append((cause, error))),
+        sync_events=SimpleNamespace(heal_failed=lambda cause, error: told.append((cause, error))),
     )
     with pytest.raises(NoPeerState):
         ElasticTrainer._join(joiner)

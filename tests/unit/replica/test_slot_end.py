@@ -90,11 +90,11 @@ class Scene:
 
     def begins(self) -> asyncio.Task[SlotEnd]:
         actor: Any = self.actor
-        self.slot._ensure_troupe = lambda: actor  # type: ignore[method-assign]
+        self.slot._ensure_actor_group = lambda: actor  # type: ignore[method-assign]
         living = self.slot._live
 
         async def live() -> TrainResult | ReplicaFailure:
-            self.slot._troupe = actor
+            self.slot._actor_group = actor
             return await living()
 
         self.slot._live = live  # type: ignore[method-assign]
@@ -103,11 +103,11 @@ class Scene:
     async def trains(self) -> asyncio.Task[SlotEnd]:
         """Begin, with slot 1; returns once the replica trains."""
         task = self.begins()
-        barrier = self.run.generation.barrier
+        barrier = self.run.run_attempt.barrier
         arriving = asyncio.ensure_future(barrier.arrive(1))
         await barrier.release_when_ready(END_S, least=2)
         await arriving
-        self.run.generation.holders.add(1)
+        self.run.run_attempt.holders.add(1)
         await self.until(lambda: "train" in self.actor.asked)
         return task
 
@@ -180,11 +180,11 @@ def test_nobody_is_started_that_waited_when_the_run_began_to_drain(tmp_path: Pat
         scene = Scene(tmp_path)
         task = await scene.trains()
         # While nobody holds the state, there is nobody to join.
-        scene.run.generation.holders.clear()
+        scene.run.run_attempt.holders.clear()
         scene.actor.ends(KILLED)
         await scene.until(lambda: bool(scene.events("restart_scheduled")))
         scene.run.draining = True
-        scene.run.generation.holders.add(1)
+        scene.run.run_attempt.holders.add(1)
         end = await ended(task)
         assert (end.state, end.cause) == (ReplicaState.STOPPED, "signal")
         assert scene.actor.asked == ["start", "train"]
@@ -222,7 +222,7 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
         async def closing(grace_s: float) -> None:
             closed_with.append(scene.slot.state)
             # The other one goes as well: the pause lasts until somebody holds the state.
-            scene.run.generation.holders.clear()
+            scene.run.run_attempt.holders.clear()
             await close(grace_s)
 
         scene.actor.close = closing  # type: ignore[method-assign]
@@ -236,7 +236,7 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
         # Slot 1 held the state when it left.
         assert "save" not in scene.actor.asked
 
-        scene.run.generation.holders.add(1)
+        scene.run.run_attempt.holders.add(1)
         await scene.until(lambda: scene.actor.asked.count("train") == 2)
         assert len(scene.events("allocation_granted")) == 2
         # The segment is read on from where it was, which is on the same machine.
@@ -257,14 +257,14 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
     async def play() -> None:
         scene = Scene(tmp_path, config)
         task = await scene.trains()
-        generation = scene.run.generation
-        generation.holders.discard(1)
+        run_attempt = scene.run.run_attempt
+        run_attempt.holders.discard(1)
         held: list[bool] = []
 
         async def write() -> ReplicaFailure | None:
-            held.append(0 in generation.holders)
+            held.append(0 in run_attempt.holders)
             if way == "is not wanted":
-                generation.end()
+                run_attempt.end()
             if way in ("hangs", "is not wanted"):
                 await asyncio.Event().wait()
             return None if way == "writes" else KILLED
@@ -276,7 +276,7 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
         # Nobody goes back to an older one meanwhile.
         assert held == [True]
         assert scene.actor.asked[:4] == ["start", "train", "save", "close"]
-        assert 0 not in generation.holders
+        assert 0 not in run_attempt.holders
         assert scene.events("failure_detected")[-1]["cause"] == "preempted"
         task.cancel()
         await asyncio.wait({task})
@@ -291,7 +291,7 @@ def test_what_nobody_could_go_on_from_is_not_written(tmp_path: Path, why: str) -
     async def play() -> None:
         scene = Scene(tmp_path, dataclasses.replace(CONFIG, diloco=stock) if why == "stock" else CONFIG)
         task = await scene.trains()
-        scene.run.generation.holders.discard(1)
+        scene.run.run_attempt.holders.discard(1)
         if why == "stock":
             scene.actor.says("sync_committed", outer_step=2)
         scene.actor.ends(TrainResult.LEFT)
@@ -319,11 +319,11 @@ def test_the_data_is_prepared_on_another_host_before_the_replica_starts_and_the_
         scene.run.data = RunData(training=Source(kind="stdlib", name="stdlib"))
         task = scene.begins()
         await scene.until(lambda: scene.actor.asked == ["prepare_data"])
-        barrier = scene.run.generation.barrier
+        barrier = scene.run.run_attempt.barrier
         arriving = asyncio.ensure_future(barrier.arrive(1))
         assert await barrier.release_when_ready(0.01, least=1) == {1}
         await arriving
-        scene.run.generation.holders.add(1)
+        scene.run.run_attempt.holders.add(1)
         scene.actor.has_data.set()
         await scene.until(lambda: scene.actor.asked == ["prepare_data", "start", "train"])
         assert scene.events("failure_detected") == []

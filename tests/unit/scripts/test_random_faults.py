@@ -28,14 +28,14 @@ def test_the_same_seed_brings_the_same_faults() -> None:
 
 @pytest.mark.parametrize(("kinds", "share"), [(DEATHS, 0.8), (HANGS, 0.1), (SUPERVISION, 0.1)])
 def test_shares_of_the_kinds(kinds: tuple[str, ...], share: float) -> None:
-    found = Counter(gust.kind for gust in some(0))
+    found = Counter(fault_event.kind for fault_event in some(0))
     assert sum(found[kind] for kind in kinds) / found.total() == pytest.approx(share, abs=0.03)
     assert all(found[kind] for kind in kinds)
 
 
 def test_hosts_are_struck_where_there_are_several() -> None:
     with_hosts = Counter(
-        gust.kind for gust in islice(draw_faults(0, mtbf_s=15.0, replicas=3, ranks=1, hosts=True), 4000)
+        fault_event.kind for fault_event in islice(draw_faults(0, mtbf_s=15.0, replicas=3, ranks=1, hosts=True), 4000)
     )
     assert sum(with_hosts[kind] for kind in SUPERVISION + HOSTS) / 4000 == pytest.approx(0.1, abs=0.03)
     assert all(with_hosts[kind] for kind in SUPERVISION + HOSTS)
@@ -43,8 +43,10 @@ def test_hosts_are_struck_where_there_are_several() -> None:
 
 def test_the_time_between_faults_and_their_places() -> None:
     found = some(1)
-    assert fmean(gust.after_s for gust in found) == pytest.approx(15.0, rel=0.1)
-    assert {(gust.replica, gust.rank) for gust in found} == {(replica, rank) for replica in range(3) for rank in (0, 1)}
+    assert fmean(fault_event.after_s for fault_event in found) == pytest.approx(15.0, rel=0.1)
+    assert {(fault_event.replica, fault_event.rank) for fault_event in found} == {
+        (replica, rank) for replica in range(3) for rank in (0, 1)
+    }
 
 
 def test_nothing_strikes_where_nothing_runs(tmp_path: Path) -> None:

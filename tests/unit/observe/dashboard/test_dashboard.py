@@ -21,7 +21,7 @@ from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app
 from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
 from elastic_train.observe.history import RunHistory
-from elastic_train.observe.status import as_dict, read_fold
+from elastic_train.observe.status import as_dict, read_run_state
 from elastic_train.timeline import BUCKETS
 from tests.support import walkthrough
 from tests.support.walkthrough import START
@@ -75,15 +75,15 @@ def told_lanes(lanes: dict[str, Any]) -> dict[int, dict[str, float]]:
 @pytest.mark.parametrize("upto", [4.5, 9.0, 12.0, 99.0])
 def test_its_numbers_are_those_of_the_log(run_dir: Path, upto: float) -> None:
     walkthrough.write(run_dir, upto)
-    fold, history = read_fold(run_dir), RunHistory.of(run_dir)
+    run_state, history = read_run_state(run_dir), RunHistory.of(run_dir)
 
     async def look(client: TestClient) -> None:
         status = await (await client.get("/api/status")).json()
         assert status.pop("next_quorum")["text"]
-        assert status == json.loads(json.dumps(as_dict(fold, None)))
+        assert status == json.loads(json.dumps(as_dict(run_state, None)))
         told = await (await client.get("/api/history")).json()
         for slot, spent in told_lanes(told["lanes"]).items():
-            assert spent == pytest.approx(fold.buckets(slot), abs=0.01)
+            assert spent == pytest.approx(run_state.buckets(slot), abs=0.01)
         losses = {(slot, row[slot + 1]) for row in told["loss"]["rows"] for slot in range(len(row) - 1)}
         assert {(slot, loss) for slot, loss in losses if loss is not None} == {
             (slot, step.loss) for slot, steps in history.steps.items() for step in steps
@@ -294,16 +294,16 @@ def samples_of(text: str) -> dict[str, float]:
 
 def test_prometheus_gets_the_same_figures(run_dir: Path) -> None:
     walkthrough.write(run_dir)
-    fold = read_fold(run_dir)
+    run_state = read_run_state(run_dir)
 
     async def look(client: TestClient) -> None:
         told = samples_of(await (await client.get("/metrics")).text())
         assert told["elastic_train_run,tiny,succeeded"] == 1
         assert told["elastic_train_inner_step"] == 60
-        assert told["elastic_train_efficiency_ratio"] == pytest.approx(fold.efficiency())
+        assert told["elastic_train_efficiency_ratio"] == pytest.approx(run_state.efficiency())
         assert told["elastic_train_failures_total,signal"] == 1
         assert told["elastic_train_replica_loss,1"] == 5.1
-        assert told["elastic_train_replica_seconds,down,0"] == pytest.approx(fold.buckets(0)["down"])
+        assert told["elastic_train_replica_seconds,down,0"] == pytest.approx(run_state.buckets(0)["down"])
         assert told["elastic_train_sync_wait_seconds_count"] == 3
         assert told["elastic_train_recovery_seconds_sum"] == pytest.approx(3.8)
         assert not any(math.isnan(value) for value in told.values())

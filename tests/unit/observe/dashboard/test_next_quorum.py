@@ -18,7 +18,7 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
     """After so many seconds, when those replicas have done the last step of their interval."""
     history = RunHistory.of(walkthrough.write(run_dir, upto=seconds))
     for replica in at_the_end:
-        history.apply_metrics(metrics(seconds, replica, 20 * (1 + history.fold.outer_step), 6.0))
+        history.apply_metrics(metrics(seconds, replica, 20 * (1 + history.run_state.outer_step), 6.0))
     lighthouse = dataclasses.replace(CONFIG.lighthouse, min_replicas=least)
     return next_quorum(history, dataclasses.replace(CONFIG, lighthouse=lighthouse), START + seconds)
 

@@ -23,11 +23,15 @@ def figures(history: RunHistory) -> Figures:
 
 
 def test_they_are_those_of_the_fold(history: RunHistory, figures: Figures) -> None:
-    fold = history.fold
-    assert (figures.wall_s, figures.efficiency, figures.tokens) == (14.0, fold.efficiency(), fold.tokens_committed)
+    run_state = history.run_state
+    assert (figures.wall_s, figures.efficiency, figures.tokens) == (
+        14.0,
+        run_state.efficiency(),
+        run_state.tokens_committed,
+    )
     for bucket, seconds in figures.buckets.items():
-        assert seconds == pytest.approx(sum(fold.buckets(slot)[bucket] for slot in fold.replicas))
-    (recovery,) = fold.recoveries
+        assert seconds == pytest.approx(sum(run_state.buckets(slot)[bucket] for slot in run_state.replicas))
+    (recovery,) = run_state.recoveries
     assert figures.recovered.worst_s == pytest.approx(recovery.recovered_s)
     assert {name: spread.median_s for name, spread in figures.phases.items()} == pytest.approx(recovery.phases())
 

@@ -10,31 +10,31 @@ from elastic_train.orchestrator.scheduler.worker_link import ConnectedWorker, Wo
 TIMEOUT_S = 60.0
 
 
-async def call(reception: WorkerRendezvous, line: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    reader, writer = await asyncio.open_connection("127.0.0.1", reception.port)
+async def call(rendezvous: WorkerRendezvous, line: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await asyncio.open_connection("127.0.0.1", rendezvous.port)
     writer.write(line.encode())
     return reader, writer
 
 
 async def opened() -> WorkerRendezvous:
-    reception = WorkerRendezvous()
-    await reception.open("127.0.0.1", 0)
-    return reception
+    rendezvous = WorkerRendezvous()
+    await rendezvous.open("127.0.0.1", 0)
+    return rendezvous
 
 
 def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
     async def scene() -> list[ConnectedWorker]:
-        reception = await opened()
-        party = reception.expect("job-1", 2)
+        rendezvous = await opened()
+        party = rendezvous.expect("job-1", 2)
         writers = []
         for part in (1, 0):
-            _, writer = await call(reception, f"call {reception.token} job-1 {part} 10.0.0.{part} node{part}\n")
+            _, writer = await call(rendezvous, f"call {rendezvous.token} job-1 {part} 10.0.0.{part} node{part}\n")
             writers.append(writer)
         callers = await asyncio.wait_for(party.complete(), TIMEOUT_S)
         for writer, caller in zip(writers, callers, strict=True):
             writer.close()
             caller.link.close()
-        reception.close()
+        rendezvous.close()
         return callers
 
     assert [(caller.host, caller.address) for caller in asyncio.run(scene())] == [
@@ -57,16 +57,16 @@ def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
 )
 def test_who_is_not_expected_is_turned_away(line: Callable[[str], str]) -> None:
     async def scene() -> tuple[bytes, list[ConnectedWorker]]:
-        reception = await opened()
-        party = reception.expect("job-1", 1)
-        reader, writer = await call(reception, line(reception.token))
+        rendezvous = await opened()
+        party = rendezvous.expect("job-1", 1)
+        reader, writer = await call(rendezvous, line(rendezvous.token))
         try:
             said = await asyncio.wait_for(reader.read(), TIMEOUT_S)
         except ConnectionResetError:
             # What was left unread ends a connection like this.
             said = b""
         writer.close()
-        reception.close()
+        rendezvous.close()
         return said, party.callers
 
     assert asyncio.run(scene()) == (b"", [])
@@ -74,16 +74,16 @@ def test_who_is_not_expected_is_turned_away(line: Callable[[str], str]) -> None:
 
 def test_a_part_has_one_host() -> None:
     async def scene() -> list[ConnectedWorker]:
-        reception = await opened()
-        party = reception.expect("job-1", 1)
-        _, first = await call(reception, f"call {reception.token} job-1 0 10.0.0.1 first\n")
+        rendezvous = await opened()
+        party = rendezvous.expect("job-1", 1)
+        _, first = await call(rendezvous, f"call {rendezvous.token} job-1 0 10.0.0.1 first\n")
         await asyncio.wait_for(party.complete(), TIMEOUT_S)
-        reader, second = await call(reception, f"call {reception.token} job-1 0 10.0.0.2 second\n")
+        reader, second = await call(rendezvous, f"call {rendezvous.token} job-1 0 10.0.0.2 second\n")
         assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
         for writer in (first, second):
             writer.close()
         party.callers[0].link.close()
-        reception.close()
+        rendezvous.close()
         return party.callers
 
     assert [caller.host for caller in asyncio.run(scene())] == ["first"]
@@ -91,12 +91,12 @@ def test_a_part_has_one_host() -> None:
 
 def test_an_address_of_another_machine_is_served_at_every_address_of_this_one() -> None:
     async def scene() -> int:
-        reception = WorkerRendezvous()
-        await reception.open("203.0.113.1", 0)
-        _, writer = await call(reception, "")
+        rendezvous = WorkerRendezvous()
+        await rendezvous.open("203.0.113.1", 0)
+        _, writer = await call(rendezvous, "")
         writer.close()
-        reception.close()
-        return reception.port
+        rendezvous.close()
+        return rendezvous.port
 
     assert asyncio.run(scene()) > 0
 

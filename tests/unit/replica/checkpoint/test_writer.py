@@ -295,10 +295,10 @@ class Saving(SimpleNamespace):
             step=7,
             outer_step=3,
             run_config=RunConfig(),
-            beacon=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
+            heartbeat=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
             engine=SimpleNamespace(anchor_hash=lambda gather: "00ff"),
             control=ReplicaGroup(END_S),
-            journal=SimpleNamespace(note=self.notes.append),
+            sync_events=SimpleNamespace(note=self.notes.append),
             _gathered=None,
             _copied=lambda model_as: ElasticTrainer._copied(self, model_as),  # type: ignore[arg-type]
             _writer=SimpleNamespace(

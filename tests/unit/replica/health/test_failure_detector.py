@@ -52,16 +52,16 @@ def incarnation(tmp_path: Path) -> Incarnation:
 def found(
     incarnation: Incarnation,
     *processes: Process,
-    tell: Callable[[FailureDetector], None] = lambda witness: None,
+    tell: Callable[[FailureDetector], None] = lambda detector: None,
     errors: dict[int, Exception] | None = None,
 ) -> ReplicaFailure:
     """The cause, when the calls of these ranks have failed with ``errors`` and the others' have not ended."""
 
     async def scene() -> ReplicaFailure:
-        witness = FailureDetector(incarnation)
-        witness.watch(processes)  # type: ignore[arg-type]
-        tell(witness)
-        first = asyncio.ensure_future(witness.first_failure())
+        detector = FailureDetector(incarnation)
+        detector.watch(processes)  # type: ignore[arg-type]
+        tell(detector)
+        first = asyncio.ensure_future(detector.first_failure())
         await asyncio.sleep(0)
 
         async def call(rank: int) -> Any:
@@ -72,7 +72,7 @@ def found(
         calls = {asyncio.ensure_future(call(rank)): rank for rank in incarnation.ranks}
         try:
             await asyncio.sleep(0)
-            return await asyncio.wait_for(witness.cause(calls, first), TIMEOUT_S)
+            return await asyncio.wait_for(detector.cause(calls, first), TIMEOUT_S)
         finally:
             for task in (*calls, first):
                 task.cancel()
@@ -86,7 +86,7 @@ def test_a_signal_explains_why_the_other_rank_lost_its_peer(incarnation: Incarna
         incarnation,
         Process(),
         Process(signal.SIGSEGV),
-        tell=lambda witness: witness.report(2, "comm_error", "Traceback\nConnection closed by peer\n"),
+        tell=lambda detector: detector.report(2, "comm_error", "Traceback\nConnection closed by peer\n"),
     )
     assert (failure.cause, failure.rank, failure.signal, failure.doubt) == ("signal", 3, "SIGSEGV", 0)
 
@@ -96,7 +96,7 @@ def test_an_exception_that_was_reported_explains_an_end_that_nobody_saw(incarnat
         incarnation,
         Process(ended=True),
         Process(),
-        tell=lambda witness: witness.report(2, "exception", "Traceback (most recent call last)\nValueError: odd\n"),
+        tell=lambda detector: detector.report(2, "exception", "Traceback (most recent call last)\nValueError: odd\n"),
     )
     assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "ValueError: odd")
     assert failure.traceback is not None
@@ -107,7 +107,7 @@ def test_supervision_tells_how_a_process_ended_where_the_kernel_does_not(incarna
         incarnation,
         Process(),
         Process(ended=True),
-        tell=lambda witness: witness.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
+        tell=lambda detector: detector.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
     )
     assert (failure.rank, failure.signal) == (3, "SIGKILL")
 
@@ -117,7 +117,7 @@ def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarn
         incarnation,
         Process(),
         Process(),
-        tell=lambda witness: witness.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
+        tell=lambda detector: detector.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
         errors={2: RuntimeError("the mesh is gone")},
     )
     assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "RuntimeError: the mesh is gone")
@@ -129,7 +129,7 @@ def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnati
         incarnation,
         Process(),
         Process(),
-        tell=lambda witness: witness.report(3, "comm_error", "Connection reset\n"),
+        tell=lambda detector: detector.report(3, "comm_error", "Connection reset\n"),
     )
     # Those of the other host may know better.
     assert (failure.cause, failure.rank, failure.doubt) == ("comm_error", 3, 2)
@@ -146,15 +146,15 @@ def test_an_end_without_an_exit_status_is_one_all_the_same(
 
 def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
     """Its beacon is the one that a process has left which was stopped long ago."""
-    beacon = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, 2))
-    beacon.record_progress(Phase.STEP, 7)
-    beacon.close()
+    heartbeat = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, 2))
+    heartbeat.record_progress(Phase.STEP, 7)
+    heartbeat.close()
     impatient = replace(incarnation.config, recovery=replace(incarnation.config.recovery, silence_timeout_s=0.05))
 
     async def scene() -> tuple[ReplicaFailure, int, float]:
-        witness = FailureDetector(replace(incarnation, config=impatient))
-        failure = await asyncio.wait_for(witness.first_failure(), TIMEOUT_S)
-        return failure, witness.last_step(), witness.silence_s(2)
+        detector = FailureDetector(replace(incarnation, config=impatient))
+        failure = await asyncio.wait_for(detector.first_failure(), TIMEOUT_S)
+        return failure, detector.last_step(), detector.silence_s(2)
 
     failure, step, silence_s = asyncio.run(scene())
     assert (failure.cause, failure.rank, failure.step, step) == ("hang", 2, 7, 7)
@@ -164,20 +164,20 @@ def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
 
 def test_the_record_is_that_of_the_rank_that_failed_or_of_any_that_was_reading(incarnation: Incarnation) -> None:
     for rank, record in ((2, ""), (3, "a.jsonl, record 17")):
-        beacon = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, rank))
-        beacon.reading(record)
-        beacon.close()
-    witness = FailureDetector(incarnation)
-    assert [witness.record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
+        heartbeat = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, rank))
+        heartbeat.reading(record)
+        heartbeat.close()
+    detector = FailureDetector(incarnation)
+    assert [detector.record(rank) for rank in (2, 3, None)] == ["", "a.jsonl, record 17", "a.jsonl, record 17"]
 
 
 def test_what_an_earlier_run_has_left_is_forgotten(incarnation: Incarnation) -> None:
     path = heartbeat_path(incarnation.run_dir, 1, 0, 3)
     Heartbeat(path).close()
-    witness = FailureDetector(incarnation)
-    witness.forget()
+    detector = FailureDetector(incarnation)
+    detector.forget()
     assert not path.exists()
-    assert (witness.last_step(), witness.silence_s(None)) == (0, 0.0)
+    assert (detector.last_step(), detector.silence_s(None)) == (0, 0.0)
 
 
 def test_an_exit_status_that_comes_late_is_waited_for(
@@ -202,6 +202,6 @@ def test_a_kill_for_want_of_memory_is_told_as_that(
 ) -> None:
     monkeypatch.setattr(module.OomWatch, "look", lambda watch: counted)
     failure = found(incarnation, Process(), Process(status))
-    fold = RunState.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
-    assert failure_message(fold.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
+    run_state = RunState.of([{"t": 0.0, "event": "failure_detected", "replica": 1, **failure.fields(), "host": ""}])
+    assert failure_message(run_state.recoveries[0]) == f"replica 1 rank 3 failed at step 0: killed by {words}"
     assert failure.error == f"killed by {words}"

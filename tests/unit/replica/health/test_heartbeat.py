@@ -9,8 +9,8 @@ import pytest
 from elastic_train.config import DilocoConfig, RecoveryConfig, RunConfig
 from elastic_train.replica.health.heartbeat import (
     _SAMPLE_BYTES,
-    BeaconReader,
     Heartbeat,
+    HeartbeatReader,
     HeartbeatSample,
     Phase,
     PhaseTimeouts,
@@ -36,8 +36,8 @@ NOW = 10_000.0
 PROGRAM = """
 import ctypes, pathlib, sys
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-beacon = Heartbeat(pathlib.Path(sys.argv[1]))
-beacon.record_progress(Phase[sys.argv[2]], 7)
+heartbeat = Heartbeat(pathlib.Path(sys.argv[1]))
+heartbeat.record_progress(Phase[sys.argv[2]], 7)
 print("ready", flush=True)
 exec(sys.argv[3])
 """
@@ -126,7 +126,7 @@ def test_a_wait_that_cannot_be_looked_into_may_take_as_long_as_all_that_is_done_
 
 
 def read(path: Path) -> HeartbeatSample:
-    sample = BeaconReader(path).read()
+    sample = HeartbeatReader(path).read()
     assert sample is not None
     return sample
 
@@ -137,16 +137,16 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_a_reader_sees_where_the_rank_is(path: Path) -> None:
-    assert BeaconReader(path).read() is None
+    assert HeartbeatReader(path).read() is None
     before = time.monotonic()
-    beacon = Heartbeat(path)
+    heartbeat = Heartbeat(path)
     try:
         seen = [read(path)]
         for phase, step in ((Phase.IDLE, None), (Phase.STEP, 3), (Phase.QUORUM, None), (Phase.STEP, 0)):
-            beacon.record_progress(phase, step)
+            heartbeat.record_progress(phase, step)
             seen.append(read(path))
     finally:
-        beacon.close()
+        heartbeat.close()
 
     assert [(sample.phase, sample.step) for sample in seen] == [
         (Phase.BUILD, 0),
@@ -161,16 +161,16 @@ def test_a_reader_sees_where_the_rank_is(path: Path) -> None:
 
 
 def test_a_phase_inside_another_ends_where_it_began(path: Path) -> None:
-    beacon = Heartbeat(path)
+    heartbeat = Heartbeat(path)
     try:
-        beacon.record_progress(Phase.STEP, 5)
+        heartbeat.record_progress(Phase.STEP, 5)
         before = read(path)
-        with contextlib.suppress(KeyError), beacon.during(Phase.SYNC):
+        with contextlib.suppress(KeyError), heartbeat.during(Phase.SYNC):
             inside = read(path)
             raise KeyError
         after = read(path)
     finally:
-        beacon.close()
+        heartbeat.close()
 
     assert (inside.phase, after.phase, after.step) == (Phase.SYNC, Phase.STEP, 5)
     assert before.progress_at < inside.progress_at < after.progress_at
@@ -223,7 +223,7 @@ def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
     with running(PROGRAM, path, "STEP", busy) as rank:
         assert rank.stdout is not None
         assert rank.stdout.readline() == "ready\n"
-        reader = BeaconReader(path)
+        reader = HeartbeatReader(path)
         began = wait_until(reader.read).progress_at
 
         samples = [reader.read() for _ in range(2000)]
@@ -241,8 +241,8 @@ def test_a_file_that_is_not_whole_yet_is_no_beacon(path: Path) -> None:
 
     for size in range(len(whole)):
         path.write_bytes(whole[:size])
-        assert BeaconReader(path).read() is None
-        assert BeaconReader(path).record() == ""
+        assert HeartbeatReader(path).read() is None
+        assert HeartbeatReader(path).record() == ""
 
 
 @pytest.mark.parametrize("record", ["a.jsonl, record 17", "a\udcff.txt, record 1", "ü" * 2080, ""])
@@ -251,19 +251,19 @@ def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: 
     with running(PROGRAM, path, "STEP", f"import os; {reads}") as rank:
         assert rank.wait() == -signal.SIGKILL
 
-    assert BeaconReader(path).record() == record
+    assert HeartbeatReader(path).record() == record
 
 
 def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> None:
-    beacon = Heartbeat(path)
+    heartbeat = Heartbeat(path)
     try:
-        beacon.reading("a.jsonl, record 17")
+        heartbeat.reading("a.jsonl, record 17")
         whole = path.read_bytes()
-        beacon.reading("b" * 5000)
-        assert BeaconReader(path).record() == ""
+        heartbeat.reading("b" * 5000)
+        assert HeartbeatReader(path).record() == ""
     finally:
-        beacon.close()
+        heartbeat.close()
 
     # Its end is still that of the name before.
     path.write_bytes(whole.replace(b"record 17", b"record 16"))
-    assert BeaconReader(path).record() == ""
+    assert HeartbeatReader(path).record() == ""

@@ -8,7 +8,7 @@ import pytest
 
 from elastic_train.clock import ManualClock
 from elastic_train.events import EventWriter, read_all
-from elastic_train.replica.health.heartbeat import BeaconReader, Heartbeat, Phase
+from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
 from elastic_train.replica.health.wait_log import RankMonitor, WaitLog
 from tests.support.waiting import wait_until
 
@@ -27,10 +27,10 @@ def events(tmp_path: Path, clock: ManualClock) -> EventWriter:
 
 
 @pytest.fixture
-def beacon(tmp_path: Path) -> Iterator[Heartbeat]:
-    beacon = Heartbeat(tmp_path / "beacon")
-    yield beacon
-    beacon.close()
+def heartbeat(tmp_path: Path) -> Iterator[Heartbeat]:
+    heartbeat = Heartbeat(tmp_path / "heartbeat")
+    yield heartbeat
+    heartbeat.close()
 
 
 def told(folder: Path) -> list[dict[str, object]]:
@@ -40,9 +40,9 @@ def told(folder: Path) -> list[dict[str, object]]:
 
 
 def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
-    tmp_path: Path, beacon: Heartbeat, events: EventWriter, clock: ManualClock
+    tmp_path: Path, heartbeat: Heartbeat, events: EventWriter, clock: ManualClock
 ) -> None:
-    monitor, reader = RankMonitor(beacon, events, clock, frozenset()), BeaconReader(tmp_path / "beacon")
+    monitor, reader = RankMonitor(heartbeat, events, clock, frozenset()), HeartbeatReader(tmp_path / "heartbeat")
 
     def seen() -> tuple[Phase, str]:
         sample = reader.read()
@@ -50,7 +50,7 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
         return sample.phase, reader.record()
 
     for phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.STEP, Phase.EVALUATE):
-        beacon.record_progress(phase)
+        heartbeat.record_progress(phase)
         monitor.reading(RECORD)
         assert seen() == (phase, RECORD)
         with contextlib.suppress(ConnectionError), monitor.remote(HUB):
@@ -61,9 +61,9 @@ def test_a_read_from_a_hub_has_a_phase_of_its_own_and_blames_no_record(
 
 
 def test_a_record_that_is_skipped_is_told_once(
-    tmp_path: Path, beacon: Heartbeat, events: EventWriter, clock: ManualClock
+    tmp_path: Path, heartbeat: Heartbeat, events: EventWriter, clock: ManualClock
 ) -> None:
-    monitor = RankMonitor(beacon, events, clock, frozenset({RECORD}))
+    monitor = RankMonitor(heartbeat, events, clock, frozenset({RECORD}))
     for _ in range(2):
         monitor.passed_over(RECORD)
     assert told(tmp_path) == [{"event": "note", "text": f"skipped {RECORD}: two incarnations died at it"}]
