@@ -76,7 +76,7 @@ test: lint types imports docs-check
 	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 
 test-exchange: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) tests/exchange $(addprefix tests/unit/test_,wire.py attempt.py channel.py) $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_group.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

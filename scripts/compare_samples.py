@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from elastic_train.config import derived
+from elastic_train.config import digest
 from scripts.check_samples import SampledRun, differences, faults, figures, read_run
 from scripts.faults.fault_plan import FaultPlan, draw_plan
 from scripts.faults.faulted_run import Target, make_target, run_under
@@ -85,7 +85,7 @@ def compare_samples(
     folder = out or Path("outputs") / time.strftime("compare_samples-%Y%m%d-%H%M%S")
     settings = {
         "config": Path(config).name,
-        "config_digest": derived(target.resolved),
+        "config_digest": digest(target.resolved),
         "flags": list(flags),
         "kills": kills,
         "gap_steps": gap_steps,

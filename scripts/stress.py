@@ -13,7 +13,7 @@ from typing import Any
 import click
 from rich.table import Table
 
-from elastic_train.config import ConfigError, derived
+from elastic_train.config import ConfigError, digest
 from elastic_train.config.fault_spec import check_kind
 from scripts.faults.check_run import CAUSE_OF_KIND
 from scripts.faults.checkpoint.scenario import TROUBLES as DURABLE_TROUBLES
@@ -230,7 +230,7 @@ def stress(
         raise click.UsageError("with a single replica nobody has a peer to come back from: use --replicas")
     settings = {
         "config": Path(config).name,
-        "config_digest": derived(target.resolved),
+        "config_digest": digest(target.resolved),
         "replicas": target.replicas,
         "flags": list(target.flags),
         "kinds": list(kinds),

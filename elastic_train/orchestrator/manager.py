@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from elastic_train.config import ConfigError, EnvironmentProblem, derived
+from elastic_train.config import ConfigError, EnvironmentProblem, digest
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
@@ -140,7 +140,7 @@ class OrchestrationManager:
             steps=config.training.steps,
             tokens=tokens.whole,
             tokens_before=tokens.before,
-            config_digest=derived(config),
+            config_digest=digest(config),
             name=self._name,
             run_dir=str(self._run.folder.path),
         )

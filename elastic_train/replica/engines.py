@@ -17,7 +17,7 @@ import torch.distributed as dist
 import xxhash
 from torchft.manager import MANAGER_ADDR_KEY
 
-from elastic_train.config import derived
+from elastic_train.config import digest
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState
@@ -122,7 +122,7 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
             host=incarnation.host,
             registry=incarnation.registry,
             token=incarnation.token,
-            config_digest=xxhash.xxh3_64_intdigest(f"{derived(config)} {rounding}".encode()) >> 1,
+            config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
             transfers=Transfers(
                 timeout_s=config.peer_ckpt.timeout_s,
                 idle_s=config.peer_ckpt.idle_timeout_s,

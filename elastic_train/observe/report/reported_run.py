@@ -88,7 +88,7 @@ def told_apart(runs: Sequence[Run]) -> list[Run]:
 
 
 def _standing(run_state: RunState, controller: Controller | None, now: float | None) -> str:
-    steps = f"{run_state.inner_step}{'' if fold.steps is None else f' of {run_state.steps}'} inner steps"
+    steps = f"{run_state.inner_step}{'' if run_state.steps is None else f' of {run_state.steps}'} inner steps"
     text = f"{run_state.status}, {steps}, {run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s(now))}"
     if run_state.cause:
         text += f": {messages.cause(run_state.cause)}"

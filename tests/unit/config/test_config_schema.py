@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from elastic_train.config import DilocoConfig, ParallelismConfig, RunConfig, derived, load_config
+from elastic_train.config import DilocoConfig, ParallelismConfig, RunConfig, digest, load_config
 from elastic_train.config.keys import keys, sections, value_of, value_text
 
 DATA = Path(__file__).parents[2] / "data"
@@ -166,14 +166,14 @@ def replaced(config: RunConfig, path: str, value: object) -> RunConfig:
 
 @pytest.mark.parametrize(("path", "value"), OTHER.items())
 def test_digest_changes_with_what_replicas_must_agree_on(path, value):
-    assert derived(replaced(RunConfig(), path, value)) != derived(RunConfig())
+    assert digest(replaced(RunConfig(), path, value)) != digest(RunConfig())
 
 
 @pytest.mark.parametrize(("path", "value"), FREE.items())
 def test_digest_leaves_out_what_may_differ(path, value):
-    assert derived(replaced(RunConfig(), path, value)) == derived(RunConfig())
+    assert digest(replaced(RunConfig(), path, value)) == digest(RunConfig())
 
 
 def test_digest_is_short_hexadecimal():
-    assert len(derived(RunConfig())) == 16
-    int(derived(RunConfig()), 16)
+    assert len(digest(RunConfig())) == 16
+    int(digest(RunConfig()), 16)

@@ -508,11 +508,11 @@ class Line(PeerGroup):
 def test_an_attempt_is_called_back_while_it_waits() -> None:
     seat, flights = Seat(), []
 
-    def run() -> AttemptResult:
+    def attempt() -> AttemptResult:
         flights.append("attempted")
         return AttemptResult()
 
-    background = BackgroundAttempt(seat, Line(), fly)
+    background = BackgroundAttempt(seat, Line(), attempt)
     assert seat.waits.wait(TIMEOUT_S)
 
     assert background.cancel()
@@ -527,12 +527,12 @@ def test_an_attempt_is_called_back_while_it_waits() -> None:
 def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
     seat, flies, go, end = Seat(), threading.Event(), threading.Event(), AttemptResult()
 
-    def run() -> AttemptResult:
+    def attempt() -> AttemptResult:
         flies.set()
         assert go.wait(TIMEOUT_S)
         return end
 
-    background = BackgroundAttempt(seat, Line(), fly)
+    background = BackgroundAttempt(seat, Line(), attempt)
     seat.here.set()
     assert flies.wait(TIMEOUT_S)
 
@@ -558,7 +558,7 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
         signs.append(line.begun)
         heard.release()
 
-    def run() -> AttemptResult:
+    def attempt() -> AttemptResult:
         for number in range(1, 4):
             line.begun = number
             # The next one begins when this one was noticed.
@@ -567,7 +567,7 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
         return AttemptResult()
 
     seat.here.set()
-    BackgroundAttempt(seat, line, fly).wait(alive)
+    BackgroundAttempt(seat, line, attempt).wait(alive)
 
     assert [number for number in signs if number] == [1, 2, 3]
 
@@ -575,12 +575,12 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
 def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
     seat, line, signs = Seat(), Line(), []
 
-    def run() -> AttemptResult:
+    def attempt() -> AttemptResult:
         line.begun = 1
         assert line.looked_often.wait(TIMEOUT_S)
         return AttemptResult()
 
-    background = BackgroundAttempt(seat, line, fly)
+    background = BackgroundAttempt(seat, line, attempt)
     seat.here.set()
     background.wait(lambda: signs.append(line.begun))
 
@@ -593,10 +593,10 @@ def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
 def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) -> None:
     seat = Seat()
 
-    def run() -> AttemptResult:
+    def attempt() -> AttemptResult:
         raise error
 
-    background = BackgroundAttempt(seat, Line(), fly)
+    background = BackgroundAttempt(seat, Line(), attempt)
     seat.here.set()
 
     with pytest.raises(type(error)) as raised:

@@ -26,7 +26,6 @@ from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
 from elastic_train.replica.data.corpus import BOS, ensure_corpus
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.trainer import ElasticTrainer
-from elastic_train.replica.weights import export
 from elastic_train.replica.weights import export as exporting
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.generate import generate
@@ -70,7 +69,7 @@ def spec(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any
     )
     made = dataclasses.replace(tiny, flavor="small", model=model)
     monkeypatch.setitem(SHAPES, "small", shape)
-    monkeypatch.setattr(export, "model_spec", {"small": made}.__getitem__)
+    monkeypatch.setattr(exporting, "model_spec", {"small": made}.__getitem__)
     return made
 
 
