@@ -1,3 +1,29 @@
-"""Trains one LLM on many machines and does not stop when some of them die."""
+"""Trains one LLM on many machines and does not stop when some of them die.
+
+- ``__main__``: ``python -m elastic_train``
+- ``cli``: the commands of ``elastic-train``
+- ``config``: the schema of a run's config; loading and checking it
+- ``orchestrator``: the controller, which gets hosts and starts and restarts replicas
+- ``replica``: the processes of one replica, and the training loop
+- ``diloco``: the outer sync, which averages the replicas
+- ``lighthouse``: torchft's quorum server, and the registry that chooses donors
+- ``peer_ckpt``: snapshots in memory, and their transfer from donors to a joiner
+- ``exchange``: the process groups between replicas
+- ``observe``: console, status, report and dashboard, all read from the log
+- ``tools``: doctor, dry run, simulation and sweep
+- ``event_types``: the events with their fields, and the causes of failures
+- ``events``: writing and reading the event log
+- ``lifecycle``: the state machine of a replica
+- ``run_state``: the state of a run, computed from its log
+- ``run_records``: the parts of that state: replicas, syncs, quorums, waits
+- ``recovery_times``: each failure in the log, and the phases of its recovery
+- ``timeline``: where a replica's time goes, and the time left
+- ``device``: access to the CPU or accelerator
+- ``clock``: time as an argument
+- ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
+- ``atomic_file``: atomic file writes
+- ``process_setup``: output redirection and the DNS timeout
+- ``number_flags``: float flags that must be finite
+"""
 
 __version__ = "0.1.0"

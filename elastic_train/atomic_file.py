@@ -1,4 +1,4 @@
-"""Files that others open at any time: what is there is whole, also when the disk was full or the writer was ended."""
+"""Atomic file writes: a reader never sees a partial file, even if the disk fills up or the writer is killed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def write_atomically(path: Path, content: bytes, *, mode: int = 0o666) -> None:
-    """Writes a file, or leaves what was there; `mode` says who may read it. Raises OSError, which names the file."""
+    """Replace `path` with a file of permissions `mode`, or leave it unchanged and raise an OSError that names it."""
     staging = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         staging.touch(mode, exist_ok=False)

@@ -1,8 +1,7 @@
 """Time as an argument.
 
-Everything that decides by time (backoff, deadlines, the event log) is handed a clock, so that a test moves
-time by hand and a decision can be replayed. Nothing below the command line reads the system's clock by
-itself.
+Code that depends on time (backoff, deadlines, the event log) takes a clock. A test can then advance time, and a
+decision can be replayed. Nothing below the command line reads the system clock directly.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Where the time comes from."""
+    """A source of time."""
 
     def now(self) -> float:
         """Unix time in seconds: comparable between hosts, may jump."""
@@ -34,7 +33,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock that stands still until it is moved."""
+    """A clock that changes only when `advance` is called."""
 
     def __init__(self, now: float = 1_700_000_000.0) -> None:
         self._start = now
@@ -47,7 +46,7 @@ class ManualClock:
         return self._elapsed
 
     def advance(self, seconds: float) -> None:
-        """Moves both readings forward. Raises ValueError for a negative step."""
+        """Move both readings forward. Raise ValueError for a negative step."""
         if seconds < 0:
             raise ValueError(f"a clock cannot be advanced by {seconds} s")
         self._elapsed += seconds

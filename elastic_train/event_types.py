@@ -1,7 +1,7 @@
-"""What a run can say: the events of its log with their fields, and the causes of failures.
+"""The events of the log with their fields, and the causes of failures.
 
-Names and fields are a contract with whoever reads logs: they are added to, and none is renamed or changes its meaning.
-The tables of docs/events.md are written from here (``python -m elastic_train.config.reference``).
+Programs that read logs rely on these names and fields. New ones may be added; none is renamed or changes its meaning.
+``python -m elastic_train.config.reference`` generates the tables of docs/events.md from this module.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ class EventType:
     when: str
     """When it is written."""
     fields: Mapping[str, str] = field(default_factory=dict)
-    """Its own fields, with what their names leave open. One that is not known is left out of an event."""
+    """Its fields, described where the name is not enough. An event omits a field whose value is unknown."""
 
 
 _RUN = {
     "run_started": EventType(
-        "first, but for notes",
+        "the run starts; only notes come earlier",
         {
             "replicas": "",
             "procs_per_replica": "",
             "steps": "",
             "tokens": "that all replicas train in these steps if none fails, from step 0 on also with `--resume`",
-            "tokens_before": "with `--resume`: that the snapshot's model was trained on",
+            "tokens_before": "with `--resume`: that the checkpoint's model was trained on",
             "config_digest": "",
             "name": "",
             "run_dir": "",
         },
     ),
-    "note": EventType("there is something that a reader of the log should know", {"text": ""}),
+    "note": EventType("the run has a message for the user", {"text": ""}),
     "lighthouse_started": EventType(
         "the process of the Lighthouse and the registry listens, at first and after each loss",
         {"address": "with `lighthouse.address` that of the registry alone", "pid": "", "restarts": "0 at first"},
@@ -47,16 +47,16 @@ _RUN = {
     ),
     "run_degraded": EventType("a replica was given up", {"live": "how many have not ended"}),
     "run_restored": EventType(
-        "replicas begin to train from a durable snapshot, with `--resume` or because none held the state any more; "
+        "replicas start from a checkpoint, with `--resume` or because none held the state any more; "
         "later events supersede commits above its outer step",
         {"outer_step": "", "inner_step": "", "path": "", "replicas": "the slots that begin together"},
     ),
     "control": EventType(
-        "somebody asked for something in the living run, as `elastic-train inject` does",
+        "the controller received a request, such as `elastic-train inject`",
         {"request": "", "replica": "", "rank": "", "kind": ""},
     ),
     "run_finished": EventType(
-        "last",
+        "the run ends; it is the last event",
         {
             "status": "`succeeded`, `failed` or `interrupted`",
             "cause": "if it failed",
@@ -68,31 +68,31 @@ _RUN = {
 }
 
 _REPLICA = {
-    "allocation_requested": EventType("hosts are asked for"),
-    "allocation_granted": EventType("hosts were given", {"hosts": ""}),
+    "allocation_requested": EventType("hosts are requested"),
+    "allocation_granted": EventType("hosts were granted", {"hosts": ""}),
     "allocation_lost": EventType(
-        "the hosts were taken away, and are given up", {"hosts": "", "cause": "`preempted` or `host_lost`"}
+        "the hosts were taken away, and are released", {"hosts": "", "cause": "`preempted` or `host_lost`"}
     ),
     "replica_state": EventType(
-        "its [state](architecture.md#states-of-a-replica) is another one",
+        "its [state](architecture.md#states-of-a-replica) has changed",
         {"from": "", "to": ""},
     ),
     "procs_started": EventType(
         "the processes of an incarnation run, once for each host",
         {
             "pids": "",
-            "created": "when each was made, unix seconds",
+            "created": "start time of each, unix seconds",
             "standby": "whether they were those of its warm standby",
             "first_rank": "of those on this host, if the replica has several",
         },
     ),
     "standby_started": EventType(
         "the processes of a [standby](architecture.md#standbys) run and begin to import; `incarnation` is the one that "
-        "they are made beside",
+        "is running meanwhile",
         {"pids": "", "created": ""},
     ),
     "standby_ready": EventType(
-        "they have everything imported and wait for a failure", {"duration_s": "from the request to here"}
+        "the standby has finished its imports and waits for a failure", {"duration_s": "from the request to here"}
     ),
     "replica_ready": EventType("its trainers are built"),
     "first_step": EventType("an incarnation has done its first inner step", {"inner_step": ""}),
@@ -102,21 +102,21 @@ _REPLICA = {
             "cause": "",
             "error": "one line",
             "signal": "",
-            "out_of_memory": "true if the kernel sent the signal for want of memory",
+            "out_of_memory": "true if the kernel sent the signal because memory ran out",
             "traceback": "",
             "step": "",
             "detect_s": "seconds since the rank last ran any code",
-            "stacks": "folder in the run folder, if it was found out where its threads stood",
+            "stacks": "folder with its stack traces, relative to the run folder, if any were collected",
             "host": "name of the host on which it failed, as in `allocation_granted`",
             "record": "file and number of the data record that the rank was reading; empty: none",
         },
     ),
     "wait_started": EventType(
         "a rank, or its replica before it has ranks, has waited for some seconds for something outside the replica, "
-        "and goes on waiting; again with each new `reason`, at most every 30 s",
+        "and still waits; again with each new `reason`, at most every 30 s",
         {
             "what": "such as the data hub, or the quorum",
-            "reason": "the last error, or how far it is; empty: neither is known",
+            "reason": "the last error, or the progress; empty: neither is known",
             "waited_s": "so far",
         },
     ),
@@ -124,13 +124,13 @@ _REPLICA = {
     "restart_scheduled": EventType(
         "it will be started again; `incarnation` is the one to come",
         {
-            "level": "`restart_in_place`, `reallocate`, or `restore`: with all others, from a durable snapshot",
+            "level": "`restart_in_place`, `reallocate`, or `restore`: with all others, from a checkpoint",
             "delay_s": "",
         },
     ),
     "replica_retired": EventType("it was given up", {"cause": ""}),
     "drain_started": EventType(
-        "it is to leave at its next sync, or after so many seconds; with cause and rank, if a process was told to end",
+        "it will leave at its next sync, or after `within_s`; with cause and rank, if a process was signalled to end",
         {"within_s": "", "cause": ""},
     ),
     "replica_left": EventType("it has left, with the state of that commit", {"inner_step": "", "outer_step": ""}),
@@ -141,7 +141,7 @@ _REPLICA = {
 
 _SYNC = {
     "quorum_changed": EventType(
-        "a quorum has other members than the one before; each of them says so",
+        "the members of the quorum have changed; each member writes the event",
         {"quorum_id": "", "participants": "slots"},
     ),
     "sync_committed": EventType(
@@ -150,10 +150,10 @@ _SYNC = {
             "outer_step": "",
             "inner_step": "",
             "participants": "the slots that counted in the average",
-            "tokens": "that it trained and that no earlier commit took in",
+            "tokens": "that it trained and that no earlier commit included",
             "all_tokens": "the same of all participants, also of one that died before it could write this event; "
             'unknown with `diloco.engine = "torchft"`',
-            "wait_s": "from the end of the interval to the quorum; 0 if it had announced in mid-interval",
+            "wait_s": "from the end of the interval to the quorum; 0 if it requested the quorum in mid-interval",
             "reduce_s": "from the quorum to the candidate",
             "bytes": "that all its ranks sent to peers, failed attempts and metadata included",
             "loss": "",
@@ -162,22 +162,22 @@ _SYNC = {
         },
     ),
     "sync_retried": EventType(
-        "an attempt at that outer step failed; nothing has changed, and it is made again",
+        "an attempt at that outer step failed; nothing has changed, and the sync is retried",
         {"outer_step": "", "attempt": "", "cause": "`comm_error`", "error": "one line", "duration_s": ""},
     ),
     "doubt_settled": EventType(
-        "it had voted for that outer step, did not see the vote pass, and learned from its peers what became of it",
+        "it had voted for that outer step, did not see the vote pass, and learned the outcome from its peers",
         {"outer_step": "", "outcome": "`commit` or `abort`", "duration_s": ""},
     ),
     "fenced": EventType(
-        "it is kept out of the average and takes a peer's state in place; the events of a joiner follow",
+        "it is excluded from the average and takes a peer's state in place; the events of a joiner follow",
         {"cause": "`non_finite` or `diverged`", "outer_step": "its own"},
     ),
     "caught_up": EventType(
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
         {"outer_step": "", "tokens": "of its own that were already in the peer's state", "donor": "slot"},
     ),
-    "checkpoint_saved": EventType("a durable snapshot is in place", {"outer_step": "", "path": "", "duration_s": ""}),
+    "checkpoint_saved": EventType("a checkpoint is complete on disk", {"outer_step": "", "path": "", "duration_s": ""}),
     "validated": EventType(
         "it has evaluated the global model of that outer step on held-out data, for all replicas",
         {
@@ -192,34 +192,34 @@ _SYNC = {
 
 _JOINER = {
     "donor_selected": EventType(
-        "the joiner begins to fetch; again if it turns to another state", {"donors": "slots", "outer_step": ""}
+        "the joiner begins to fetch; again if it switches to another state", {"donors": "slots", "outer_step": ""}
     ),
-    "heal_started": EventType("with it"),
+    "heal_started": EventType("together with `donor_selected`"),
     "transfer_progress": EventType(
         "every second, if it takes longer; of rank 0",
         {"bytes": "", "total_bytes": "", "donor_bytes": "by slot"},
     ),
     "state_served": EventType(
-        "a rank of the primary donor is told that its state is in place", {"outer_step": "", "state_hash": ""}
+        "a rank of the primary donor is notified that the joiner has its state", {"outer_step": "", "state_hash": ""}
     ),
     "heal_finished": EventType(
         "all ranks have their state",
         {
             "source": "`peers`, or `memory` of its own host",
-            "donors": "slots; from memory: who confirmed it",
+            "donors": "slots; from memory: the peer that confirmed it",
             "donor_bytes": "by slot",
             "rank_donors": "each rank's primary",
             "outer_step": "",
             "bytes": "0 from memory",
             "duration_s": "",
             "state_hash": "",
-            "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory nobody writes one",
+            "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory no donor writes one",
         },
     ),
     "heal_failed": EventType(
         "it got no state, and fails",
         {
-            "cause": "`heal_failed` for a joiner, that of `fenced` for one that was kept out of the average",
+            "cause": "`heal_failed` for a joiner, that of `fenced` for one that was excluded from the average",
             "error": "one line",
         },
     ),
@@ -231,14 +231,14 @@ _JOINER = {
 
 _FAULTS = {
     "fault_injected": EventType(
-        "a fault is about to act, on purpose", {"kind": "", "point": "", "spec": "as the config writes it"}
+        "an injected fault is about to fire", {"kind": "", "point": "", "spec": "as the config writes it"}
     ),
 }
 
 GROUPS: Mapping[str, Mapping[str, EventType]] = MappingProxyType(
     {"run": _RUN, "replica": _REPLICA, "sync": _SYNC, "joiner": _JOINER, "faults": _FAULTS}
 )
-"""The events by what they speak of."""
+"""The events by subject."""
 
 EVENTS: Mapping[str, EventType] = MappingProxyType(
     {name: kind for group in GROUPS.values() for name, kind in group.items()}
@@ -266,7 +266,7 @@ CAUSES = frozenset(
 
 
 def table(group: str) -> str:
-    """The events of a group in Markdown."""
+    """Return the events of a group as a Markdown table."""
     rows = [f"| `{name}` | {kind.when} | {_fields(kind)} |" for name, kind in GROUPS[group].items()]
     return "\n".join(["| event | written when | fields |", "|---|---|---|", *rows])
 

@@ -1,9 +1,13 @@
-"""What happened, one JSON object a line, append-only.
+"""The event log: one JSON object per line, append-only.
 
-The log is the one place where the parts of a run meet afterwards: metrics, summary, live view and the tests
-read nothing else. So it has to survive what it describes. A record is a single write to an append-only file,
-made before the writer acts; a process killed in the middle of a write leaves at worst one torn line, which
-never damages a neighbour.
+Metrics, summary, live view and tests read nothing else, so the log must survive the crashes that it describes. A record
+is a single write, made before the writer acts. A process killed during a write leaves at worst one torn line, and the
+neighbouring lines stay intact.
+
+The log is also a control channel. From the events that it reads back, the controller drives each replica's state
+machine and tracks which processes to kill and which replicas hold the state. An event can make it kill the Lighthouse.
+A ReplicaActor reads the log to find fired faults and orphaned processes. So changing the order or the fields of events
+changes how a run behaves.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ _RESERVED = frozenset({"t", "seq", "event"})
 
 
 def plain(value: Any) -> Any:
-    """`value` as strict JSON holds it: NaN and infinity become null, a type that JSON lacks becomes text."""
+    """Convert `value` for strict JSON: NaN and infinity become null, and a type that JSON lacks becomes text."""
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else None
     if value is None or isinstance(value, (bool, int, str)):
@@ -67,10 +71,10 @@ class LineFile:
         size = os.fstat(self._fd).st_size
         # A writer that was killed in mid-write left a torn line: ours must not be glued to it.
         self._torn = size > 0 and os.pread(self._fd, 1, size - 1) != b"\n"
-        self._complained = False
+        self._error_logged = False
 
     def append(self, record: Mapping[str, Any]) -> None:
-        """Writes one line with one write."""
+        """Append one line in a single write."""
         line = json.dumps(plain(record), separators=(",", ":"), allow_nan=False).encode() + b"\n"
         if self._torn:
             line = b"\n" + line
@@ -81,12 +85,12 @@ class LineFile:
             self._torn = False
         except OSError as error:
             self._torn = True
-            if not self._complained:
-                self._complained = True
+            if not self._error_logged:
+                self._error_logged = True
                 logger.error("%s: cannot write, records are lost from here on: %s", self.path, error)
 
     def close(self) -> None:
-        """Closes the file; a second call does nothing."""
+        """Close the file; a second call does nothing."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -105,30 +109,27 @@ class EventWriter:
         self._context = context
 
     def emit(self, event: str, /, **fields: Any) -> Record:
-        """Writes one event and returns it; fields that are None are left out.
-
-        Raises ValueError for an unknown name.
-        """
+        """Write one event without the fields that are None, and return it. Raise ValueError for an unknown name."""
         record = _make_record(event, self._clock.now(), self._context, fields)
         self._file.append(record)
         return record
 
     def bind(self, **context: Any) -> EventWriter:
-        """A writer to the same file that knows more context."""
+        """Return a writer to the same file with additional context."""
         bound = copy.copy(self)
         bound._context = {**self._context, **context}
         return bound
 
     def close(self) -> None:
-        """Closes the file, also for every writer bound to it."""
+        """Close the file, also for every writer bound to it."""
         self._file.close()
 
 
 class EventLog:
-    """The run's merged log on the controller's side: numbers the events and tells its subscribers."""
+    """The controller's merged log of the run. It numbers the events and notifies its subscribers."""
 
     def __init__(self, path: Path, clock: Clock) -> None:
-        """A log that exists is continued. Raises OSError if `path` cannot be written."""
+        """Open the log, continuing an existing one. Raise OSError if `path` cannot be written."""
         self._seq = max((record.get("seq", 0) for record in read_all(path)), default=0)
         self._file = LineFile(path)
         self._clock = clock
@@ -136,7 +137,7 @@ class EventLog:
         self._lock = threading.RLock()
 
     def append(self, record: Mapping[str, Any]) -> Record:
-        """Adds an event that another process wrote, with the next `seq`; returns what was written."""
+        """Add an event from another process under the next `seq`, and return the numbered record."""
         with self._lock:
             self._seq += 1
             numbered = {**record, "seq": self._seq}
@@ -149,11 +150,11 @@ class EventLog:
             return numbered
 
     def emit(self, event: str, /, **fields: Any) -> Record:
-        """Adds an event of the controller itself. Raises ValueError for an unknown name."""
+        """Add an event of the controller itself. Raise ValueError for an unknown name."""
         return self.append(_make_record(event, self._clock.now(), {}, fields))
 
     def subscribe(self, callback: Callable[[Record], None]) -> None:
-        """Calls `callback` with every event from now on, in the order of `seq`, on the adding thread."""
+        """Call `callback` with every later event, in the order of `seq`, on the thread that adds it."""
         with self._lock:
             self._subscribers.append(callback)
 
@@ -162,11 +163,10 @@ class EventLog:
 
 
 def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[list[Record], int]:
-    """The whole lines of `path` from byte `offset` on, and the offset to go on from.
+    """Return the complete records of `path` after byte `offset`, and the offset for the next call.
 
-    Reads about `limit_bytes`, more only if a single line is longer. A last line without its end is left for
-    the next call. A line that is no JSON object (its writer was killed) is skipped. A file that is not there
-    yet has no lines.
+    Read about `limit_bytes`, more only if a single line is longer. Leave an unterminated last line for the next call.
+    Skip a line that is not a JSON object: its writer was killed. A missing file has no records.
     """
     try:
         file = path.open("rb")
@@ -194,7 +194,7 @@ def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[l
 
 
 def read_all(path: Path) -> list[Record]:
-    """Every whole record of `path`."""
+    """Return every complete record of `path`."""
     records: list[Record] = []
     offset = 0
     while True:

@@ -1,8 +1,7 @@
-"""The states of a replica and the one table that says how they follow each other.
+"""The state machine of a replica.
 
-Whoever drives a replica names what happened (a trigger); only this table says what that makes of it. A
-trigger that the table does not have for a state is a defect of the driver and raises, so that a race shows
-where it happens.
+The caller reports what happened (a trigger), and one table gives the next state. A trigger that the table lacks for the
+current state is a bug in the caller. It raises, so that a race shows where it happens.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from types import MappingProxyType
 
 
 class ReplicaState(StrEnum):
-    """Where a replica stands. The values are what the event log shows."""
+    """The state of a replica. The values appear in the event log."""
 
     PENDING = "PENDING"
     STARTING = "STARTING"
@@ -57,7 +56,7 @@ class Trigger(StrEnum):
 
 
 class IllegalTransition(RuntimeError):
-    """A trigger came in a state that has no place for it."""
+    """The trigger is not allowed in the current state."""
 
     def __init__(self, state: ReplicaState, trigger: Trigger) -> None:
         super().__init__(f"a replica in state {state} cannot take {trigger}")
@@ -116,10 +115,7 @@ class ReplicaLifecycle:
         return (self._state, trigger) in TRANSITIONS
 
     def apply(self, trigger: Trigger) -> tuple[ReplicaState, ReplicaState]:
-        """Takes the transition and returns (from, to).
-
-        Raises IllegalTransition and keeps the state if there is none.
-        """
+        """Take the transition and return (from, to). If there is none, keep the state and raise IllegalTransition."""
         before = self._state
         after = TRANSITIONS.get((before, trigger))
         if after is None:

@@ -1,6 +1,4 @@
-"""Numbers on the command line: to click, `nan` and `inf` lie within every range, and what computes with them fails or
-never ends.
-"""
+"""Float flags that reject `nan` and `inf`. click's ranges accept them, and later computations fail or never end."""
 
 from __future__ import annotations
 
@@ -15,5 +13,5 @@ class FiniteFloat(click.FloatRange):
     def convert(self, value: float, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = super().convert(value, param, ctx)
         if not math.isfinite(number):
-            self.fail(f"{value} is no finite number", param, ctx)
+            self.fail(f"{value} is not a finite number", param, ctx)
         return number

@@ -1,10 +1,4 @@
-"""Where a process prints: into a file of its run, also what native code prints.
-
-How long a process waits for a name server that does not answer.
-
-torch's stores look up the names of all addresses that they connect to, only for their messages, and wait for that.
-Where an answer gets lost, glibc's resolver asks again after 5 s, in which a replica can miss a quorum.
-"""
+"""Process-wide settings: output redirection (including that of native code) and the DNS timeout."""
 
 from __future__ import annotations
 
@@ -18,12 +12,12 @@ from pathlib import Path
 _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 
 VARIABLE = "RES_OPTIONS"
-IMPATIENT = "timeout:1 attempts:2"
-"""Seconds for each attempt, as resolv.conf(5) has them; the least that there are."""
+_SHORT_TIMEOUT = "timeout:1 attempts:2"
+"""Options as in resolv.conf(5). One second per attempt is the minimum."""
 
 
 def redirect_output(path: Path) -> None:
-    """Send stdout, stderr and logging of this process to the end of ``path``, for good."""
+    """Append stdout, stderr and logging of this process to ``path``, permanently."""
     descriptor = _open(path)
     for stream, number in ((sys.stdout, 1), (sys.stderr, 2)):
         stream.flush()
@@ -34,7 +28,7 @@ def redirect_output(path: Path) -> None:
 
 @contextmanager
 def stderr_to(path: Path) -> Iterator[None]:
-    """Send stderr and logging of this process to the end of ``path`` for a while; stdout stays a person's."""
+    """Append stderr and logging of this process to ``path`` within the block; stdout stays on the console."""
     descriptor, original = _open(path), os.dup(2)
     sys.stderr.flush()
     os.dup2(descriptor, 2)
@@ -54,5 +48,9 @@ def _open(path: Path) -> int:
 
 
 def limit_dns_timeout(environ: MutableMapping[str, str] = os.environ) -> None:
-    """For this process, if it has not looked up anything yet, and all that it starts; what somebody has set stays."""
-    environ.setdefault(VARIABLE, IMPATIENT)
+    """Shorten the DNS timeout of this process (before its first lookup) and its children, unless it is already set.
+
+    torch's stores block on a reverse lookup of every address that they connect to, only for their messages. glibc
+    retries a lost query after 5 s, and in that time a replica can miss a quorum.
+    """
+    environ.setdefault(VARIABLE, _SHORT_TIMEOUT)

@@ -1,9 +1,7 @@
-"""Where one replica's time goes: every second lies in exactly one bucket.
+"""Time accounting: where a replica's time goes (`Timeline`), and how long the run will still take (`Progress`).
 
-What a stretch of time was spent on is often known only when it is over, as a sync says how long it has waited. So time
-that was given to one bucket can be moved to another, and the sum stays what it was.
-
-How fast a run comes on, and so how long it may still take.
+Every second of a replica lies in exactly one bucket. The right bucket is often known only afterwards, as when a sync
+reports its wait. So time can be moved between buckets without changing the sum.
 """
 
 from __future__ import annotations
@@ -12,10 +10,10 @@ from collections import deque
 from typing import NamedTuple
 
 BUCKETS = ("train", "wait", "sync", "heal", "down")
-"""Inner steps, waiting for others, the outer sync, fetching a state, not being there."""
+"""Inner steps, waiting for others, the outer sync, fetching a state, being down."""
 
 _REMEMBERED = 100
-"""Steps that tell the pace: enough that one slow interval does not change it much, few enough to follow a change."""
+"""Steps over which the pace is measured: enough to smooth one slow interval, few enough to follow a change."""
 
 
 class Stretch(NamedTuple):
@@ -34,7 +32,7 @@ class Timeline:
     """One replica's time from the start of the run."""
 
     def __init__(self, start: float, *, keep: bool = False) -> None:
-        """`keep` has it remember the stretches too, not only their sums: memory that grows with the run."""
+        """With `keep`, store the stretches as well as their sums. That memory grows with the run."""
         self._seconds = dict.fromkeys(BUCKETS, 0.0)
         self._bucket = "down"
         self._cursor = start
@@ -49,9 +47,7 @@ class Timeline:
             self._movable = 0.0
 
     def move(self, t: float, seconds: float, bucket: str) -> None:
-        """Gives the last `seconds` before `t` that are in the present bucket to another one, up to what was spent in
-        the present one since the last switch.
-        """
+        """Move the last `seconds` before `t` from the current bucket to `bucket`, at most back to the last switch."""
         self._advance(t)
         seconds = min(max(0.0, seconds), self._movable)
         self._movable -= seconds
@@ -61,15 +57,15 @@ class Timeline:
             self._carve(self._kept, seconds, bucket)
 
     def totals(self, now: float) -> dict[str, float]:
-        """Seconds by bucket until `now`."""
+        """Return the seconds by bucket until `now`."""
         totals = dict(self._seconds)
         totals[self._bucket] += max(0.0, now - self._cursor)
         return totals
 
     def stretches(self, now: float) -> list[Stretch]:
-        """All of it until `now`, in order and without a gap. Raises ValueError if it was not kept."""
+        """Return all stretches until `now`, in order and without gaps. Raise ValueError if they were not kept."""
         if self._kept is None:
-            raise ValueError("only the sums were kept: ask for the stretches when the timeline is made")
+            raise ValueError("only the sums were kept: create the timeline with keep=True")
         return _appended(list(self._kept), Stretch(self._bucket, self._cursor, max(now, self._cursor)))
 
     def is_in(self, bucket: str) -> bool:
@@ -84,7 +80,7 @@ class Timeline:
         self._seconds[self._bucket] += elapsed
 
     def _carve(self, kept: list[Stretch], seconds: float, bucket: str) -> None:
-        """Cuts what is moved out of the ends of the latest stretches of the present bucket."""
+        """Cut the moved time from the ends of the current bucket's latest stretches."""
         later: list[Stretch] = []
         while seconds > 0 and kept:
             stretch = kept.pop()
@@ -103,7 +99,7 @@ class Timeline:
 
 
 def _appended(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:
-    """Adds a stretch that begins where the last one ends; neighbours of one bucket are one."""
+    """Append a stretch that begins where the last one ends, merging the two if they share a bucket."""
     if stretch.seconds <= 0:
         return stretches
     if stretches and stretches[-1].bucket == stretch.bucket:
@@ -113,20 +109,20 @@ def _appended(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:
 
 
 class Progress:
-    """The steps of a run as they were reached."""
+    """The times at which a run reached its latest steps."""
 
     def __init__(self) -> None:
         self._reached: deque[tuple[float, int]] = deque(maxlen=_REMEMBERED)
 
     def reach(self, t: float, step: int) -> None:
-        """The run is at `step`; one that it has gone back to begins a new count."""
+        """Record that the run is at `step`. Going back to an earlier step restarts the measurement."""
         if self._reached and step < self._reached[-1][1]:
             self._reached.clear()
         if not self._reached or step > self._reached[-1][1]:
             self._reached.append((t, step))
 
     def seconds_left(self, steps: int, now: float) -> float | None:
-        """Until `steps` are reached at the pace of late, standing still included; None before there is a pace."""
+        """Return the seconds until `steps` at the recent pace, stalls included; None before there is a pace."""
         if len(self._reached) < 2:
             return None
         (t, step), (last_t, last_step) = self._reached[0], self._reached[-1]

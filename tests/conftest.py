@@ -18,7 +18,7 @@ TESTS = Path(__file__).parent
 
 limit_dns_timeout()
 
-# Every process of this session carries it, also one whose parent died and that is nobody's child any more.
+# Every process of this session carries it, also one whose parent died and that is now an orphan.
 MARK = "ELASTIC_TRAIN_TEST_SESSION"
 SESSION = uuid.uuid4().hex
 
@@ -93,7 +93,7 @@ def stored_run(tmp_path: Path) -> Path:
     """The folder of a run as the first release left it, a copy for this test alone.
 
     It was interrupted at step 340 of 4000 and can be resumed: `launch(stored_run / "config.toml", "--resume",
-    stored_run, ...)`. Two replicas trained the tiny model; one of them was killed once and came back. Its snapshot was
+    stored_run, ...)`. Two replicas trained the tiny model; one was killed once and came back. Its checkpoint was
     written with the code of that release, from numbers rounded to few bits so that the archive is small.
     """
     folder = tmp_path / "stored"

@@ -1,1 +1,13 @@
-"""Readers of the log: what a person sees of a run, while it goes on and afterwards."""
+"""Readers of the log: what a user sees of a live or finished run.
+
+- ``run_log``: incremental reading of a run folder's log
+- ``messages``: events and figures as sentences
+- ``table``: the replicas as a table for a terminal
+- ``live``: the console of a run, and ``watch``
+- ``summary``: the summary at the end of a run
+- ``status``: the ``status`` command
+- ``history``: the data over time that charts are drawn from
+- ``report``: the HTML report
+- ``dashboard``: the live page and the Prometheus metrics
+- ``invariants``: checks that the log of every run must pass
+"""

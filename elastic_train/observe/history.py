@@ -1,10 +1,7 @@
-"""How a run went over time: what a picture of it is drawn from.
+"""The history of a run, from which report and dashboard draw their charts.
 
-The fold (`elastic_train.run_state`) says how a run stands; this keeps the way there as well: what each replica did when,
-its logged steps, and what each outer step was. It costs memory as long as the run goes on, so only those who draw keep
-one.
-
-The logged steps of a replica, kept small: a run of days has millions of them.
+`RunState` holds only the present. The history adds each replica's timeline, its logged steps, and every outer step. Its
+memory grows with the run, so only code that draws keeps one.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ from elastic_train.run_state import RunState
 
 
 class LoggedStep(NamedTuple):
-    """One inner step, as metrics.jsonl has it; None for what it does not say or JSON could not hold."""
+    """One inner step from metrics.jsonl; None for a value that is missing or not finite."""
 
     t: float
     step: int
@@ -36,16 +33,16 @@ _WIDTH = len(LoggedStep._fields)
 
 
 class LoggedSteps(Sequence[LoggedStep]):
-    """In the order in which they were logged; steps come again after a failure."""
+    """One replica's steps in log order, packed because a long run has millions. Steps repeat after a failure."""
 
     def __init__(self) -> None:
         self._figures = array("d")
         """One step after the other; NaN for None."""
 
     def append(self, step: LoggedStep) -> None:
-        """Raises TypeError or ValueError, and keeps nothing, if it is not made of numbers."""
+        """Add a step. Raise TypeError or ValueError, and add nothing, if a field is not a number."""
         if not all(math.isfinite(figure) for figure in (step.t, step.step)):
-            raise ValueError(f"no step is at {step.step}, and none at the time {step.t}")
+            raise ValueError(f"step {step.step} at time {step.t}: both must be finite")
         self._figures.extend(array("d", [math.nan if figure is None else figure for figure in step]))
 
     def __len__(self) -> int:
@@ -70,12 +67,12 @@ class Commit:
     outer_step: int
     inner_step: int
     t: float
-    """When the first of them had it."""
+    """When the first participant committed."""
     participants: tuple[int, ...]
     tokens: int
-    """Trained by all of them for it."""
+    """Trained by all participants."""
     bytes: int
-    """Sent by all of them for it."""
+    """Sent by all participants."""
     wait_s: float
     """The longest that one of them waited for the quorum."""
     reduce_s: float
@@ -86,7 +83,7 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class EventMessage:
-    """An event that a person wants to hear of, as a sentence."""
+    """The message for an event that users should see."""
 
     t: float
     seq: int
@@ -95,35 +92,35 @@ class EventMessage:
 
 
 class RunHistory:
-    """A run's way through time, after the events and metrics records that were applied to it."""
+    """The history of a run after the events and metrics records applied so far."""
 
     def __init__(self) -> None:
         self.run_state = RunState(keep_stretches=True)
         self.steps: dict[int, LoggedSteps] = {}
         """By replica."""
-        self.happenings: list[EventMessage] = []
+        self.event_messages: list[EventMessage] = []
         self._commits: dict[int, Commit] = {}
         self._retries: Counter[tuple[int, int]] = Counter()
 
     @classmethod
     def of(cls, run_dir: Path) -> Self:
-        """The history of a whole run folder."""
+        """Read the history of a whole run folder."""
         history = cls()
         history.log_of(run_dir).read()
         return history
 
     def log_of(self, run_dir: Path) -> RunLog:
-        """What reads the folder's log into this history, and later what has come since."""
+        """Return a reader that feeds the folder's log into this history incrementally."""
         return RunLog(run_dir, on_event=self.apply, on_metrics=self.apply_metrics)
 
     @property
     def commits(self) -> list[Commit]:
-        """The outer steps that hold, in their order: without those that a durable snapshot has superseded."""
+        """The outer steps in order, without those that a restore superseded."""
         return [self._commits[outer_step] for outer_step in sorted(self._commits)]
 
     @property
     def failed_attempts(self) -> int:
-        """How often an outer sync failed and was made again: one, however many replicas tell of it."""
+        """The number of retried outer syncs. An attempt counts once, however many replicas logged it."""
         most: dict[int, int] = {}
         for (outer_step, _), count in self._retries.items():
             most[outer_step] = max(count, most.get(outer_step, 0))
@@ -131,11 +128,11 @@ class RunHistory:
 
     @property
     def latest_commit(self) -> Commit | None:
-        """The last of them."""
+        """The last of `commits`."""
         return self._commits[max(self._commits)] if self._commits else None
 
     def apply(self, event: Record) -> None:
-        """Takes one event of the merged log."""
+        """Apply one event of the merged log."""
         self.run_state.apply(event)
         name = event["event"]
         if name == "sync_committed":
@@ -146,12 +143,12 @@ class RunHistory:
             self._commits = {k: commit for k, commit in self._commits.items() if k <= event["outer_step"]}
         if self.run_state.is_echo:
             return
-        told = messages.event_message(event, self.run_state)
-        if told is not None:
-            self.happenings.append(EventMessage(event["t"], event.get("seq", 0), name, told))
+        text = messages.event_message(event, self.run_state)
+        if text is not None:
+            self.event_messages.append(EventMessage(event["t"], event.get("seq", 0), name, text))
 
     def apply_metrics(self, record: Record) -> None:
-        """Takes one record of metrics.jsonl."""
+        """Apply one record of metrics.jsonl."""
         self.run_state.apply_metrics(record)
         self.steps.setdefault(record["replica"], LoggedSteps()).append(
             LoggedStep(t=record["t"], step=record["step"], loss=record.get("loss"), tps=record.get("tps"))
@@ -175,8 +172,9 @@ class RunHistory:
 
 
 def active(history: RunHistory, now: float | None = None) -> list[tuple[float, int]]:
-    """How many replicas take part, from each time on at which that changes: a replica does from when it trains until it
-    is down or fetches a state.
+    """Return (time, count) for each change in the number of active replicas.
+
+    A replica is active from when it trains until it is down or fetches a state.
     """
     changes: dict[float, int] = {}
     for slot in history.run_state.replicas:

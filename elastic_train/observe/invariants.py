@@ -1,8 +1,7 @@
-"""What must hold in every run, checked on its log alone.
+"""Invariants of every run, checked on its log alone.
 
-Each check takes the events in the order of the log and returns one sentence for each violation. The tests,
-the stress script and the soak run use the same checks, so a run that a person saw can be judged like one in a
-test.
+Each check takes the events in log order and yields one sentence per violation. Tests, the stress script and the soak
+run share these checks, and they apply to a user's run too.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from elastic_train.event_types import CAUSES
 from elastic_train.events import Record
 
-Life = tuple[int, int]
+IncarnationKey = tuple[int, int]
 """A replica and its incarnation."""
 
 
 def violations(events: Sequence[Record]) -> dict[str, list[str]]:
-    """Every check by its name, with what it found; an empty list is a kept invariant."""
+    """Return the violations by name of the check; an empty list means that the invariant holds."""
     return {name: list(check(events)) for name, check in _CHECKS.items()}
 
 
@@ -39,10 +38,10 @@ def anchors_agree(events: Sequence[Record]) -> Iterator[str]:
 
 
 def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
-    """I3: what a replica that never failed has trained is in the model, whichever others died meanwhile.
+    """I3: all tokens of a replica that never failed are in the model, whichever other replicas died.
 
-    Judged are the first incarnations that trained to the end, never failed, were never kept out of an average, and
-    said how many tokens they trained.
+    This covers first incarnations that trained to the end, never failed, were never fenced, and logged their token
+    count.
     """
     failed: set[int] = set()
     counted: dict[int, int] = {}
@@ -53,7 +52,7 @@ def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
             failed.add(event["replica"])
         elif name in ("sync_committed", "caught_up"):
             counted[event["replica"]] = counted.get(event["replica"], 0) + event.get("tokens", 0)
-        elif name == "replica_finished" and _life(event)[1] == 0 and "tokens" in event:
+        elif name == "replica_finished" and _key(event)[1] == 0 and "tokens" in event:
             finished[event["replica"]] = event["tokens"]
     for replica, trained in finished.items():
         mine = counted.get(replica, 0)
@@ -63,36 +62,34 @@ def no_step_is_lost(events: Sequence[Record]) -> Iterator[str]:
 
 def one_heal_per_join(events: Sequence[Record]) -> Iterator[str]:
     """I4: a joiner heals exactly once before it joins."""
-    heals: dict[Life, int] = {}
+    heals: dict[IncarnationKey, int] = {}
     for event in events:
         if event["event"] == "heal_finished":
-            heals[_life(event)] = heals.get(_life(event), 0) + 1
+            heals[_key(event)] = heals.get(_key(event), 0) + 1
         elif event["event"] == "joined":
-            healed = heals.pop(_life(event), 0)
+            healed = heals.pop(_key(event), 0)
             if healed != 1:
                 yield f"{_named(event)} joined after {healed} heals"
 
 
-def nobody_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
-    """I6: an incarnation that is started after the release has a peer's state before its first step, or a durable
-    snapshot that all replicas take together.
-    """
+def no_joiner_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
+    """I6: an incarnation started after the start barrier has a peer's state or a common checkpoint before it trains."""
     released = False
-    late: dict[Life, bool] = {}
-    healed: set[Life] = set()
+    late: dict[IncarnationKey, bool] = {}
+    healed: set[IncarnationKey] = set()
     for event in events:
         name = event["event"]
         if name == "procs_started":
-            late.setdefault(_life(event), released)
+            late.setdefault(_key(event), released)
         elif name == "heal_finished":
-            healed.add(_life(event))
+            healed.add(_key(event))
         elif name == "run_restored":
             newest = dict(sorted(late))
-            healed |= {life for life in newest.items() if life[0] in event.get("replicas", ())}
+            healed |= {key for key in newest.items() if key[0] in event.get("replicas", ())}
         elif name == "first_step":
-            # An incarnation whose start was not told is judged by its number.
-            if late.get(_life(event), _life(event)[1] > 0):
-                if _life(event) not in healed:
+            # If the start of an incarnation was not logged, its number decides.
+            if late.get(_key(event), _key(event)[1] > 0):
+                if _key(event) not in healed:
                     yield f"{_named(event)} made its first step without a peer's state"
                 if event["inner_step"] <= 0:
                     yield f"{_named(event)} trained from step 0"
@@ -102,7 +99,7 @@ def nobody_starts_from_scratch(events: Sequence[Record]) -> Iterator[str]:
 
 
 def failures_are_explained(events: Sequence[Record]) -> Iterator[str]:
-    """I7: every failure has a cause and what a person needs to act on it."""
+    """I7: every failure has a cause and the details that a user needs to act on it."""
     for event in events:
         if event["event"] != "failure_detected":
             continue
@@ -113,7 +110,7 @@ def failures_are_explained(events: Sequence[Record]) -> Iterator[str]:
         if missing:
             yield f"{_named(event)} failed by {cause} without {' and '.join(missing)}"
         elif not event.get("signal") and not event.get("error"):
-            yield f"{_named(event)} failed by {cause} without a word of explanation"
+            yield f"{_named(event)} failed by {cause} without a signal or an error"
 
 
 def quorum_ids_rise(events: Sequence[Record]) -> Iterator[str]:
@@ -123,28 +120,28 @@ def quorum_ids_rise(events: Sequence[Record]) -> Iterator[str]:
     for event in events:
         if event["event"] != "quorum_changed":
             continue
-        quorum_id, participants, detector = event["quorum_id"], event["participants"], event.get("replica")
+        quorum_id, participants, replica = event["quorum_id"], event["participants"], event.get("replica")
         if sorted(participants) != sorted(members.setdefault(quorum_id, participants)):
             yield f"quorum {quorum_id} has members {members[quorum_id]} and also {participants}"
-        if quorum_id <= last.get(detector, -1):
-            yield f"replica {detector} saw quorum {quorum_id} after {last[detector]}"
-        last[detector] = quorum_id
+        if quorum_id <= last.get(replica, -1):
+            yield f"replica {replica} saw quorum {quorum_id} after {last[replica]}"
+        last[replica] = quorum_id
 
 
 def one_evaluates_for_all(events: Sequence[Record]) -> Iterator[str]:
     """The global model of an outer step is evaluated once at most, by a replica that has it."""
     evaluated: dict[int, str] = {}
-    holds: set[tuple[Life, int]] = set()
+    holds: set[tuple[IncarnationKey, int]] = set()
     for event in events:
         if event["event"] == "run_restored":
             evaluated = {step: name for step, name in evaluated.items() if step <= event["outer_step"]}
         elif event["event"] == "sync_committed":
-            holds.add((_life(event), event["outer_step"]))
+            holds.add((_key(event), event["outer_step"]))
         elif event["event"] == "validated":
             outer_step = event["outer_step"]
             if outer_step in evaluated:
                 yield f"outer step {outer_step}: {_named(event)} evaluated it, as {evaluated[outer_step]} did"
-            elif (_life(event), outer_step) not in holds:
+            elif (_key(event), outer_step) not in holds:
                 yield f"outer step {outer_step}: {_named(event)} evaluated it without having committed it"
             evaluated[outer_step] = _named(event)
 
@@ -153,7 +150,7 @@ _CHECKS = {
     "I1": anchors_agree,
     "I3": no_step_is_lost,
     "I4": one_heal_per_join,
-    "I6": nobody_starts_from_scratch,
+    "I6": no_joiner_starts_from_scratch,
     "I7": failures_are_explained,
     "quorum": quorum_ids_rise,
     "evaluation": one_evaluates_for_all,
@@ -162,10 +159,10 @@ _CHECKS = {
 _NEEDED: Mapping[str, tuple[str, ...]] = {"signal": ("signal",), "exception": ("error", "traceback")}
 
 
-def _life(event: Record) -> Life:
+def _key(event: Record) -> IncarnationKey:
     return event["replica"], event.get("incarnation", 0)
 
 
 def _named(event: Record) -> str:
-    replica, incarnation = _life(event)
+    replica, incarnation = _key(event)
     return f"replica {replica} incarnation {incarnation}"

@@ -1,8 +1,6 @@
-"""The console of a living run: a view that stands still on a terminal, plain lines anywhere else.
+"""The console of a run: a live table on a terminal, plain lines elsewhere. `watch` shows it in another terminal.
 
-It only looks. Whatever goes wrong in here is logged once and never reaches the run.
-
-A run from another terminal, as the terminal that started it shows it.
+The view is read-only. Its own errors are logged once and never reach the run.
 """
 
 from __future__ import annotations
@@ -32,14 +30,14 @@ from elastic_train.run_state import RunState
 logger = logging.getLogger(__name__)
 
 _REFRESHES_PER_S = 4
-_HAPPENINGS_SHOWN = 8
+_MESSAGES_SHOWN = 8
 _PROGRESS_S = 5.0
 """Between two plain lines of progress."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
-# What the view shows beside the rows of the replicas: heading, bar, header of the table, blank lines.
-_OTHER_LINES = _HAPPENINGS_SHOWN + 8
+# Lines of the view besides the replica rows: heading, bar, table header, blank lines.
+_OTHER_LINES = _MESSAGES_SHOWN + 8
 
-_LOOK_S = 0.25
+_POLL_S = 0.25
 
 
 class LiveView:
@@ -48,7 +46,7 @@ class LiveView:
     def __init__(
         self, *, notes: Sequence[str] = (), console: Console | None = None, clock: Clock | None = None
     ) -> None:
-        """`notes` are shown first, a line each: what the config loader wants the user to know."""
+        """`notes` are the config loader's messages. They are shown first, one per line."""
         self.console = console or Console()
         self.run_state = RunState()
         self.has_reader = True
@@ -56,11 +54,11 @@ class LiveView:
         self._notes = tuple(notes)
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
-        self._happenings: deque[str] = deque(maxlen=_HAPPENINGS_SHOWN)
+        self._event_messages: deque[str] = deque(maxlen=_MESSAGES_SHOWN)
         self._live: Live | None = None
         self._progress = ""
         self._progress_t: float | None = None
-        self._complained = False
+        self._error_logged = False
 
     def __enter__(self) -> LiveView:
         self.start()
@@ -72,40 +70,40 @@ class LiveView:
         self.stop()
 
     def start(self) -> None:
-        """Shows the notes and, on a terminal, takes the lower part of the screen."""
+        """Show the notes and, on a terminal, take over the lower part of the screen."""
         self._guarded(self._start)
 
     def stop(self) -> None:
-        """Gives the terminal back with the last view on it; a second call does nothing."""
+        """Release the terminal, leaving the last view on it; a second call does nothing."""
         self._guarded(self._stop)
 
     def on_event(self, event: Record) -> None:
-        """Takes one event of the merged log."""
+        """Apply one event of the merged log."""
         self._guarded(lambda: self._take_event(event))
 
     def on_metrics(self, record: Record) -> None:
-        """Takes one record of metrics.jsonl."""
+        """Apply one record of metrics.jsonl."""
         self._guarded(lambda: self._take_metrics(record))
 
     def say(self, text: str) -> None:
-        """A line of its own, which stays on the screen."""
+        """Print a line that stays on the screen."""
         self._guarded(lambda: self._line(text))
 
     def progress(self, text: str) -> None:
-        """How far the preparation of a run has come, in one line; to be called as often as there is news.
+        """Show one line of progress on the slow preparations before the first replica starts.
 
-        For what takes long before the first replica starts, also before `start`. On a terminal each call replaces the
-        line of the one before, and a long text is cut. Elsewhere lines are printed, one every few seconds at most.
+        It may be called at any rate, also before `start`. On a terminal each call replaces the previous line, and long
+        text is cut. Elsewhere at most one line is printed every few seconds.
         """
         self._guarded(lambda: self._show_progress(text))
 
     def render(self) -> RenderableType:
-        """The view as it is now; rich asks for it on its refresh thread."""
+        """Return the current view. rich calls this on its refresh thread."""
         try:
             return self._view()
         except Exception as error:
-            self._complain(error)
-            return Text("the view failed; the run goes on")
+            self._log_error_once(error)
+            return Text("the view failed; the run continues")
 
     def _guarded(self, action: Callable[[], None]) -> None:
         try:
@@ -114,12 +112,12 @@ class LiveView:
             # rich ends the program when the reader of its output is gone (`... | head`); the run outlives that.
             self.has_reader = False
         except Exception as error:
-            self._complain(error)
+            self._log_error_once(error)
 
-    def _complain(self, error: Exception) -> None:
-        if not self._complained:
-            self._complained = True
-            logger.error("the live view failed; the run goes on, and its log stays complete", exc_info=error)
+    def _log_error_once(self, error: Exception) -> None:
+        if not self._error_logged:
+            self._error_logged = True
+            logger.error("the live view failed; the run continues, and its log stays complete", exc_info=error)
 
     def _start(self) -> None:
         self._progress = ""
@@ -141,10 +139,10 @@ class LiveView:
             self.run_state.apply(event)
             if self.run_state.is_echo:
                 return
-            told = messages.event_message(event, self.run_state)
-            line = None if told is None else f"{event['t'] - (self.run_state.started_t or 0.0):7.1f} s  {told}"
+            text = messages.event_message(event, self.run_state)
+            line = None if text is None else f"{event['t'] - (self.run_state.started_t or 0.0):7.1f} s  {text}"
             if line is not None:
-                self._happenings.append(line)
+                self._event_messages.append(line)
         if event["event"] == "sync_committed":
             line = sync_line(event)
         if line is not None and not self.console.is_interactive:
@@ -183,12 +181,12 @@ class LiveView:
                 Text(),
                 table.replicas(self.run_state, now, room),
                 Text(),
-                Text("\n".join(self._happenings), no_wrap=True, overflow="ellipsis"),
+                Text("\n".join(self._event_messages), no_wrap=True, overflow="ellipsis"),
             )
 
 
 def step_line(record: Record) -> str:
-    """A record of metrics.jsonl as torchtitan's console shows a step."""
+    """Format a record of metrics.jsonl like a step on torchtitan's console."""
     figures = [f"step: {record['step']:2}"]
     for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("tps", ",.0f")):
         if name in record:
@@ -198,7 +196,7 @@ def step_line(record: Record) -> str:
 
 
 def sync_line(event: Record) -> str:
-    """What one replica had of an outer step."""
+    """Format one replica's commit of an outer step."""
     line = f"replica {event['replica']}  outer step: {event['outer_step']:2}"
     line += f"  with {messages.slots(event['participants'])}"
     for name, verb in (("wait_s", "waited"), ("reduce_s", "reduced")):
@@ -208,15 +206,14 @@ def sync_line(event: Record) -> str:
 
 
 def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None = None) -> bool:
-    """Shows the run in `run_dir` until it ends, and then its summary; False if its controller was killed.
+    """Show the run in `run_dir` until it ends, then its summary. Return False if its controller was killed.
 
-    `run_dir` may also be a folder of runs, whose `latest` is taken then. Raises EnvironmentProblem where there is no
-    run.
+    For a folder of runs, use its `latest`. Raise EnvironmentProblem if there is no run.
     """
     folder = find_run(run_dir)
     view = LiveView(console=console, clock=clock)
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics)
-    # What has been is told at once, and does not run past on the screen.
+    # Read the past before the view starts, so that it is not replayed on the screen.
     log.read()
     with view:
         gone = _follow(folder, view, log)
@@ -226,12 +223,12 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
 
 
 def _follow(folder: Path, view: LiveView, log: RunLog) -> str:
-    """Return when the run has ended or its output has no reader: a sentence if the log has no end, else nothing."""
+    """Poll until the run ends or the output has no reader. Return a message if the controller died, else ""."""
     pause = threading.Event()
     while view.run_state.ended_t is None and view.has_reader:
-        # Asked before the last look at the log: its last words may be about its end.
+        # Check the controller before reading the log: it may write run_finished just before it exits.
         controller = read_controller(folder)
         if not log.read() and controller is not None and controller.is_gone:
             return whether_alive(controller)
-        pause.wait(_LOOK_S)
+        pause.wait(_POLL_S)
     return ""

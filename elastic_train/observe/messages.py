@@ -6,7 +6,9 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from elastic_train.events import Record
-from elastic_train.run_state import Recovery, RunState, Wait
+from elastic_train.recovery_times import Recovery
+from elastic_train.run_records import Wait
+from elastic_train.run_state import RunState
 
 _CAUSES: Mapping[str, str] = {
     "proc_exit": "a process ended",
@@ -15,11 +17,11 @@ _CAUSES: Mapping[str, str] = {
     "device_error": "the accelerator failed",
     "comm_error": "communication broke",
     "hang": "no progress",
-    "heartbeat_lost": "no sign of life",
+    "heartbeat_lost": "no heartbeat",
     "host_lost": "the host is gone",
-    "preempted": "its host is to be free",
+    "preempted": "its host is being reclaimed",
     "start_timeout": "not started in time",
-    "heal_failed": "no state to be had",
+    "heal_failed": "no donor available",
     "diverged": "parameters differ from the others'",
     "non_finite": "values are not finite",
     "data_error": "the data cannot be read",
@@ -27,19 +29,19 @@ _CAUSES: Mapping[str, str] = {
 }
 
 _NAMED = 8
-"""More replicas than these are counted and not named."""
+"""Above this number, replicas are counted instead of listed."""
 
 _LEVELS: Mapping[str, str] = {
     "restart_in_place": "restarts in place",
     "reallocate": "gets another allocation",
     "retire": "is given up",
-    "restore": "begins again with all others",
+    "restore": "restarts with all others",
     "stop": "ends the run",
 }
 
 
 def cause(name: str, detail: str = "") -> str:
-    """Why something failed: `signal`, `SIGKILL` becomes `killed by SIGKILL`."""
+    """Describe a cause: `signal`, `SIGKILL` becomes `killed by SIGKILL`."""
     if name == "signal" and detail:
         return f"killed by {detail}"
     words = _CAUSES.get(name, name)
@@ -47,7 +49,7 @@ def cause(name: str, detail: str = "") -> str:
 
 
 def seconds(value: float) -> str:
-    """A duration to read at a glance: `0.04 s`, `12.3 s`, `5 min 20 s`, `3 h 07 min`."""
+    """Format a duration: `0.04 s`, `12.3 s`, `5 min 20 s`, `3 h 07 min`."""
     if value < 9.995:
         return f"{value:.2f} s"
     if value < 59.95:
@@ -59,7 +61,7 @@ def seconds(value: float) -> str:
 
 
 def approximate(value: float) -> str:
-    """An estimate, without digits that cannot be known: `40 s`, `5 min`, `3 h 10 min`."""
+    """Format an estimated duration without false precision: `40 s`, `5 min`, `3 h 10 min`."""
     if value < 55:
         return f"{max(5, 5 * round(value / 5))} s"
     minutes = max(1, round(value / 60))
@@ -70,7 +72,7 @@ def approximate(value: float) -> str:
 
 
 def size(count: int) -> str:
-    """Bytes in the decimal units that links are measured in."""
+    """Format bytes in decimal units, as network links are measured."""
     value = float(count)
     for unit in ("B", "kB", "MB", "GB"):
         if value < 1000:
@@ -80,7 +82,7 @@ def size(count: int) -> str:
 
 
 def amount(count: int) -> str:
-    """A large number in three digits: `850`, `63.5 k`, `1.84 M`, `15 T`."""
+    """Format a number with three digits: `850`, `63.5 k`, `1.84 M`, `15 T`."""
     if count < 1000:
         return str(count)
     value = float(count)
@@ -92,15 +94,15 @@ def amount(count: int) -> str:
 
 
 def tokens(trained: int, planned: int | None) -> str:
-    """`1.84 M of 2.21 M tokens (83 %)`, or `1.84 M tokens` where nothing is known of a plan."""
+    """Return `1.84 M of 2.21 M tokens (83 %)`, or `1.84 M tokens` if the plan is unknown."""
     if not planned:
         return f"{amount(trained)} tokens"
-    # Rounded down: 100 % is said of nothing less.
+    # Round down, so that 100 % means complete.
     return f"{amount(trained)} of {amount(planned)} tokens ({100 * trained // planned} %)"
 
 
 def tokens_in_model(run_state: RunState) -> str:
-    """How much of what the run was to train is in its model; empty if nothing can be said of it."""
+    """Describe how many of the planned tokens are in the model; empty if both numbers are unknown."""
     if not run_state.tokens_planned and not run_state.tokens_in_model:
         return ""
     since = " since the run was resumed" if run_state.tokens_before is None else ""
@@ -108,7 +110,7 @@ def tokens_in_model(run_state: RunState) -> str:
 
 
 def origin(source: str, donors: Iterable[int]) -> str:
-    """Where a state came from."""
+    """Describe where a state came from."""
     return f"this host's memory, confirmed by {slots(donors)}" if source == "memory" else slots(donors)
 
 
@@ -119,7 +121,7 @@ def slots(numbers: Iterable[int]) -> str:
 
 
 def failure_message(recovery: Recovery) -> str:
-    """What died, where and of what: the beginning of a sentence about a failure."""
+    """Describe which replica failed, where and why. Callers append to the sentence."""
     where = f"replica {recovery.replica}"
     if recovery.rank is not None:
         where += f" rank {recovery.rank}"
@@ -131,13 +133,13 @@ def failure_message(recovery: Recovery) -> str:
 
 
 def event_message(event: Record, run_state: RunState) -> str | None:
-    """A sentence for an event that a person wants to hear of, given the fold that it was just applied to."""
-    teller = _TELLERS.get(event["event"])
-    return None if teller is None else teller(event, run_state)
+    """Return the message for an event that was just applied to `run_state`; None if the event is not shown."""
+    formatter = _FORMATTERS.get(event["event"])
+    return None if formatter is None else formatter(event, run_state)
 
 
 def _since_failure(event: Record, run_state: RunState) -> str | None:
-    """How long after its failure a restarted replica got here; None for one that never failed."""
+    """Describe the time since the replica's failure; None if it never failed."""
     recovery = run_state.recovery(event["replica"], event.get("incarnation", 0))
     return None if recovery is None else f"{seconds(event['t'] - recovery.t_origin)} after its failure"
 
@@ -147,7 +149,7 @@ def _failure_detected(event: Record, run_state: RunState) -> str:
     if recovery is None:
         return f"replica {event['replica']} failed: {cause(event['cause'])}"
     noticed = "" if recovery.t_fault is None else f", noticed after {seconds(event['t'] - recovery.t_fault)}"
-    stacks = f"; where its threads stood: {recovery.stacks}" if recovery.stacks else ""
+    stacks = f"; stack traces: {recovery.stacks}" if recovery.stacks else ""
     return failure_message(recovery) + noticed + stacks
 
 
@@ -162,7 +164,7 @@ def _wait_ended(event: Record, run_state: RunState) -> str:
 
 
 def waits(run_state: RunState, now: float | None) -> list[str]:
-    """What replicas wait for at the moment outside of them, a sentence for each thing."""
+    """Describe the ongoing external waits, one sentence per thing waited for."""
     waiting: dict[str, list[tuple[int, Wait]]] = {}
     for slot, view in run_state.replicas.items():
         for wait in view.waits:
@@ -179,7 +181,7 @@ def _waiting(what: str, waiters: Sequence[tuple[int, Wait]], now: float | None) 
 
 
 def waited(run_state: RunState) -> list[str]:
-    """What replicas have waited for, outside of them, a sentence for each thing."""
+    """Describe the finished external waits, one sentence per thing waited for."""
     return [
         f"replicas waited for {what} {'once' if wait.times == 1 else f'{wait.times} times'}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
@@ -196,8 +198,8 @@ def _restart_scheduled(event: Record, run_state: RunState) -> str:
 def _procs_started(event: Record, run_state: RunState) -> str | None:
     if event.get("first_rank") or (after := _since_failure(event, run_state)) is None:
         return None
-    whose = "goes on in its standby" if event.get("standby") else "has processes again"
-    return f"replica {event['replica']} {whose}, {after}"
+    how = "switches to its standby" if event.get("standby") else "has processes again"
+    return f"replica {event['replica']} {how}, {after}"
 
 
 def _standby_ready(event: Record, run_state: RunState) -> str:
@@ -224,7 +226,7 @@ def _heal_finished(event: Record, run_state: RunState) -> str:
 
 def _joined(event: Record, run_state: RunState) -> str:
     after = _since_failure(event, run_state)
-    again = "is a member of a quorum" if after is None else f"is a member of a quorum again, {after}"
+    again = "joined the quorum" if after is None else f"rejoined the quorum, {after}"
     return f"replica {event['replica']} {again}"
 
 
@@ -236,7 +238,7 @@ def _first_step(event: Record, run_state: RunState) -> str | None:
 
 
 def _quorum_changed(event: Record, run_state: RunState) -> str:
-    return f"quorum {event['quorum_id']}: {slots(event['participants'])}"
+    return f"quorum #{event['quorum_id']}: {slots(event['participants'])}"
 
 
 def _fault_injected(event: Record, run_state: RunState) -> str:
@@ -247,11 +249,11 @@ def _fault_injected(event: Record, run_state: RunState) -> str:
 
 
 def _control(event: Record, run_state: RunState) -> str:
-    asked = [
+    request = [
         event["request"],
         *(f"{name} {event[name]}" for name in ("replica", "rank", "kind") if name in event),
     ]
-    return f"asked from outside: {' '.join(asked)}"
+    return f"control request: {' '.join(request)}"
 
 
 def _sync_retried(event: Record, run_state: RunState) -> str:
@@ -262,10 +264,11 @@ def _sync_retried(event: Record, run_state: RunState) -> str:
 
 
 def _doubt_settled(event: Record, run_state: RunState) -> str:
-    said = {"commit": "it was committed", "abort": "no replica committed it"}.get(event["outcome"], event["outcome"])
+    outcome = {"commit": "it was committed", "abort": "no replica committed it"}.get(event["outcome"], event["outcome"])
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return (
-        f"replica {event['replica']} saw no vote on outer step {event['outer_step']} pass; its peers say{took}: {said}"
+        f"replica {event['replica']} saw no vote on outer step {event['outer_step']} pass; "
+        f"its peers report{took}: {outcome}"
     )
 
 
@@ -285,12 +288,12 @@ def _validated(event: Record, run_state: RunState) -> str:
     return f"validation loss {loss:.4f} after outer step {event['outer_step']}, by replica {event['replica']}{took}"
 
 
-_TELLERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
+_FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_started": lambda e, _: f"run started with {e['replicas']} replicas",
-    "run_degraded": lambda e, _: f"going on with {e['live']} replicas",
-    "run_restored": lambda e, _: f"all replicas take the snapshot of outer step {e['outer_step']}",
+    "run_degraded": lambda e, _: f"continuing with {e['live']} replicas",
+    "run_restored": lambda e, _: f"all replicas restore the checkpoint of outer step {e['outer_step']}",
     "run_finished": lambda e, _: f"run {e['status']}",
-    "lighthouse_started": lambda e, _: "the Lighthouse is there again" if e.get("restarts") else None,
+    "lighthouse_started": lambda e, _: "the Lighthouse has restarted" if e.get("restarts") else None,
     "lighthouse_lost": lambda e, _: f"Lighthouse lost: {cause(e['cause'], e.get('signal', ''))}",
     "allocation_lost": lambda e, _: f"replica {e['replica']} lost its hosts: {cause(e['cause'])}",
     "failure_detected": _failure_detected,
@@ -309,7 +312,7 @@ _TELLERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "quorum_changed": _quorum_changed,
     "sync_retried": _sync_retried,
     "doubt_settled": _doubt_settled,
-    "fenced": lambda e, _: f"replica {e['replica']} is kept out of the average: {cause(e['cause'])}",
+    "fenced": lambda e, _: f"replica {e['replica']} is excluded from the average: {cause(e['cause'])}",
     "caught_up": _caught_up,
     "checkpoint_saved": lambda e, _: f"outer step {e['outer_step']} saved to {e['path']}",
     "validated": _validated,
@@ -321,5 +324,5 @@ _TELLERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "note": lambda e, _: e["text"],
 }
 
-TOLD = frozenset(_TELLERS)
-"""The events that may be told."""
+TOLD = frozenset(_FORMATTERS)
+"""The events that can have a message."""

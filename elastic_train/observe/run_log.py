@@ -1,6 +1,4 @@
-"""The log of a run folder, read on from where the last look ended: what follows a living run and what reads one that is
-over are the same.
-"""
+"""Incremental reading of a run folder's log, for live and finished runs alike."""
 
 from __future__ import annotations
 
@@ -23,7 +21,7 @@ class RunLog:
         self._offsets = [0, 0]
 
     def read(self) -> bool:
-        """Hands on all that is new, first the events; returns whether there was anything."""
+        """Pass all new records to the callbacks, events first. Return whether there were any."""
         news = False
         for which, (path, take) in enumerate(self._files):
             while True:
@@ -37,5 +35,5 @@ class RunLog:
                         take(record)
                     except (KeyError, TypeError, ValueError) as error:
                         # A damaged record, or one of another program, must not hide all that follow.
-                        logger.warning("%s: skipped a record that cannot be understood: %r", path, error)
+                        logger.warning("%s: skipped a record that is malformed: %r", path, error)
         return news

@@ -1,6 +1,4 @@
-"""How a run stands, read from its folder alone: works on a living run, a finished one and one that was
-killed.
-"""
+"""The status of a live, finished or killed run, read from its folder alone."""
 
 from __future__ import annotations
 
@@ -25,13 +23,13 @@ from elastic_train.run_state import RunState
 
 _HINT = "give the folder of a run, for example outputs/latest"
 
-# A process may have been started a moment before it wrote its file; a later one only got the same number.
+# Tolerance for the start time of a process. One that started later than its file was written has a reused pid.
 _SAME_PROCESS_S = 1.0
 
 
 @dataclass(frozen=True)
 class Controller:
-    """The process that drives the run, as its folder tells."""
+    """The controller process, according to the run folder."""
 
     pid: int
     alive: bool | None
@@ -45,10 +43,9 @@ class Controller:
 
 
 def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None, clock: Clock | None = None) -> None:
-    """Prints how the run in `run_dir` stands: a table for people, or one JSON object.
+    """Print the status of the run in `run_dir` as a table or as one JSON object.
 
-    `run_dir` may also be a folder of runs, whose `latest` is taken then. Raises EnvironmentProblem where
-    there is no run.
+    For a folder of runs, use its `latest`. Raise EnvironmentProblem if there is no run.
     """
     console = console or Console()
     folder = find_run(run_dir)
@@ -73,7 +70,7 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
 
 
 def find_run(path: Path) -> Path:
-    """The folder of the run that `path` names. Raises EnvironmentProblem."""
+    """Return the folder of the run that `path` names. Raise EnvironmentProblem if there is none."""
     if not path.exists():
         gone = "its link is broken" if path.is_symlink() else "no such folder"
         raise EnvironmentProblem(f"{path}: {gone}; {_HINT}")
@@ -84,7 +81,7 @@ def find_run(path: Path) -> Path:
 
 
 def read_run_state(run_dir: Path) -> RunState:
-    """The whole log of a run folder, folded. Raises EnvironmentProblem if it holds no event."""
+    """Read the whole log of a run folder. Raise EnvironmentProblem if it has no event."""
     run_state = RunState()
     RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics).read()
     if run_state.started_t is None:
@@ -93,11 +90,11 @@ def read_run_state(run_dir: Path) -> RunState:
 
 
 def read_controller(run_dir: Path) -> Controller | None:
-    """The process that drives the run, and whether it is alive; None where the folder does not tell."""
+    """Return the controller process and whether it is alive; None if the folder names none."""
     path = run_dir / "controller.json"
     try:
-        told = json.loads(path.read_text())
-        pid, host = int(told["pid"]), told.get("host", "")
+        fields = json.loads(path.read_text())
+        pid, host = int(fields["pid"]), fields.get("host", "")
         written = path.stat().st_mtime
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -106,18 +103,18 @@ def read_controller(run_dir: Path) -> Controller | None:
 
 
 def lasts_until(run_state: RunState, controller: Controller | None, clock: Clock) -> float | None:
-    """The present time if the run goes on; None if it has ended, or its controller is gone."""
+    """Return the current time for a live run; None if it has ended or its controller is gone."""
     is_over = run_state.ended_t is not None or controller is None or controller.is_gone
     return None if is_over else clock.now()
 
 
 def as_dict(run_state: RunState, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
-    """The status as plain values; times that go on are counted to `now`, else to the last event."""
+    """Return the status as plain values. Ongoing durations count up to `now`, else up to the last event."""
     return present(run_state, controller, now) | past(run_state)
 
 
 def present(run_state: RunState, controller: Controller | None, now: float | None) -> dict[str, Any]:
-    """The part of the status that is of one size, however long the run lasts."""
+    """Return the part of the status that does not grow with the run."""
     status: dict[str, Any] = plain(
         {
             "status": run_state.status,
@@ -151,24 +148,24 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
 
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
-    """The failures, faults and validations of the run, or the `latest` of each; 0: all."""
+    """Return the failures, faults and validations of the run: the `latest` of each, or all for 0."""
     recoveries, faults, validations = (
         run_state.recoveries[-latest:],
         run_state.faults[-latest:],
         run_state.validations[-latest:],
     )
-    told: dict[str, Any] = plain(
+    fields: dict[str, Any] = plain(
         {
             "recoveries": [dataclasses.asdict(recovery) | {"phases": recovery.phases()} for recovery in recoveries],
             "faults": [dataclasses.asdict(fault) for fault in faults],
             "validations": [dataclasses.asdict(validation) for validation in validations],
         }
     )
-    return told
+    return fields
 
 
 def _is_alive(pid: int, since: float) -> bool:
-    """Whether `pid` is a process that was already there when the file that names it was written."""
+    """Return whether process `pid` is alive and already existed at `since`."""
     try:
         process = psutil.Process(pid)
         return process.create_time() <= since + _SAME_PROCESS_S and process.status() != psutil.STATUS_ZOMBIE
@@ -177,9 +174,9 @@ def _is_alive(pid: int, since: float) -> bool:
 
 
 def whether_alive(controller: Controller | None) -> str:
-    """Of a run whose log has no end: whether it goes on, as a sentence."""
+    """Describe the controller of a run whose log has no end."""
     if controller is None:
-        return "the run has not ended, and its folder does not say which process drives it"
+        return "the run has not ended, and its folder names no controller"
     if not controller.is_gone:
-        return f"driven by process {controller.pid}" + ("" if controller.alive else f" on {controller.host}")
-    return f"the controller (process {controller.pid}) is gone: the run ended without saying how"
+        return f"controller: pid {controller.pid}" + ("" if controller.alive else f" on {controller.host}")
+    return f"the controller (process {controller.pid}) is gone: the run ended without a result"

@@ -1,4 +1,4 @@
-"""What a person wants to know when a run is over: did it learn, what died, what did that cost."""
+"""The summary at the end of a run: the loss, the failures, and what they cost."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ import statistics
 from pathlib import Path
 
 from elastic_train.observe import messages
-from elastic_train.run_state import Recovery, RunState
+from elastic_train.recovery_times import Recovery
+from elastic_train.run_state import RunState
 from elastic_train.timeline import BUCKETS
 
-# More than these and the end of a long run would scroll away what it says first.
-_RECOVERIES_TOLD = 10
+# With more recoveries, the first lines of the summary would scroll off the screen.
+_RECOVERIES_SHOWN = 10
 
 
 def summary_lines(run_state: RunState) -> list[str]:
-    """The run in a few sentences, one a line."""
+    """Summarize the run, one sentence per line."""
     return [
         *_outcome(run_state),
         *messages.waited(run_state),
@@ -25,11 +26,11 @@ def summary_lines(run_state: RunState) -> list[str]:
 
 
 def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
-    """One failure: what died, which donor gave the state, how long each phase took, what it cost."""
+    """Describe one failure: its cause, the donor, the duration of each phase, and the cost."""
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
     lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
-        lines.append(f"  where its threads stood: {Path(run_state.run_dir) / recovery.stacks}")
+        lines.append(f"  stack traces: {Path(run_state.run_dir) / recovery.stacks}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
     reached = ", ".join(f"{name} {messages.seconds(after)}" for name, after in recovery.phases().items())
@@ -47,8 +48,8 @@ def _outcome(run_state: RunState) -> list[str]:
         f"{named} {run_state.status}{why}: {run_state.inner_step}{of_steps} steps, {run_state.outer_step} outer steps, "
         f"{messages.seconds(run_state.wall_s())}"
     ]
-    if told := messages.tokens_in_model(run_state):
-        lines.append(told)
+    if shown := messages.tokens_in_model(run_state):
+        lines.append(shown)
     if run_state.first_loss is not None and run_state.last_loss is not None:
         lines.append(f"loss {run_state.first_loss:.4f} -> {run_state.last_loss:.4f}")
     validations = run_state.validations
@@ -71,10 +72,10 @@ def _recoveries(run_state: RunState) -> list[str]:
     if not recoveries:
         return ["nothing failed"]
     lines = [f"{len(recoveries)} {'failure' if len(recoveries) == 1 else 'failures'}:"]
-    told = recoveries[-_RECOVERIES_TOLD:]
-    if len(told) < len(recoveries):
-        lines.append(f"  (the last {len(told)}; the log has all of them)")
-    for recovery in told:
+    shown = recoveries[-_RECOVERIES_SHOWN:]
+    if len(shown) < len(recoveries):
+        lines.append(f"  (the last {len(shown)}; the log has all of them)")
+    for recovery in shown:
         lines += [f"  {line}" for line in recovery_lines(recovery, run_state)]
     back = [recovery.recovered_s for recovery in recoveries if recovery.recovered_s is not None]
     if len(back) > 1:
@@ -91,16 +92,16 @@ def _transfer(recovery: Recovery) -> str:
 
 
 def _cost(recovery: Recovery, run_state: RunState) -> str:
-    away_s = _away_until(recovery, run_state) - recovery.t_origin
-    everybody_s = run_state.wall_s() * len(run_state.replicas)
-    share = away_s / everybody_s if everybody_s > 0 else 0.0
-    parts = [f"replica {recovery.replica} away for {messages.seconds(away_s)}, {share:.1%} of the replicas' time"]
+    down_s = _down_until(recovery, run_state) - recovery.t_origin
+    total_s = run_state.wall_s() * len(run_state.replicas)
+    share = down_s / total_s if total_s > 0 else 0.0
+    parts = [f"replica {recovery.replica} down for {messages.seconds(down_s)}, {share:.1%} of the replicas' time"]
     if recovery.outage_wait_s is not None:
         parts.append(f"others waited at most {messages.seconds(recovery.outage_wait_s)} at a sync without it")
     if recovery.survivor_wait_s is not None:
         parts.append(f"others waited {messages.seconds(recovery.survivor_wait_s)} at the sync in which it joined")
     if recovery.t_failed_again is not None:
-        parts.append("it failed again on the way back")
+        parts.append("it failed again while recovering")
     elif recovery.t_first_step is None:
         parts.append(_never_back(recovery, run_state))
     return "; ".join(parts)
@@ -112,8 +113,8 @@ def _never_back(recovery: Recovery, run_state: RunState) -> str:
     return "it is not back yet" if run_state.ended_t is None else "it was not back when the run ended"
 
 
-def _away_until(recovery: Recovery, run_state: RunState) -> float:
-    """Its first step, else its next failure, else the end of what the log tells."""
+def _down_until(recovery: Recovery, run_state: RunState) -> float:
+    """Return the time of the replica's first step, else of its next failure, else of the end of the log."""
     for t in (recovery.t_first_step, recovery.t_failed_again):
         if t is not None:
             return t
@@ -129,7 +130,7 @@ def _places(run_state: RunState) -> list[str]:
     lines = []
     if run_state.run_dir:
         lines.append(f"log: {Path(run_state.run_dir) / 'events.jsonl'}")
-        lines.append(f"as pictures: elastic-train report {run_state.run_dir}")
+        lines.append(f"for charts: elastic-train report {run_state.run_dir}")
     if run_state.checkpoint is not None:
-        lines.append(f"last state: {run_state.checkpoint.path} (outer step {run_state.checkpoint.outer_step})")
+        lines.append(f"last checkpoint: {run_state.checkpoint.path} (outer step {run_state.checkpoint.outer_step})")
     return lines

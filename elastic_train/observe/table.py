@@ -11,7 +11,8 @@ from rich.text import Text
 
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe import messages
-from elastic_train.run_state import ReplicaView, RunState
+from elastic_train.run_records import ReplicaView
+from elastic_train.run_state import RunState
 
 _STYLES = {
     ReplicaState.PENDING: "dim",
@@ -26,16 +27,16 @@ _STYLES = {
     ReplicaState.FAILED: "bold red",
 }
 
-# With the figures beside it, it fits the same 80 columns.
+# The bar and the figures beside it fit 80 columns.
 _BAR = 24
 
-# Name and least width: together they fit the 80 columns that a terminal has at the least.
+# Name and minimum width. Together they fit an 80-column terminal.
 _COLUMNS = {
     "replica": 7,
     "state": 9,
-    "life": 4,
-    "step": 6,
-    "loss": 7,
+    "restarts": 8,
+    "step": 5,
+    "loss": 6,
     "tokens/s": 8,
     "quorum": 6,
     "outer": 5,
@@ -45,7 +46,7 @@ _COLUMNS = {
 
 
 def heading(run_state: RunState, now: float | None) -> Text:
-    """The run in one line."""
+    """Describe the run in one line."""
     parts = [f"{run_state.name or 'run'} {run_state.status}", messages.seconds(run_state.wall_s(now))]
     efficiency = run_state.efficiency(now)
     if efficiency is not None:
@@ -55,12 +56,12 @@ def heading(run_state: RunState, now: float | None) -> Text:
     if run_state.validation is not None:
         parts.append(f"validation loss {run_state.validation.loss:.4f}")
     if run_state.quorum is not None:
-        parts.append(f"quorum {run_state.quorum.quorum_id} of {messages.slots(run_state.quorum.participants)}")
+        parts.append(f"{len(run_state.quorum.participants)} of {len(run_state.replicas)} replicas take part")
     return Text("  ".join(parts), style="bold", no_wrap=True, overflow="ellipsis")
 
 
 def progress(run_state: RunState, now: float | None) -> RenderableType:
-    """A bar over the nominal steps of the run, how long the rest may take, and the tokens that are in the model."""
+    """Render a bar over the nominal steps, the time left, and the tokens in the model."""
     count = Text(
         f"step {run_state.inner_step}/{run_state.steps or '?'}  outer step {run_state.outer_step}", no_wrap=True
     )
@@ -78,9 +79,7 @@ def progress(run_state: RunState, now: float | None) -> RenderableType:
 
 
 def replicas(run_state: RunState, now: float | None, limit: int | None = None) -> RenderableType:
-    """A row for each replica, then what they wait for; where only `limit` lines have room, those that do not run come
-    first.
-    """
+    """Render a row per replica, then the waits. If only `limit` lines fit, prefer replicas that are not training."""
     waits = [Text(line, style="yellow") for line in messages.waits(run_state, now)]
     if limit is not None:
         for line in waits:

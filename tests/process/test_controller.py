@@ -24,7 +24,7 @@ def test_a_controller_is_reached_from_no_other_machine_and_takes_everything_with
         (tmp_path / f"{library}.py").write_text("raise SystemExit('a file of the user took the place of a library')")
     monkeypatch.chdir(tmp_path)
     run = launch("llama3_tiny.toml", "--orchestrator.replicas", "2", "--training.steps", "10000", own_server=True)
-    # By then everybody has met everybody.
+    # By then all replicas have connected to each other.
     run.wait_for_event("sync_committed", START_S)
     living = run.processes()
     assert len(living) >= 6

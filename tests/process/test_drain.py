@@ -26,8 +26,8 @@ def named(run: LaunchedRun, event: str) -> list[Record]:
     return [record for record in run.events() if record["event"] == event]
 
 
-def facts_of(snapshot: Path) -> dict[str, object]:
-    facts: dict[str, object] = json.loads((snapshot / "MANIFEST.json").read_text())["facts"]
+def facts_of(checkpoint: Path) -> dict[str, object]:
+    facts: dict[str, object] = json.loads((checkpoint / "MANIFEST.json").read_text())["facts"]
     return facts
 
 
@@ -36,7 +36,7 @@ def test_the_replicas_leave_at_their_next_sync_and_a_run_goes_on_from_there(laun
     run = launch("llama3_tiny.toml", *FLAGS, name="first", own_server=True)
     for slot in (0, 1):
         run.wait_for_event("first_step", END_S, lambda event, slot=slot: event["replica"] == slot)  # type: ignore[misc]
-    # To all of them at once, as schedulers do; the controller first, which else starts others for those who leave.
+    # To all of them at once, as schedulers do; the controller first, which else starts others for those that leave.
     for pid in (run.process.pid, *(process.pid for process in run.processes() if process.pid != run.process.pid)):
         os.kill(pid, signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()

@@ -75,7 +75,7 @@ def test_a_replica_that_dies_gets_its_state_by_process_groups(run_dir: Path) -> 
     assert "come over connections" not in log
 
 
-def test_one_rank_that_dies_takes_its_replica_with_it_and_nobody_else(run_dir: Path) -> None:
+def test_one_rank_that_dies_takes_its_replica_with_it_and_no_other(run_dir: Path) -> None:
     account = run(replace(FSDP, faults=faults("1.1@5/vote:kill")), run_dir)
     assert {end.slot for end in account.ends} == {1}
     assert len(told(account, "replica_finished")) == 3

@@ -81,7 +81,7 @@ def test_whatever_happens_to_a_replica_it_comes_back_and_the_others_notice_nothi
     assert " in inner_step\n" in hung
     assert "state: T (stopped)" in stopped
     assert "Python's threads\n\nNone: the process is in state T (stopped)" in stopped
-    assert f"where its threads stood: {run.run_dir / failures['stop']['stacks']}" in status
+    assert f"stack traces: {run.run_dir / failures['stop']['stacks']}" in status
     assert run.command("inject", "--replica", "0", "--rank", "0", "--kind", "kill").returncode == 2
 
 
@@ -100,7 +100,7 @@ def test_peers_of_a_rank_that_stops_in_the_reduction_wait_for_one_operation_and_
     assert (failure["replica"], failure["cause"]) == (2, "hang")
     assert "state: T (stopped)" in stacks_of(run, failure)
 
-    # They did not need its end for that: they had committed without it before anybody knew of the hang.
+    # They did not need its end for that: they had committed without it before the hang was detected.
     before = [e for e in run.events() if e["t"] < failure["t"]]
     for slot in (0, 1):
         retried, committed = (

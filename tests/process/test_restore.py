@@ -1,4 +1,4 @@
-"""All replicas die at once: the run goes back to its last durable snapshot by itself, or ends and says why."""
+"""All replicas die at once: the run goes back to its last checkpoint by itself, or ends and says why."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def named(run: LaunchedRun, event: str) -> list[Record]:
 
 
 @pytest.mark.timeout(2 * END_S)
-def test_all_replicas_go_back_to_the_last_snapshot_together(launch: Launch) -> None:
+def test_all_replicas_go_back_to_the_last_checkpoint_together(launch: Launch) -> None:
     kills = [f"{slot}.0@{KILLED_AT}:kill" for slot in (0, 1)]
     run = launch(
         "llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "2", "--checkpoint.enable", "true",
@@ -38,7 +38,7 @@ def test_all_replicas_go_back_to_the_last_snapshot_together(launch: Launch) -> N
     assert restored["path"] == str(run.run_dir / "checkpoint" / f"step-{began_at}")
     assert restored["replicas"] == [0, 1]
     assert len(named(run, "failure_detected")) == 2
-    # Nobody took a state from a peer, as there was none.
+    # No replica took a state from a peer, as there was none.
     assert named(run, "heal_finished") == []
 
     first_steps = {(e["replica"], e["incarnation"]): e["inner_step"] for e in named(run, "first_step")}
@@ -50,11 +50,11 @@ def test_all_replicas_go_back_to_the_last_snapshot_together(launch: Launch) -> N
     assert all(len(rates) == 1 for rates in lr_at.values())
 
     assert all(found == [] for found in violations(run.events()).values())
-    # What was drawn after the snapshot was drawn again, and counts once.
+    # What was drawn after the checkpoint was drawn again, and counts once.
     assert faults(read_run(run.run_dir)) == []
 
 
-def test_without_a_snapshot_the_run_ends_and_says_what_to_do(launch: Launch) -> None:
+def test_without_a_checkpoint_the_run_ends_and_says_what_to_do(launch: Launch) -> None:
     run = launch("llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "1", "--faults.at", f'["0.0@{KILLED_AT}:kill"]')
     assert run.wait(END_S) == 1, run.tail()
     last = run.tail(1)
@@ -62,6 +62,6 @@ def test_without_a_snapshot_the_run_ends_and_says_what_to_do(launch: Launch) -> 
     assert "SIGKILL" in last
     assert "set checkpoint.enable = true" in last
     assert run.events()[-1]["cause"] == "signal"
-    # Nobody began anew.
+    # No replica began anew.
     assert len(named(run, "first_step")) == 1
     assert named(run, "run_restored") == []

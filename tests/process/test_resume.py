@@ -1,4 +1,4 @@
-"""Ranks write snapshots together, and a run goes on from the newest that is sound, with other replicas and ranks."""
+"""Ranks write checkpoints together, and a run goes on from the newest that is sound, with other replicas and ranks."""
 
 from pathlib import Path
 
@@ -22,11 +22,11 @@ FLAGS = [
 ]
 
 
-def samples_and_steps(snapshot: Path) -> tuple[torch.Tensor, float]:
+def samples_and_steps(checkpoint: Path) -> tuple[torch.Tensor, float]:
     """Samples read of each virtual shard, and how often the inner optimizer has stepped."""
     positions, steps = torch.zeros(64, 4, dtype=torch.int64), torch.zeros(())
     state = {"dataloader": {"positions": positions}, "optimizer": {"state.norm.weight.step": steps}}
-    dcp.load(state, storage_reader=dcp.FileSystemReader(snapshot), no_dist=True)
+    dcp.load(state, storage_reader=dcp.FileSystemReader(checkpoint), no_dist=True)
     return positions[:, 3], steps.item()
 
 
@@ -34,7 +34,7 @@ def named(run: LaunchedRun, event: str) -> list[Record]:
     return [record for record in run.events() if record["event"] == event]
 
 
-def snapshots(run: LaunchedRun) -> list[Path]:
+def checkpoints(run: LaunchedRun) -> list[Path]:
     """The oldest first."""
     folders = (run.run_dir / "checkpoint").glob("step-*")
     return sorted(folders, key=lambda path: int(path.name.removeprefix("step-")))
@@ -53,7 +53,7 @@ def flip(path: Path) -> None:
 def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     first = launch("llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "2", name="first")
     assert first.wait(END_S) == 0, first.tail()
-    *_, sound, flipped, truncated = snapshots(first)
+    *_, sound, flipped, truncated = checkpoints(first)
     flip(flipped / "__0_0.distcp")
     truncate(truncated / "__0_0.distcp")
     resumed_at = int(sound.name.removeprefix("step-"))
@@ -77,7 +77,7 @@ def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
     assert steps[resumed_at + 1]["loss"] < (before[1]["loss"] + before[resumed_at + 1]["loss"]) / 2
 
     # Both have read each of their samples once, the second beginning where the first had committed.
-    (at_first, _), (at_end, optimizer_steps) = samples_and_steps(sound), samples_and_steps(snapshots(second)[-1])
+    (at_first, _), (at_end, optimizer_steps) = samples_and_steps(sound), samples_and_steps(checkpoints(second)[-1])
     assert int(at_first.sum()) == resumed_at * 2 * BATCH
     assert bool((at_end >= at_first).all())
     assert int((at_end - at_first).sum()) == (STEPS - resumed_at) * 2 * BATCH
@@ -98,9 +98,9 @@ from elastic_train.replica.checkpoint.storage import CheckpointInfo
 rank, folder = int(sys.argv[1]), Path(sys.argv[2])
 dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)
 told = []
-writer = writing.SnapshotWriter(
+writer = writing.CheckpointWriter(
     folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), control=ReplicaGroup(60.0),
-    on_saved=lambda snapshot, duration_s: told.append(snapshot.path.name), on_failed=told.append,
+    on_saved=lambda checkpoint, duration_s: told.append(checkpoint.path.name), on_failed=told.append,
 )
 
 def denied(*args, **kwargs):

@@ -27,7 +27,7 @@ def checked(run: LaunchedRun) -> tuple[int, dict[str, Any]]:
 
 
 @pytest.mark.timeout(2 * END_S)
-def test_every_sample_counts_once_whoever_is_killed(launch: Launch) -> None:
+def test_every_sample_counts_once_whichever_replica_is_killed(launch: Launch) -> None:
     run = launch("llama3_tiny.toml", *FLAGS, "--faults.at", '["0.0@8:kill", "1.0@12/commit:kill"]')
     # So that a replica has the state when the last one is killed.
     run.wait_for_event("joined", END_S, lambda event: event["replica"] == 0)

@@ -105,7 +105,7 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(slurm: SlurmTestbed, tm
     expected = {f"{part}: {part} {node} secret" for part, node in enumerate(there)}
     wait_until(lambda: said.exists() and expected <= set(said.read_text().splitlines()), within_s=SLURM_S)
 
-    # By somebody else; and what is over can be cancelled.
+    # From outside; and what is over can be cancelled.
     slurm.slurm("scancel", second)
     assert end_of(queue, second).startswith(("CANCELLED", "COMPLETING"))
     queue.cancel(second)

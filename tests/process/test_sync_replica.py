@@ -2,7 +2,7 @@
 
 from tests.support.programs import finished
 
-# In a program of its own, because the server that forks the replicas lives as long as who started it.
+# In a program of its own, because the server that forks the replicas lives as long as its parent.
 _PROGRAM = """
 from scripts.benchmarks.sync_replica import ReplicaFailed, Replicas
 

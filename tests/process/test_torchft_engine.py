@@ -53,7 +53,7 @@ def address() -> Iterator[str]:
 
 @pytest.fixture
 def patient() -> Iterator[str]:
-    """Address of a Lighthouse that takes nobody for dead who is only late."""
+    """Address of a Lighthouse that does not take a late replica for dead."""
     with lighthouse(heartbeat_timeout_ms=10_000) as address:
         yield address
 

@@ -23,7 +23,7 @@ EVALUATED = (
     *("--validation.steps", "2", "--validation.freq"),
 )
 
-# It would be back within a second, but is killed once more on its way, and then stays away for a sync.
+# It would be back within a second, but is killed once more on its way, and then stays down for a sync.
 KILLED = ("--faults.at", '["0.0@30:kill"]', "--recovery.backoff_initial_s", "8")
 
 
@@ -121,13 +121,13 @@ def test_four_replicas_lose_one_and_get_it_back(launch: Launch) -> None:
 
     check_one_evaluated_for_all(run)
 
-    # Learning rates follow the nominal step, whoever trains it.
+    # Learning rates follow the nominal step, whichever replica trains it.
     rates: dict[int, set[float]] = {}
     for record in run.metrics():
         rates.setdefault(record["step"], set()).add(record["lr"])
     assert all(len(values) == 1 for values in rates.values())
 
-    # Nobody has to be away for long enough, so it need not be slow.
+    # No replica has to be down for long enough, so it need not be slow.
     calm = launch("llama3_tiny.toml", *flags, "--debug.min_step_s", "0", name="calm")
     assert calm.wait(END_S) == 0, calm.tail()
     assert final_loss(run, 4) == pytest.approx(final_loss(calm, 4), rel=0.03)
@@ -166,7 +166,7 @@ def test_a_sharded_replica_is_preempted_and_later_loses_a_rank(launch: Launch) -
     preempted, killed = named(events, "failure_detected")
     assert (preempted["replica"], preempted["cause"]) == (0, "preempted")
     assert preempted["error"].endswith("by SIGTERM")
-    # It left with a commit in which it took part, which cost nobody anything.
+    # It left with a commit in which it took part, which cost no replica anything.
     left = named(events, "replica_left", replica=0)[0]
     last = named(events, "sync_committed", replica=0, incarnation=0)[-1]
     assert left["outer_step"] == last["outer_step"] >= 1

@@ -25,7 +25,7 @@ def clock() -> ManualClock:
     return ManualClock(now=1000.0)
 
 
-def test_the_vocabulary_of_the_contract_is_there() -> None:
+def test_the_event_types_of_the_contract_are_there() -> None:
     contract = """
         run_started run_degraded run_restored run_finished lighthouse_started lighthouse_lost
         allocation_requested allocation_granted allocation_lost procs_started standby_started standby_ready
@@ -135,7 +135,7 @@ def test_a_file_that_cannot_be_written_is_an_error_at_the_start(tmp_path: Path, 
         EventWriter(tmp_path / "file" / "events.jsonl", clock)
 
 
-def test_a_full_disk_stops_nobody_and_is_said_once(clock: ManualClock, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_full_disk_stops_no_writer_and_is_logged_once(clock: ManualClock, caplog: pytest.LogCaptureFixture) -> None:
     lines = LineFile(Path("/dev/full"))
     with caplog.at_level(logging.ERROR):
         lines.append({"a": 1})
@@ -194,12 +194,12 @@ def test_the_log_numbers_and_tells(path: Path, clock: ManualClock) -> None:
     assert told == [1, 2]
 
 
-def test_the_log_knows_the_vocabulary_too(path: Path, clock: ManualClock) -> None:
+def test_the_log_knows_the_event_types_too(path: Path, clock: ManualClock) -> None:
     with pytest.raises(ValueError, match="nonsense"):
         EventLog(path, clock).emit("nonsense")
 
 
-def test_a_failing_subscriber_harms_nobody(path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failing_subscriber_does_no_harm(path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture) -> None:
     log = EventLog(path, clock)
     told: list[str] = []
     log.subscribe(lambda event: event["no such field"])

@@ -1,4 +1,4 @@
-"""The fold tells a run as it was, however its processes' lines were interleaved."""
+"""The run state tells a run as it was, however its processes' lines were interleaved."""
 
 import math
 from typing import Any
@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe import messages
-from elastic_train.run_state import QuorumRecord, RunState
+from elastic_train.run_records import QuorumRecord
+from elastic_train.run_state import RunState
 from elastic_train.timeline import BUCKETS
 from tests.support.walkthrough import START, event, events, metrics, metrics_records, states, sync
 
@@ -42,7 +43,7 @@ def told() -> RunState:
     return run_state
 
 
-def test_an_empty_fold_can_be_shown() -> None:
+def test_an_empty_run_state_can_be_shown() -> None:
     run_state = RunState()
     assert (run_state.status, run_state.wall_s(), run_state.efficiency(), run_state.replicas) == (
         "starting",
@@ -414,7 +415,7 @@ def test_old_syncs_are_forgotten() -> None:
     run_state = folded(started(), running(0))
     for outer_step in range(1, 500):
         run_state.apply(sync(outer_step, 0, outer_step, [0, 1], 0.0))
-    assert len(run_state._waits) < 32
+    assert len(run_state._recoveries._waits) < 32
 
 
 def test_a_retired_replica_is_named_with_its_cause() -> None:
@@ -458,13 +459,13 @@ def test_catching_up_commits_what_is_already_inside() -> None:
     assert (run_state.tokens_committed, run_state.replicas[0].outer_step) == (70, 3)
 
 
-def test_a_restored_snapshot_takes_commits_back() -> None:
+def test_a_restored_checkpoint_takes_commits_back() -> None:
     syncs = [sync(k, 0, k, [0, 1], 0.0) for k in (1, 2, 3)]
     run_state = folded(started(), running(0), syncs, event(5.0, "run_restored", outer_step=1, path="x"))
     assert (run_state.outer_step, run_state.tokens_committed) == (1, 100)
 
 
-def test_what_was_trained_above_a_restored_snapshot_is_not_the_last_loss() -> None:
+def test_what_was_trained_above_a_restored_checkpoint_is_not_the_last_loss() -> None:
     run_state = folded(started(), running(0))
     for step, loss in ((10, 5.0), (20, 4.0)):
         run_state.apply_metrics({"t": 4.0, "replica": 0, "incarnation": 0, "step": step, "loss": loss})
@@ -493,7 +494,7 @@ def test_the_global_model_is_evaluated_in_the_course_of_a_run() -> None:
     assert [each.loss for each in run_state.validations] == [5.5]
 
 
-def test_who_begins_again_with_all_others_takes_over_a_recovery_that_was_going_on() -> None:
+def test_a_replica_that_begins_again_with_all_others_takes_over_a_recovery_that_was_going_on() -> None:
     run_state = folded(
         started(),
         running(0),
@@ -523,5 +524,5 @@ def test_a_loss_that_is_no_number_is_shown_as_such() -> None:
     assert math.isnan(run_state.last_loss or 0.0)
 
 
-def test_an_event_that_the_fold_does_not_know_moves_time() -> None:
+def test_an_event_that_the_run_state_does_not_know_moves_time() -> None:
     assert folded(started(), event(3.0, "note", text="x")).wall_s() == pytest.approx(3.0)

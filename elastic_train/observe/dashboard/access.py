@@ -1,8 +1,8 @@
-"""Who may do what by the page.
+"""Access control of the dashboard.
 
-To look is open to whoever reaches the port. To act takes the run's secret, which only its owner can read. The page of
-another site in the same browser gets at neither: a name that somebody has pointed to this machine is not answered, and
-the secret goes in a header that other sites cannot set.
+Any client that reaches the port can view the run. Control requests need the run's token, which only its owner can read.
+Another site in the same browser can do neither. The server rejects foreign host names (DNS rebinding), and the token
+goes in a header that other sites cannot set.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from socket import getfqdn, gethostname
 from elastic_train.atomic_file import write_atomically
 
 FILE = "dashboard.json"
-"""In the run folder: the address of the page, with the secret; readable by the owner alone."""
+"""The file in the run folder with the page's address and the token. Only the owner can read it."""
 
 
 @dataclass(frozen=True)
@@ -28,18 +28,18 @@ class Access:
     """The rules of one server."""
 
     token: str = field(repr=False)
-    """Empty: nobody may act."""
+    """If empty, all control requests are refused."""
     names: frozenset[str]
-    """By which this machine may be called, beside any address."""
+    """The accepted host names. Any IP address is accepted too."""
 
     @classmethod
     def to(cls, run_dir: Path, host: str) -> Access:
-        """For the dashboard of that run at `host`. A run has one secret, however often it is looked at."""
+        """Return the rules for that run's dashboard at `host`. All dashboards of a run share one token."""
         names = {"localhost", gethostname(), getfqdn(), host}
         return cls(_token_of(run_dir), frozenset(name.lower() for name in names))
 
     def knows(self, host: str) -> bool:
-        """Whether a request that was sent to `host`, with or without a port, means this server."""
+        """Return whether the Host header `host`, with or without a port, means this server."""
         name = host.lower().rpartition("]")[0].lstrip("[") if host.startswith("[") else host.lower().partition(":")[0]
         if name in self.names:
             return True
@@ -50,12 +50,12 @@ class Access:
         return True
 
     def allows(self, authorization: str) -> bool:
-        """Whether a request with that header may act."""
+        """Return whether that Authorization header permits control requests."""
         kind, _, token = authorization.partition(" ")
         return bool(self.token) and kind == "Bearer" and hmac.compare_digest(os.fsencode(token), self.token.encode())
 
     def announce(self, run_dir: Path, address: str) -> str:
-        """Writes down where the page is; returns its address with the secret behind the #, which no browser sends."""
+        """Save and return the page's address. The token follows the #, a part that browsers do not send."""
         url = f"{address}#token={self.token}" if self.token else address
         with contextlib.suppress(OSError):
             _write(run_dir / FILE, {"pid": os.getpid(), "url": url, "token": self.token})
@@ -63,7 +63,7 @@ class Access:
 
 
 def _token_of(run_dir: Path) -> str:
-    """Empty where the folder cannot keep a secret: it belongs to somebody else."""
+    """Read or create the run's token; empty if the folder cannot store it, as when another user owns it."""
     path = run_dir / FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         if token := str(json.loads(path.read_text())["token"]):

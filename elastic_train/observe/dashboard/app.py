@@ -1,9 +1,7 @@
-"""What the dashboard answers to which request.
+"""The dashboard's HTTP server: its routes, the live updates, and the process that serves them.
 
-The browsers that look on: each gets everything once, and from then on what has changed, as server-sent events.
-
-The process that serves the dashboard: it reads the run folder, and can neither stop nor slow the run. What a person
-asks for by the page goes to the run's control socket, like a command from a terminal.
+The server reads the run folder, so it can neither stop nor slow the run. A browser gets the full state once, then the
+changes, as server-sent events. Control requests go to the run's control socket, like commands from a terminal.
 """
 
 from __future__ import annotations
@@ -32,16 +30,16 @@ from elastic_train.observe.status import find_run
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.5
-_SIGN_OF_LIFE_S = 10.0
-_BEHIND = 64
-"""Messages that a browser may have to come before it has to begin anew."""
+_POLL_S = 0.5
+_KEEPALIVE_S = 10.0
+_MAX_QUEUED = 64
+"""Messages that may queue up for a browser before it has to reconnect."""
 
 Messages = asyncio.Queue[bytes | None]
-"""What is still to be sent to one browser; None is the last one."""
+"""The send queue of one browser; None ends it."""
 
 Ask = Callable[[Path, dict[str, Any]], dict[str, Any]]
-"""Sends a request to the living run in a folder; answers with `ok` and a `text`, or raises EnvironmentProblem."""
+"""Sends a request to the live run in a folder. Returns `ok` and `text`, or raises EnvironmentProblem."""
 
 _STATIC = Path(__file__).parent / "static"
 
@@ -49,7 +47,7 @@ _REQUESTS: Mapping[str, Mapping[str, type]] = {
     "inject": {"replica": int, "rank": int, "kind": str, "point": str},
     "drain": {"replica": int},
 }
-"""What may be asked for by the page, and with which fields."""
+"""The control requests that the page may send, with their fields."""
 
 _HEADERS = {
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'",
@@ -58,7 +56,7 @@ _HEADERS = {
     "Cache-Control": "no-cache",
 }
 
-_NEEDS_TOKEN = "this takes the run's token: open the page by the address that was printed"
+_NEEDS_TOKEN = "the run's token is required: open the page at the printed address"
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -66,64 +64,64 @@ _NICE = 10
 
 
 class Subscribers:
-    """Those who look on at one run."""
+    """The browsers that follow one run."""
 
-    def __init__(self, board: PageState) -> None:
-        self._board = board
+    def __init__(self, page_state: PageState) -> None:
+        self._page_state = page_state
         self._queues: set[Messages] = set()
-        self._told = 0
+        self._sent_version = 0
 
     def join(self) -> Messages:
-        """One more."""
-        self.tell_news()
-        queue: Messages = asyncio.Queue(_BEHIND)
-        queue.put_nowait(_event("whole", self._board.whole()))
+        """Add a browser and return its queue, which starts with the full state."""
+        self.broadcast_changes()
+        queue: Messages = asyncio.Queue(_MAX_QUEUED)
+        queue.put_nowait(_event("whole", self._page_state.whole()))
         self._queues.add(queue)
         return queue
 
     def leave(self, queue: Messages) -> None:
         self._queues.discard(queue)
 
-    def tell_news(self) -> None:
-        """Says to all what has changed since the last time."""
-        self._told = self._board.version
-        self._tell(_event("news", self._board.news()))
+    def broadcast_changes(self) -> None:
+        """Send all browsers the changes since the last call."""
+        self._sent_version = self._page_state.version
+        self._broadcast(_event("news", self._page_state.news()))
 
     def dismiss(self) -> None:
-        """Nothing follows any more."""
+        """End the streams of all browsers."""
         for queue in self._queues:
             _end(queue)
         self._queues.clear()
 
-    async def keep_informed(self) -> None:
-        """Reads the log as it grows."""
+    async def poll_log(self) -> None:
+        """Poll the log and broadcast the changes."""
         readable = True
         while True:
             try:
-                self._board.read()
+                self._page_state.read()
                 readable = True
             except OSError as error:
-                # A file system that does not answer may be back in a moment.
+                # The file system may be unavailable only briefly.
                 if readable:
                     logger.warning("the run folder cannot be read: %s", error)
                 readable = False
-            if self._queues and self._told < self._board.version:
-                self.tell_news()
-            await asyncio.sleep(_LOOK_S)
+            if self._queues and self._sent_version < self._page_state.version:
+                self.broadcast_changes()
+            await asyncio.sleep(_POLL_S)
 
-    def _tell(self, message: bytes) -> None:
+    def _broadcast(self, message: bytes) -> None:
         for queue in list(self._queues):
             try:
                 queue.put_nowait(message)
             except asyncio.QueueFull:
-                # It comes again by itself, and gets everything.
+                # The browser reconnects and gets the full state.
                 self.leave(queue)
                 _end(queue)
 
 
 async def next_message(queue: Messages) -> bytes | None:
     try:
-        return await asyncio.wait_for(queue.get(), _SIGN_OF_LIFE_S)
+        return await asyncio.wait_for(queue.get(), _KEEPALIVE_S)
     except TimeoutError:
         return b": still here\n\n"
 
@@ -139,28 +137,28 @@ def _end(queue: Messages) -> None:
 
 
 def make_app(run_dir: Path, access: Access, ask: Ask, clock: Clock) -> web.Application:
-    """The application for the run in that folder."""
+    """Create the application for the run in that folder."""
     return Dashboard(run_dir, access, ask, clock).app()
 
 
 class Dashboard:
-    """Everything that can be asked about one run."""
+    """The request handlers for one run."""
 
     def __init__(self, run_dir: Path, access: Access, ask: Ask, clock: Clock) -> None:
         self._run_dir = run_dir
         self._access = access
         self._ask = ask
-        self._board = PageState(run_dir, clock)
-        self._board.read()
-        self._audience = Subscribers(self._board)
-        self._registry = registry_of(self._board)
+        self._page_state = PageState(run_dir, clock)
+        self._page_state.read()
+        self._subscribers = Subscribers(self._page_state)
+        self._registry = registry_of(self._page_state)
 
     def app(self) -> web.Application:
-        """With its routes, and what goes on beside them."""
+        """Create the application with its routes and its polling task."""
         app = web.Application(middlewares=[self._guard])
         app.on_response_prepare.append(_add_headers)
-        app.on_shutdown.append(self._say_goodbye)
-        app.cleanup_ctx.append(self._keep_informed)
+        app.on_shutdown.append(self._end_streams)
+        app.cleanup_ctx.append(self._poll_log)
         app.add_routes(
             [
                 web.get("/", self._page),
@@ -170,7 +168,7 @@ class Dashboard:
                 web.get("/api/history", self._history),
                 web.get("/api/window", self._window),
                 web.get("/api/live", self._live),
-                web.get("/api/control", self._offer),
+                web.get("/api/control", self._fault_options),
                 web.post("/api/control", self._control),
                 web.static("/static", _STATIC),
             ]
@@ -180,7 +178,7 @@ class Dashboard:
     @web.middleware
     async def _guard(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
         if not self._access.knows(request.host):
-            text = f"this is not {request.host}: use the address of this machine, or localhost\n"
+            text = f"unknown host {request.host}: use the address of this machine, or localhost\n"
             raise web.HTTPMisdirectedRequest(text=text)
         return await handler(request)
 
@@ -188,73 +186,73 @@ class Dashboard:
         return web.FileResponse(_STATIC / "index.html")
 
     async def _health(self, _: web.Request) -> web.StreamResponse:
-        return web.json_response({"ok": True, "run": self._board.history.run_state.status})
+        return web.json_response({"ok": True, "run": self._page_state.history.run_state.status})
 
     async def _metrics(self, request: web.Request) -> web.StreamResponse:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         return web.Response(body=encode(self._registry), headers={"Content-Type": content_type})
 
     async def _status(self, _: web.Request) -> web.StreamResponse:
-        self._board.read()
-        return web.json_response(self._board.status())
+        self._page_state.read()
+        return web.json_response(self._page_state.status())
 
     async def _history(self, _: web.Request) -> web.StreamResponse:
-        self._board.read()
-        self._audience.tell_news()
-        return web.json_response(self._board.whole())
+        self._page_state.read()
+        self._subscribers.broadcast_changes()
+        return web.json_response(self._page_state.whole())
 
     async def _window(self, request: web.Request) -> web.StreamResponse:
         try:
             since, until = (float(request.query[name]) for name in ("since", "until"))
         except (KeyError, ValueError):
-            return _refused(400, "a window has since and until, in seconds from the start of the run")
-        return web.json_response(self._board.window(since, until))
+            return _refused(400, "a window needs since and until, in seconds from the start of the run")
+        return web.json_response(self._page_state.window(since, until))
 
     async def _live(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         await response.prepare(request)
-        messages = self._audience.join()
+        messages = self._subscribers.join()
         try:
             while (message := await next_message(messages)) is not None:
                 await response.write(message)
         except (ConnectionResetError, ClientConnectionResetError):
-            logger.debug("a browser has gone")
+            logger.debug("a browser disconnected")
         finally:
-            self._audience.leave(messages)
+            self._subscribers.leave(messages)
         return response
 
-    async def _offer(self, request: web.Request) -> web.StreamResponse:
-        """Whether the caller may act, and what a fault can be."""
+    async def _fault_options(self, request: web.Request) -> web.StreamResponse:
+        """Check the caller's token and return the options for injecting a fault."""
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
-        ranks = range(self._board.history.run_state.procs_per_replica)
+        ranks = range(self._page_state.history.run_state.procs_per_replica)
         return web.json_response({"rank": list(ranks), "kind": KINDS, "point": POINTS})
 
     async def _control(self, request: web.Request) -> web.StreamResponse:
         if not self._access.allows(request.headers.get("Authorization", "")):
             return _refused(401, _NEEDS_TOKEN)
         try:
-            asked = _checked(await request.json())
+            body = _checked(await request.json())
         except (ValueError, LookupError, RecursionError) as error:
-            return _refused(400, f"this is no request: {error}")
+            return _refused(400, f"invalid request: {error}")
         try:
-            reply = await asyncio.to_thread(self._ask, self._run_dir, asked)
+            reply = await asyncio.to_thread(self._ask, self._run_dir, body)
         except EnvironmentProblem as problem:
             return _refused(503, str(problem))
         return web.json_response(reply, status=200 if reply["ok"] else 409)
 
-    async def _keep_informed(self, _: web.Application) -> AsyncIterator[None]:
-        task = asyncio.ensure_future(self._audience.keep_informed())
+    async def _poll_log(self, _: web.Application) -> AsyncIterator[None]:
+        task = asyncio.ensure_future(self._subscribers.poll_log())
         yield
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
 
-    async def _say_goodbye(self, _: web.Application) -> None:
-        """The last words of a run may have come a moment ago."""
-        self._board.read()
-        self._audience.tell_news()
-        self._audience.dismiss()
+    async def _end_streams(self, _: web.Application) -> None:
+        """Send the run's last events, which may have just been written, and end the streams."""
+        self._page_state.read()
+        self._subscribers.broadcast_changes()
+        self._subscribers.dismiss()
 
 
 async def _add_headers(_: web.Request, response: web.StreamResponse) -> None:
@@ -266,25 +264,25 @@ def _refused(status: int, text: str) -> web.Response:
     return web.json_response({"ok": False, "text": text}, status=status)
 
 
-def _checked(asked: Any) -> dict[str, Any]:
-    """A request with the fields that it must have and no others. Raises ValueError."""
-    fields = _REQUESTS.get(str(asked.get("op"))) if isinstance(asked, dict) else None
+def _checked(body: Any) -> dict[str, Any]:
+    """Return the request with only its required fields. Raise ValueError if it is invalid."""
+    fields = _REQUESTS.get(str(body.get("op"))) if isinstance(body, dict) else None
     if fields is None:
         raise ValueError(f"op must be one of: {', '.join(_REQUESTS)}")
     for name, kind in fields.items():
-        if type(asked.get(name)) is not kind:
-            raise ValueError(f"{asked['op']} takes {name}, of type {kind.__name__}")
-    return {"op": asked["op"], **{name: asked[name] for name in fields}}
+        if type(body.get(name)) is not kind:
+            raise ValueError(f"{body['op']} takes {name}, of type {kind.__name__}")
+    return {"op": body["op"], **{name: body[name] for name in fields}}
 
 
 def serve(
     run_dir: Path, *, host: str, port: int, ask: Ask, announce: Callable[[str], None], while_open: bool = False
 ) -> None:
-    """Serves the dashboard of the run in `run_dir` until it is interrupted.
+    """Serve the dashboard of the run in `run_dir` until it is interrupted.
 
     Args:
-        announce: is called with the address of the page once that is there.
-        while_open: end with the standard input, so that it does not outlive who started it.
+        announce: called with the page's address once the server listens.
+        while_open: exit when stdin closes, so that the server does not outlive its parent.
 
     Raises:
         EnvironmentProblem: there is no run, or the port cannot be used.
@@ -308,7 +306,7 @@ async def _serve(app: web.Application, host: str, port: int, announce: Callable[
         try:
             await web.TCPSite(runner, host, port).start()
         except OSError as error:
-            # A name that nobody knows has a number below 0, and asyncio puts much into the words for the others.
+            # An unknown host name has a negative errno. For other errors, asyncio's text is too long.
             why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
             raise EnvironmentProblem(
                 f"the dashboard cannot listen at {host}:{port} ({why}): choose another address, or port 0 for any"

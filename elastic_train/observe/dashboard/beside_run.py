@@ -1,6 +1,4 @@
-"""The dashboard beside a run that asks for it: a process that begins once the run has a folder, and ends with the run,
-also if that is killed.
-"""
+"""The dashboard as a child process of a run. It starts once the run folder exists and never outlives the run."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ _END_S = 5.0
 
 
 class WithDashboard(LiveView):
-    """A console that opens the dashboard too, and says where it is."""
+    """A console that also starts the dashboard and prints its address."""
 
     def __init__(self, *, host: str, port: int) -> None:
         super().__init__()
@@ -33,7 +31,7 @@ class WithDashboard(LiveView):
         super().stop()
 
     def _open(self, run_dir: str) -> None:
-        # In a session of its own: an interrupt from the keyboard is for the run, which takes a while to end.
+        # Use a new session: Ctrl-C is meant for the run, which takes a while to end.
         self._server = server = subprocess.Popen(
             [sys.executable, "-P", "-m", "elastic_train", "dashboard", run_dir, *self._where, "--while_open"],
             stdin=subprocess.PIPE,
@@ -42,14 +40,14 @@ class WithDashboard(LiveView):
             text=True,
             start_new_session=True,
         )
-        threading.Thread(target=self._tell, args=(server,), name="dashboard", daemon=True).start()
+        threading.Thread(target=self._print_address, args=(server,), name="dashboard", daemon=True).start()
 
-    def _tell(self, server: subprocess.Popen[str]) -> None:
+    def _print_address(self, server: subprocess.Popen[str]) -> None:
         assert server.stdout is not None
         for line in server.stdout:
             address, _, token = line.strip().partition("#")
             if token and not self.console.is_interactive:
-                # What is printed lands in a file, which others may read.
+                # The output goes to a file that other users may read, so omit the token.
                 self.say(f"dashboard: {address} (to act, open the address in {FILE} of the run folder)")
             else:
                 self.say(f"dashboard: {line.strip()}")

@@ -1,6 +1,6 @@
-"""What the page shows, made from the log: the whole of it for who comes, and then only what has changed.
+"""The data of the page, computed from the log: the full state for a new browser, then only the changes.
 
-The log is folded once, however many look on.
+The log is read once, however many browsers are connected.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ Message = dict[str, Any]
 Timed = TypeVar("Timed", LoggedStep, Commit)
 
 COMMIT_COLUMNS = ("loss", "participants", "wait_s", "reduce_s", "bytes", "tokens")
-"""What is shown of an outer step, in the order of the columns."""
+"""The figures of an outer step, in column order."""
 
 _LAST_PIECE_S = 0.001
 
 SHOWN = 300
-"""Failures, faults and happenings that a page gets at once; the latest ones."""
+"""How many of the latest failures, faults and event messages a page gets at once."""
 
 
 class PageState:
-    """A run folder as a page sees it. Times of messages are seconds from the start of the run."""
+    """The page's view of a run folder. Times in messages are seconds since the start of the run."""
 
     def __init__(self, run_dir: Path, clock: Clock) -> None:
         self.history = RunHistory()
         self.version = 0
-        """Grows whenever there is something new."""
+        """Increases with every change."""
         self._run_dir = run_dir
         self._clock = clock
         self._log = self.history.log_of(run_dir)
@@ -48,12 +48,12 @@ class PageState:
         """How many of the logged steps of each replica are in the series."""
         self._committed: Sequence[Commit] = ()
         self._active: list[tuple[float, int]] = []
-        self._told = 0
-        """Happenings that were told."""
+        self._sent = 0
+        """The number of event messages sent so far."""
         self._past: tuple[object, ...] = ()
 
     def read(self) -> None:
-        """Takes what is new in the folder."""
+        """Read the folder's new records."""
         controller = read_controller(self._run_dir)
         is_other, self._controller = controller != self._controller, controller
         if self._log.read() or is_other:
@@ -61,15 +61,15 @@ class PageState:
 
     @property
     def now(self) -> float | None:
-        """Unix seconds up to which the run lasts; None if it has ended, or its controller is gone."""
+        """The current unix time; None if the run has ended or its controller is gone."""
         return lasts_until(self.history.run_state, self._controller, self._clock)
 
     def status(self) -> Message:
-        """How the run stands, in the words of `status --json`, and what the next quorum waits for."""
+        """Return the fields of `status --json`, and what the next quorum waits for."""
         return as_dict(self.history.run_state, self._controller, self.now) | {"next_quorum": self._next_quorum()}
 
     def news(self) -> Message:
-        """What has changed since the last call."""
+        """Return the changes since the last call."""
         start = self._start
         for slot, steps in self.history.steps.items():
             for step in steps[self._logged.get(slot, 0) :]:
@@ -83,10 +83,10 @@ class PageState:
         if events != self._past:
             self._past = events
             message |= past(run_state, SHOWN)
-        told, self._told = self._told, len(self.history.happenings)
-        if told < self._told:
-            message["happenings"] = self._happenings(max(told, self._told - SHOWN))
-        # What began with the last event shows as well: the page draws the last piece up to the present.
+        sent, self._sent = self._sent, len(self.history.event_messages)
+        if sent < self._sent:
+            message["happenings"] = self._event_messages(max(sent, self._sent - SHOWN))
+        # Include the stretch that began with the last event: the page extends the last piece to the present.
         until = start + run_state.wall_s() + _LAST_PIECE_S
         lanes = self._lanes.news({slot: run_state.stretches(slot, until) for slot in run_state.replicas}, start)
         message["lanes"] = _lanes(lanes)
@@ -100,15 +100,15 @@ class PageState:
         return message
 
     def whole(self) -> Message:
-        """Everything up to the last `news`."""
+        """Return the full state as of the last call of `news`."""
         message = self._present() | past(self.history.run_state, SHOWN)
-        message["happenings"] = self._happenings(max(0, self._told - SHOWN))
+        message["happenings"] = self._event_messages(max(0, self._sent - SHOWN))
         message["lanes"] = _lanes(self._lanes.whole())
         message["active"] = self._replicas_active()
         return message | {name: _rows(series.whole()) for name, series in self._series}
 
     def window(self, since: float, until: float) -> Message:
-        """The curves and lanes between two times, as closely as they can be drawn there."""
+        """Return the curves and lanes between two times, at the highest resolution that can be drawn."""
         start, history = self._start, self.history
         losses, rates, syncs = Series(), Series(), Series()
         for slot, steps in history.steps.items():
@@ -154,11 +154,11 @@ class PageState:
     def _next_quorum(self) -> Message:
         return dataclasses.asdict(next_quorum(self.history, self._config, self.now))
 
-    def _happenings(self, first: int) -> list[Message]:
+    def _event_messages(self, first: int) -> list[Message]:
         start = self._start
         return [
-            {"seq": told.seq, "t": round(told.t - start, 3), "event": told.event, "text": told.text}
-            for told in self.history.happenings[first : self._told]
+            {"seq": sent.seq, "t": round(sent.t - start, 3), "event": sent.event, "text": sent.text}
+            for sent in self.history.event_messages[first : self._sent]
         ]
 
     def _replicas_active(self) -> Message:
@@ -168,7 +168,7 @@ class PageState:
         return _rows(series.whole())
 
     def _take_commits(self, start: float) -> None:
-        """The latest outer steps change until all their participants have told of them."""
+        """Update the series of outer steps. The latest ones change until all participants have logged them."""
         commits = self.history.commits
         same = min(len(commits), len(self._committed))
         while same > 0 and commits[same - 1] is not self._committed[same - 1]:
@@ -185,7 +185,7 @@ class PageState:
 
 
 def _config_of(run_dir: Path) -> RunConfig | None:
-    """What the run was told, if the folder has it."""
+    """Return the run's config, if the folder has it."""
     try:
         return load_config(run_dir / "config.toml", {}, {}).config
     except ConfigError:
@@ -201,14 +201,14 @@ def _lanes(lanes: Mapping[int, LaneNews]) -> Message:
 
 
 def _columns(commit: Commit) -> dict[int, float | None]:
-    """In the order of COMMIT_COLUMNS."""
+    """Return the commit's figures in the order of COMMIT_COLUMNS."""
     participants = len(commit.participants)
     values = (commit.loss, participants, commit.wait_s, commit.reduce_s, commit.bytes, commit.tokens)
     return dict(enumerate(values))
 
 
 def _between(records: Sequence[Timed], since: float, until: float) -> Sequence[Timed]:
-    """Those between two times, and one more on each side, so that a curve has no loose ends."""
+    """Return the records between two times, plus one on each side so that a curve reaches the edges."""
     first = bisect_left(records, since, key=lambda each: each.t)
     last = bisect_right(records, until, key=lambda each: each.t)
     return records[max(0, first - 1) : last + 1]

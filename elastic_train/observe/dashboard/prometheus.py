@@ -1,7 +1,6 @@
-"""The run's figures for Prometheus, made from the fold whenever it asks.
+"""Prometheus metrics, computed from the run state at each scrape.
 
-What may go back is a gauge, also where it counts: a run that begins again from a durable snapshot has trained less than
-it had.
+A count that can decrease is a gauge: a run that restarts from a checkpoint loses steps and tokens.
 """
 
 from __future__ import annotations
@@ -15,62 +14,62 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe.dashboard.page_state import PageState
-from elastic_train.run_state import ReplicaView
+from elastic_train.run_records import ReplicaView
 
 _SYNC_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 
 _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "incarnation": ("Restarts of the replica", lambda view: view.incarnation),
-    "step": ("Nominal inner step that it has reached", lambda view: view.step),
-    "loss": ("At its last logged step", lambda view: view.loss),
-    "grad_norm": ("At its last logged step", lambda view: view.grad_norm),
-    "waiting": ("1 while it waits for something outside, as a data hub", lambda view: float(bool(view.waits))),
-    "tokens_per_second": ("Of one rank, as torchtitan counts", lambda view: view.tps),
+    "step": ("Nominal inner step that the replica has reached", lambda view: view.step),
+    "loss": ("Loss at the replica's last logged step", lambda view: view.loss),
+    "grad_norm": ("Gradient norm at the replica's last logged step", lambda view: view.grad_norm),
+    "waiting": ("1 while the replica waits for something external", lambda view: float(bool(view.waits))),
+    "tokens_per_second": ("Throughput of one rank, as torchtitan counts", lambda view: view.tps),
 }
-"""Of each replica."""
+"""The metrics of each replica."""
 
 
-def registry_of(board: PageState) -> CollectorRegistry:
-    """With the metrics of that run and no other."""
+def registry_of(page_state: PageState) -> CollectorRegistry:
+    """Return a Prometheus registry with only that run's metrics."""
     registry = CollectorRegistry()
-    registry.register(RunCollector(board))
+    registry.register(RunCollector(page_state))
     return registry
 
 
 class RunCollector(Collector):
-    """Names begin with elastic_train_; docs/dashboard.md has them all."""
+    """Collects the elastic_train_* metrics, which docs/dashboard.md lists."""
 
-    def __init__(self, board: PageState) -> None:
-        self._board = board
+    def __init__(self, page_state: PageState) -> None:
+        self._page_state = page_state
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing in advance: what there is depends on the run."""
+        """Declare nothing in advance: the metrics depend on the run."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        self._board.read()
+        self._page_state.read()
         yield from self._run()
         yield from self._replicas()
         yield from self._events()
 
     def _run(self) -> Iterator[Metric]:
-        run_state, now = self._board.history.run_state, self._board.now
+        run_state, now = self._page_state.history.run_state, self._page_state.now
         yield _gauge(
             "run",
-            "1; the labels say which run this is and how it stands",
+            "1; the labels give the run's name and status",
             1,
             name=run_state.name,
             status=run_state.status,
         )
-        yield _gauge("up", "Whether the run has not ended and its controller lives", now is not None)
+        yield _gauge("up", "Whether the run has not ended and its controller is alive", now is not None)
         yield _gauge("wall_seconds", "Time since the start of the run, until its end", run_state.wall_s(now))
-        yield _gauge("time_left_seconds", "About how long the run still takes", run_state.time_left_s(now))
+        yield _gauge("time_left_seconds", "Estimated time until the run ends", run_state.time_left_s(now))
         yield _gauge("steps", "Planned inner steps", run_state.steps)
         yield _gauge("inner_step", "Nominal inner step that the run has reached", run_state.inner_step)
         yield _gauge("outer_step", "Committed outer steps", run_state.outer_step)
         yield _gauge("tokens", "Tokens in committed outer steps", run_state.tokens_committed)
-        yield _gauge("model_tokens", "The same, with those before the run was resumed", run_state.tokens_in_model)
+        yield _gauge("model_tokens", "Tokens in the model, also from before a resume", run_state.tokens_in_model)
         yield _gauge("planned_tokens", "Tokens of all steps if no replica fails", run_state.tokens_planned)
         yield _gauge("loss", "Mean over the replicas at the last logged step", run_state.last_loss)
         yield _gauge(
@@ -80,12 +79,12 @@ class RunCollector(Collector):
         yield _gauge("quorum_members", "Replicas in the last quorum", members)
 
     def _replicas(self) -> Iterator[Metric]:
-        run_state, now = self._board.history.run_state, self._board.now
+        run_state, now = self._page_state.history.run_state, self._page_state.now
         state = GaugeMetricFamily(
-            "elastic_train_replica_state", "1 for the state that it is in", labels=["replica", "state"]
+            "elastic_train_replica_state", "1 for the replica's current state", labels=["replica", "state"]
         )
         seconds = GaugeMetricFamily(
-            "elastic_train_replica_seconds", "Where its time went: the buckets add up", labels=["replica", "bucket"]
+            "elastic_train_replica_seconds", "Replica time by bucket; the buckets add up", labels=["replica", "bucket"]
         )
         families = {
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=["replica"])
@@ -103,18 +102,20 @@ class RunCollector(Collector):
         yield from (state, seconds, *families.values())
 
     def _events(self) -> Iterator[Metric]:
-        history = self._board.history
+        history = self._page_state.history
         failures = CounterMetricFamily("elastic_train_failures", "Failures of replicas", labels=["cause"])
         for cause, count in Counter(recovery.cause for recovery in history.run_state.recoveries).items():
             failures.add_metric([cause], count)
         yield failures
-        yield CounterMetricFamily("elastic_train_faults_injected", "On purpose", value=len(history.run_state.faults))
+        yield CounterMetricFamily(
+            "elastic_train_faults_injected", "Injected faults", value=len(history.run_state.faults)
+        )
         yield CounterMetricFamily(
             "elastic_train_sync_retries", "Failed outer syncs", value=history.run_state.sync_retries
         )
         commits = history.commits
         yield _gauge(
-            "sync_bytes", "Sent by all replicas for committed outer steps", sum(each.bytes for each in commits)
+            "sync_bytes", "Bytes sent by all replicas for committed outer steps", sum(each.bytes for each in commits)
         )
         yield _histogram(
             "sync_wait_seconds",
@@ -126,11 +127,11 @@ class RunCollector(Collector):
             "sync_reduce_seconds", "Longest reduction of an outer step", [each.reduce_s for each in commits], _SYNC_S
         )
         recovered = [each.recovered_s for each in history.run_state.recoveries if each.recovered_s is not None]
-        yield _histogram("recovery_seconds", "From a failure to the next inner step", recovered, _RECOVERY_S)
+        yield _histogram("recovery_seconds", "Time from a failure to the next inner step", recovered, _RECOVERY_S)
 
 
 def _gauge(name: str, text: str, value: float | None, /, **labels: str) -> Metric:
-    """Without a sample if there is no value yet."""
+    """Create a gauge; it has no sample if `value` is None."""
     family = GaugeMetricFamily(f"elastic_train_{name}", text, labels=list(labels))
     if value is not None:
         family.add_metric(list(labels.values()), float(value))

@@ -1,13 +1,8 @@
-"""Figures over time, in as few rows as a screen has pixels, however long the run.
+"""Downsampling of curves (`Series`) and replica timelines (`Lanes`) to the resolution of a screen.
 
-Time is cut into cells; of each column a cell keeps the lowest and the highest value, in the order in which they came,
-so that no spike is lost. When the cells become too many, their width doubles. A page gets what has changed since
-the last time, which is most often the last row.
-
-What each replica did when, in as many pieces as can be drawn at once.
-
-A long run has many more stretches than a screen has pixels. They are joined in cells of time, each of which shows what
-took most of it; but being away or fetching a state shows however short it was.
+Time is cut into cells, whose width doubles when there are too many. A cell of a curve keeps its lowest and highest
+value in their original order, so that no spike is lost. A cell of a lane shows its longest activity, but downtime and
+healing always show. A page gets only the changes, usually the last row.
 """
 
 from __future__ import annotations
@@ -20,10 +15,10 @@ from itertools import pairwise
 from elastic_train.timeline import BUCKETS, Stretch
 
 CELLS = 500
-"""Most cells, of at most two rows each: more than this a line on a screen cannot show."""
+"""Maximum number of cells, of up to two rows each. A line on a screen cannot show more."""
 
 VALUES = 8000
-"""Most cells times columns, which costs no detail that could be seen: that many lines lie over each other."""
+"""Maximum of cells times columns. It costs no visible detail, because that many lines overlap."""
 
 _FEWEST = 100
 _FINEST_S = 1 / 16
@@ -32,7 +27,7 @@ Row = list[float | None]
 """A time, then a value for each column."""
 
 PIECES = 20_000
-"""Most pieces of all lanes together."""
+"""Maximum number of pieces in all lanes together."""
 _AWAY = ("down", "heal")
 
 Piece = tuple[int, float]
@@ -41,7 +36,7 @@ Piece = tuple[int, float]
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """What takes the place of all rows from a time on."""
+    """The replacement for all rows from `since` on."""
 
     since: float
     rows: list[Row]
@@ -53,7 +48,7 @@ class _Extremes:
     second: float
 
     def then(self, later: _Extremes) -> _Extremes:
-        """Over both of them, `later` being the later one."""
+        """Merge with the extremes of a later period."""
         values = (self.first, self.second, later.first, later.second)
         low, high = min(values), max(values)
         return _Extremes(low, high) if values.index(low) < values.index(high) else _Extremes(high, low)
@@ -68,10 +63,10 @@ class Series:
         self._width = _FINEST_S
         self._cells: dict[int, dict[int, _Extremes]] = {}
         self._changed = 0.0
-        """Rows from this time on have not been told in their present form."""
+        """Rows from this time on have changed since they were last sent."""
 
     def add(self, t: float, values: Mapping[int, float | None]) -> None:
-        """Values by column; one that is none, or no number that can be drawn, is left out."""
+        """Add values by column, skipping those that are None or not finite."""
         known = {column: value for column, value in values.items() if value is not None and math.isfinite(value)}
         if not known:
             return
@@ -86,21 +81,21 @@ class Series:
             self._coarsen()
 
     def forget(self, since: float) -> float:
-        """Drops what was added from about `since` on; returns the time from which it must be added again."""
+        """Drop the values from about `since` on. Return the time from which they must be added again."""
         number = math.floor(since / self._width)
         self._cells = {other: cell for other, cell in self._cells.items() if other < number}
         self._changed = min(self._changed, number * self._width)
         return number * self._width
 
     def news(self) -> Rows | None:
-        """The rows that have changed since the last call; None if there are none."""
+        """Return the rows that changed since the last call; None if there are none."""
         if self._changed == math.inf:
             return None
         since, self._changed = self._changed, math.inf
         return replace(self.whole(since), since=since)
 
     def whole(self, since: float = 0.0) -> Rows:
-        """All rows from a time on."""
+        """Return all rows from `since` on."""
         rows: list[Row] = []
         for number in sorted(other for other in self._cells if other * self._width >= since):
             cell = self._cells[number]
@@ -125,32 +120,32 @@ class Series:
 
 
 def _short(value: float | None) -> float | None:
-    """Six digits: more than a curve shows."""
+    """Round to six digits, which is more than a curve shows."""
     return None if value is None else float(f"{value:.6g}")
 
 
 @dataclass(frozen=True, slots=True)
 class LaneNews:
-    """What takes the place of all of a lane from a time on."""
+    """The replacement for a lane from `since` on."""
 
     since: float
     pieces: list[Piece]
     comes_or_goes: bool = False
-    """Whether the replica came back or went away in what is new."""
+    """Whether the replica went down or came back in the new part."""
 
 
 class Lanes:
-    """The lanes of all replicas, of which a page gets what has changed since the last time."""
+    """The lanes of all replicas, sent to a page incrementally."""
 
     def __init__(self, most: int = PIECES) -> None:
         self._most = most
         self._start = 0.0
         self._width = 0.0
-        """Of a cell; 0 while everything is shown as it was."""
+        """The width of a cell; 0 while nothing is downsampled."""
         self._seen: dict[int, list[Stretch]] = {}
 
     def news(self, lanes: Mapping[int, list[Stretch]], start: float) -> dict[int, LaneNews]:
-        """By replica, given all stretches of each, and the start of the run, from which times are counted."""
+        """Return the changes by replica, given all stretches of each. Times count from the run's `start`."""
         self._start = start
         before, self._seen = self._seen, dict(lanes)
         is_wider = self._needs_cells(lanes)
@@ -168,11 +163,11 @@ class Lanes:
         return news
 
     def whole(self) -> dict[int, LaneNews]:
-        """All that was told until now."""
+        """Return all lanes as of the last call of `news`."""
         return {slot: self._since(stretches, 0) for slot, stretches in self._seen.items()}
 
     def _needs_cells(self, lanes: Mapping[int, list[Stretch]]) -> bool:
-        """Whether cells had to become wider, so that there are not too many of them."""
+        """Widen the cells if there are too many. Return whether the width changed."""
         if sum(map(len, lanes.values())) <= self._most:
             return False
         known = [stretches for stretches in lanes.values() if stretches]
@@ -217,12 +212,12 @@ class Lanes:
 
 
 def _borders(stretches: Sequence[Stretch]) -> list[float]:
-    """When the replica went away or came back."""
+    """Return the times at which the replica went down or came back."""
     return [after.start for before, after in pairwise(stretches) if (before.bucket in _AWAY) != (after.bucket in _AWAY)]
 
 
 def _first_change(before: Sequence[Stretch], after: Sequence[Stretch]) -> int:
-    """Only the end of a timeline ever changes, so the look begins there."""
+    """Return the first index that differs. Only the end of a timeline changes, so search backwards."""
     index = min(len(before), len(after))
     while index > 0 and before[index - 1] != after[index - 1]:
         index -= 1

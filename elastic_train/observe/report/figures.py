@@ -1,4 +1,4 @@
-"""The figures that people publish of a run, computed from its history."""
+"""The key figures of a run, computed from its history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from elastic_train.timeline import BUCKETS, Stretch
 
 @dataclass(frozen=True, kw_only=True)
 class Spread:
-    """How long something takes mostly, and at worst; None where nothing was measured."""
+    """The median and the worst of a duration; None if nothing was measured."""
 
     median_s: float | None
     worst_s: float | None
@@ -37,9 +37,9 @@ class Figures:
     wall_s: float
     """From the first event to the end."""
     trained_s: float
-    """From the first inner step to the last sync: what participants and tokens a minute are counted over."""
+    """From the first inner step to the last sync. Participants and tokens per minute are measured over this time."""
     loss: float | None
-    """Over the last interval; where the outer syncs do not say it, of the last logged step."""
+    """Over the last interval; of the last logged step if the outer syncs have no loss."""
     held_out_loss: float | None
     """Of the global model, when it was last evaluated."""
     faults: int
@@ -51,7 +51,7 @@ class Figures:
     buckets: Mapping[str, float]
     """Where the time of all replicas went, in seconds."""
     starting_s: float
-    """Of the time in which replicas were down, what passed before they were there first."""
+    """The part of the replicas' downtime that was their first start."""
     unaccounted_s: float
     """By how much the times of a replica fail to add up to wall_s, at worst."""
     participants_mean: float | None
@@ -63,24 +63,24 @@ class Figures:
     sync_participants_mean: float | None
     """Over the outer steps."""
     tokens: int
-    """That came into the global model."""
+    """Committed to the global model."""
     tokens_in_model: int
     """The same, with those before the run was resumed."""
     tokens_planned: int | None
-    """That all steps have if no replica fails."""
+    """Of all steps, if no replica fails."""
     tokens_a_minute: float | None
     bytes_per_token: float | None
-    """Sent by all replicas for the outer syncs, for each token that came into the model."""
+    """Sent by all replicas for the outer syncs, per committed token."""
     recovered: Spread
     """From a failure to the end of the first inner step."""
     phases: Mapping[str, Spread]
     """From a failure to each milestone, the earliest first."""
     survivor_wait_s: float | None
-    """The longest that a replica waited at a sync for one that was away or came back."""
+    """The longest that a replica waited at a sync for one that was down or rejoining."""
 
 
 def figures_of(history: RunHistory, now: float | None = None) -> Figures:
-    """What the run amounts to; `now` is the present time if it still goes on."""
+    """Compute the figures of a run; `now` is the current time if the run is live."""
     run_state, commits = history.run_state, history.commits
     span = training_span(history, now)
     shares = participation(history, now)
@@ -118,12 +118,12 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
 
 
 def starting_of(stretches: Sequence[Stretch]) -> float:
-    """Seconds that passed before a replica was there first."""
+    """Return the seconds that a replica's first start took."""
     return stretches[0].seconds if stretches and stretches[0].bucket == "down" else 0.0
 
 
 def training_span(history: RunHistory, now: float | None = None) -> Span:
-    """From the first inner step to the last sync: without the start of the processes and their end."""
+    """Return the span from the first inner step to the last sync, which excludes startup and shutdown."""
     run_state = history.run_state
     trained = [
         s for slot in run_state.replicas for s in run_state.stretches(slot, now) if s.bucket in ("train", "sync")
@@ -134,8 +134,9 @@ def training_span(history: RunHistory, now: float | None = None) -> Span:
 
 
 def participation(history: RunHistory, now: float | None = None) -> dict[int, float]:
-    """For each number of replicas that took part, the share of the time, from when all first did, or any if they never
-    did, until the last sync.
+    """Return the share of the time for each number of active replicas, until the last sync.
+
+    The time starts when all replicas were first active, or with the first step if they never were.
     """
     counts, span = active(history, now), training_span(history, now)
     full = next((t for t, count in counts if count == len(history.run_state.replicas)), span.start)
@@ -143,9 +144,9 @@ def participation(history: RunHistory, now: float | None = None) -> dict[int, fl
 
 
 def shares_of_time(counts: Sequence[tuple[float, int]], span: Span) -> dict[int, float]:
-    """For each number that `counts` has within the span, the share of the time in which it held, the lowest first.
+    """Return the share of the span for each number in `counts`, lowest number first.
 
-    `counts` says from which time on which number holds; before the first of them it is 0.
+    `counts` holds (time, number) for each change. Before the first change the number is 0.
     """
     seconds: dict[int, float] = {}
     starts = [(span.start, 0), *counts]
@@ -158,7 +159,7 @@ def shares_of_time(counts: Sequence[tuple[float, int]], span: Span) -> dict[int,
 
 
 def spread(values: Iterable[float | None]) -> Spread:
-    """The spread of those values that there are."""
+    """Return the spread of the values that are not None."""
     measured = [value for value in values if value is not None]
     if not measured:
         return Spread(median_s=None, worst_s=None)
@@ -166,7 +167,7 @@ def spread(values: Iterable[float | None]) -> Spread:
 
 
 def spreads(recoveries: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
-    """Seconds to each milestone, over the recoveries that reached it, the earliest milestone first."""
+    """Return the spread of each milestone over the recoveries that reached it, earliest first."""
     names = dict.fromkeys(name for phases in recoveries for name in phases)
     found = {name: spread(phases.get(name) for phases in recoveries) for name in names}
     return dict(sorted(found.items(), key=lambda item: item[1].median_s or 0.0))

@@ -1,9 +1,4 @@
-"""`elastic-train report`: reads run folders and writes the page and its pictures.
-
-The report as one HTML file: everything that it shows is in it.
-
-The report's figures as people read them: a name, what it means, and the value of each run.
-"""
+"""`elastic-train report`: format the figures of runs, and write a self-contained HTML page and its charts."""
 
 from __future__ import annotations
 
@@ -31,15 +26,15 @@ from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
 from elastic_train.observe.report.reported_run import Run, told_apart
 from elastic_train.observe.report.style import INKS, Picture
-from elastic_train.run_state import Recovery
+from elastic_train.recovery_times import Recovery
 from elastic_train.timeline import BUCKETS
 
-# The training is the same wherever a run writes, whatever strikes it and however it is watched.
+# Sections that do not define the training: output paths, injected faults and monitoring.
 _NO_TRAINING = ("job", "faults", "metrics", "checkpoint", "dashboard")
 _DIFFERENCES_SHOWN = 20
 _NONE = "-"
 
-# More than this is a defect of the log or of its reader, not of a float.
+# A larger difference is a bug in the log or its reader, not a rounding error.
 _ROUNDING_S = 1e-3
 
 FOLDER = "report"
@@ -52,7 +47,7 @@ class Tile:
     value: str
     name: str
     beside: str
-    """What the reference has, if there is one and it says something."""
+    """The reference run's value, if there is one and the comparison is meaningful."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +60,7 @@ class Row:
 
 
 def published(runs: Sequence[Run]) -> list[Row]:
-    """What people compare runs by."""
+    """Return the rows of the table that compares the runs."""
     rows = [
         Row(name=name, meaning=meaning, values=[value(run.figures) for run in runs])
         for name, meaning, value in _PUBLISHED
@@ -74,7 +69,7 @@ def published(runs: Sequence[Run]) -> list[Row]:
 
 
 def tiles(runs: Sequence[Run]) -> list[Tile]:
-    """The first run in a few figures."""
+    """Return the headline figures of the first run."""
     mine, replicas = runs[0].figures, len(runs[0].history.run_state.replicas)
     reference = next((run.figures for run in runs[1:] if run.ink == "reference"), None)
 
@@ -85,8 +80,8 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
     shown = [
         tile("of the time went into training", lambda f: _number(f.efficiency, ".0%")),
         tile(f"of {replicas} replicas took part, on average", lambda f: _number(f.participants_mean, ".2f")),
-        tile("tokens a minute came into the model", lambda f: _number(f.tokens_a_minute, ",.0f")),
-        tile("of the outer syncs committed at once", lambda f: _number(f.committed_share, ".0%"), compared=False),
+        tile("tokens trained per minute", lambda f: _number(f.tokens_a_minute, ",.0f")),
+        tile("of the outer syncs needed no retry", lambda f: _number(f.committed_share, ".0%"), compared=False),
     ]
     if mine.failures:
         back = tile(
@@ -97,7 +92,7 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
 
 
 def setup(run: Run) -> str:
-    """The model, the replicas and the sync interval, as far as the run folder tells."""
+    """Describe the model, the replicas and the sync interval, as far as the run folder has them."""
     run_state, settings = run.history.run_state, run.settings
     processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
     parts = [f"{len(run_state.replicas)} replicas of {processes}"]
@@ -109,12 +104,12 @@ def setup(run: Run) -> str:
 
 
 def recovery(figures: Figures) -> list[tuple[str, str, str]]:
-    """Each phase of the way back with its median and its worst time."""
+    """Return each recovery phase with its median and worst time."""
     return [(name, _seconds(spread.median_s), _seconds(spread.worst_s)) for name, spread in figures.phases.items()]
 
 
 def differences(runs: Sequence[Run]) -> list[Row]:
-    """The settings of the training in which the runs differ."""
+    """Return the training settings in which the runs differ."""
     flat = [dict(_flat(run.settings)) for run in runs]
     keys = dict.fromkeys(key for settings in flat for key in settings)
     differing = [key for key in keys if any(settings.get(key) != flat[0].get(key) for settings in flat)]
@@ -157,12 +152,12 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
     ),
     (
         "Tokens in the model",
-        "of those that all steps have if no replica fails",
+        "of those planned, if no replica fails",
         lambda f: messages.tokens(f.tokens_in_model, f.tokens_planned) if f.tokens_in_model else _NONE,
     ),
     (
         "Tokens a minute",
-        "that came into the global model, while the run trained",
+        "committed to the global model, while the run trained",
         lambda f: _number(f.tokens_a_minute, ",.0f"),
     ),
     (
@@ -175,7 +170,7 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
     ),
     (
         "Participants",
-        "replicas that took part, mean and least since all first did",
+        "replicas that took part, mean and minimum since all had started",
         lambda f: (
             _NONE if f.participants_mean is None else f"{f.participants_mean:.2f}, at least {f.participants_least}"
         ),
@@ -183,21 +178,21 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
     ("Participants in a sync", "mean over the outer steps", lambda f: _number(f.sync_participants_mean, ".2f")),
     (
         "Bytes per token",
-        "sent by all replicas for outer syncs, for each token that came into the model",
+        "sent by all replicas for outer syncs, per committed token",
         lambda f: _number(f.bytes_per_token, ",.1f"),
     ),
     ("Failures", "of replicas, whatever the cause", lambda f: str(f.failures)),
-    ("Back after a failure", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
+    ("Recovery time", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
     (
         "Survivors' longest wait",
-        "at a sync, for a replica that was away or came back",
+        "at a sync, for a replica that was down or rejoining",
         lambda f: _seconds(f.survivor_wait_s),
     ),
 )
 
 
 def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float) -> str:
-    """The page about the first of the runs, beside the others; `made_at` in unix seconds."""
+    """Render the page of the first run, compared with the others; `made_at` is in unix seconds."""
     run = runs[0]
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     template = environment.from_string(files(__package__).joinpath("page.html").read_text(encoding="utf-8"))
@@ -209,7 +204,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         title=run_state.name or run.folder.name,
         light={name: colours[0] for name, colours in INKS.items()},
         dark={name: colours[1] for name, colours in INKS.items()},
-        # The template takes them as they are: the canvas has escaped every text.
+        # The template inserts these unescaped: matplotlib has escaped all text.
         pictures={name: re.sub(r">\s+<", "><", picture.svg) for name, picture in pictures.items()},
         tiles=tiles(runs),
         setup=setup(run),
@@ -242,7 +237,7 @@ def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
 
 @dataclass(frozen=True, kw_only=True)
 class Written:
-    """What a report consists of."""
+    """The files and runs of a written report."""
 
     page: Path
     pictures: Sequence[Path]
@@ -250,13 +245,13 @@ class Written:
 
 
 def report(run_dirs: Sequence[Path], as_json: bool = False, *, clock: Clock | None = None) -> None:
-    """Writes the report of the first run beside the others, and says where it is. Raises EnvironmentProblem."""
+    """Write the report of the first run, compared with the others, and print its path. May raise EnvironmentProblem."""
     written = write(run_dirs, clock or SystemClock())
     click.echo(json.dumps(as_dict(written)) if as_json else f"report: {written.page}")
 
 
 def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
-    """Writes `report/` in the folder of the first run. Raises EnvironmentProblem."""
+    """Write `report/` in the folder of the first run. Raise EnvironmentProblem if that fails."""
     runs = told_apart([Run.read(path, clock) for path in run_dirs])
     drawn = {
         "loss": pictures.losses(runs),
@@ -278,8 +273,8 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
 
 
 def as_dict(written: Written) -> dict[str, Any]:
-    """The report's files and figures as plain values."""
-    told: dict[str, Any] = plain(
+    """Return the report's files and figures as plain values."""
+    fields: dict[str, Any] = plain(
         {
             "page": str(written.page),
             "pictures": [str(path) for path in written.pictures],
@@ -290,4 +285,4 @@ def as_dict(written: Written) -> dict[str, Any]:
             ],
         }
     )
-    return told
+    return fields

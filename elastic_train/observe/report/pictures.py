@@ -1,6 +1,6 @@
-"""The report's pictures: each is drawn once, and kept as a PNG and as a drawing for the page.
+"""The report's charts. Each is drawn once and kept as a PNG file and as SVG for the page.
 
-What pictures draw, in no more points than a picture can show: a run may have logged for weeks.
+The data is downsampled first, because a run may have logged for weeks.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.report.figures import starting_of, training_span
 from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.report.style import Picture, TimeUnit, legend, light, panels, picture
-from elastic_train.run_state import Recovery
+from elastic_train.recovery_times import Recovery
 from elastic_train.timeline import Stretch
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 POINTS = 800
-"""About as many as a picture on a page is wide."""
+"""About the width of a chart in pixels."""
 
-# In a column of a lane that has several: what is shown however short it was. Otherwise what took the longest.
+# These buckets show in a lane's column however short they were. Otherwise the longest one shows.
 _NEVER_HIDDEN = ("down", "heal")
 
 _RECOVERIES_SHOWN = 24
@@ -37,7 +37,7 @@ _EVALUATIONS_SHOWN = 60
 _FAILURES_RULED = 60
 """More lines than these would hide what they cross."""
 _BARS_KEPT = 3000
-"""Above this the lanes are kept as pixels, since each bar of a drawing is text."""
+"""Above this the lanes are rasterized, because each bar adds text to the SVG."""
 
 PHASES = (
     "detected",
@@ -47,7 +47,7 @@ PHASES = (
     "first step",
     "member of a quorum",
 )
-"""In the order in which a replica mostly goes through them, which is that of their colours."""
+"""In their usual order, which also assigns their colours."""
 
 _SPENT = {
     "start": "starting",
@@ -55,9 +55,9 @@ _SPENT = {
     "wait": "waiting",
     "sync": "syncing",
     "heal": "fetching its state",
-    "down": "away after a failure",
+    "down": "down after a failure",
 }
-"""The buckets of time as a person reads them, with the start of the run apart from what failures cost."""
+"""Labels of the time buckets. The start of the run is separate from downtime after failures."""
 
 
 class Loss(NamedTuple):
@@ -69,20 +69,20 @@ class Loss(NamedTuple):
 
 
 def step_losses(history: RunHistory) -> list[Loss]:
-    """Of each logged step, the mean over the replicas, at the time when the first of them had it."""
-    told: dict[int, list[tuple[float, float]]] = {}
+    """Return the mean over the replicas for each logged step, at the time when the first replica logged it."""
+    by_step: dict[int, list[tuple[float, float]]] = {}
     for steps in history.steps.values():
         for logged in steps:
             if logged.loss is not None:
-                told.setdefault(logged.step, []).append((logged.t, logged.loss))
+                by_step.setdefault(logged.step, []).append((logged.t, logged.loss))
     return [
         Loss(step, min(t for t, _ in those), statistics.fmean(loss for _, loss in those))
-        for step, those in sorted(told.items())
+        for step, those in sorted(by_step.items())
     ]
 
 
 def interval_losses(history: RunHistory) -> list[Loss]:
-    """Of each outer step, the mean over its interval and its participants, at the middle of the interval."""
+    """Return the mean over interval and participants for each outer step, at the middle of the interval."""
     steps, times = [0, *(c.inner_step for c in history.commits)], [c.t for c in history.commits]
     times.insert(0, training_span(history).start)
     return [
@@ -93,12 +93,12 @@ def interval_losses(history: RunHistory) -> list[Loss]:
 
 
 def held_out_losses(history: RunHistory) -> list[Loss]:
-    """Of the global model after outer steps, on data that it does not learn from."""
+    """Return the losses of the global model on held-out data."""
     return [Loss(v.inner_step, v.t, v.loss) for v in history.run_state.validations if math.isfinite(v.loss)]
 
 
 def thinned(losses: Sequence[Loss], most: int = POINTS) -> list[Loss]:
-    """At most so many: each the mean of as many neighbours as the others."""
+    """Downsample to at most `most` points by averaging equal groups of neighbours."""
     size = -(-len(losses) // most)
     if size <= 1:
         return list(losses)
@@ -107,9 +107,9 @@ def thinned(losses: Sequence[Loss], most: int = POINTS) -> list[Loss]:
 
 
 def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = POINTS) -> list[Stretch]:
-    """A replica's stretches as a picture of so many columns can show them.
+    """Downsample a replica's stretches to `columns` columns.
 
-    A column with several has the one that took most of it; but where a replica was away, however shortly, it shows.
+    A column shows its longest activity, but downtime and healing always show.
     """
     width = (end - start) / columns
     if width <= 0 or len(stretches) <= columns // 4:
@@ -136,7 +136,7 @@ def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = 
 
 
 def losses(runs: Sequence[Run]) -> Picture:
-    """The loss of each run by step and by time."""
+    """Draw the loss of each run by step and by time."""
 
     def paint(figure: Figure) -> None:
         by_step, by_time = panels(figure, 1, 2, top=0.3, sharey=True)
@@ -146,25 +146,25 @@ def losses(runs: Sequence[Run]) -> Picture:
 
 
 def participants(run: Run) -> Picture:
-    """How many replicas train, over time, and when one failed."""
+    """Draw the number of training replicas over time, and the failures."""
     return picture(2.1, lambda figure: draw_participants(panels(figure, 1, 1, top=0.42)[0], run))
 
 
 def lanes(run: Run) -> Picture:
-    """What each replica did when: a lane for each."""
+    """Draw each replica's timeline as a lane."""
     count = len(run.history.run_state.replicas)
     height = min(0.3, 7.0 / max(1, count))
     return picture(0.78 + height * count, lambda figure: _draw_lanes(panels(figure, 1, 1, top=0.3)[0], run))
 
 
 def shares(runs: Sequence[Run]) -> Picture:
-    """Where the time of all replicas went, a bar for each run."""
+    """Draw where the replicas' time went, one bar per run."""
     height = 0.55 * len(runs)
     return picture(0.35 + height, lambda figure: _draw_shares(panels(figure, 1, 1, top=0.3, bottom=0.05)[0], runs))
 
 
 def recoveries(run: Run) -> Picture:
-    """How long each phase of each recovery took: the slowest, if there are many."""
+    """Draw the phases of each recovery, or of the slowest ones if there are many."""
     shown = slowest(run.history.run_state.recoveries)
 
     def paint(figure: Figure) -> None:
@@ -174,13 +174,13 @@ def recoveries(run: Run) -> Picture:
 
 
 def slowest(recoveries: Sequence[Recovery], most: int = _RECOVERIES_SHOWN) -> list[Recovery]:
-    """So many of them as a picture has room for, in the order in which they came."""
+    """Return the `most` slowest recoveries in chronological order."""
     by_length = sorted(recoveries, key=lambda recovery: max(recovery.phases().values(), default=0.0), reverse=True)
     return sorted(by_length[:most], key=lambda recovery: recovery.t_detected)
 
 
 def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> None:
-    """The curves of each run by inner step, and by time if there are axes for that."""
+    """Draw the curves of each run by inner step, and by time if `by_time` is given."""
     unit = TimeUnit.for_span(max(run.figures.trained_s for run in runs))
     entries = [Line2D([], [], color=light(run.ink), lw=2, label=run.name) for run in runs]
     # The run that the report is about lies above the others.
@@ -218,7 +218,7 @@ class _Curve(NamedTuple):
 
 
 def _curves(run: Run, *, with_steps: bool) -> list[_Curve]:
-    """A strong line over the intervals, dots on a thin one for held-out data, and perhaps a faint one for each step."""
+    """Return a strong line for the intervals, a dotted one for held-out data, and perhaps a faint one for the steps."""
     whole = thinned(interval_losses(run.history))
     curves = [
         _Curve(whole, 1.8, 1.0, "none"),
@@ -230,7 +230,7 @@ def _curves(run: Run, *, with_steps: bool) -> list[_Curve]:
 
 
 def draw_participants(axes: Axes, run: Run) -> None:
-    """The replicas that take part as a line over time, and a mark for each failure."""
+    """Draw the number of active replicas over time, with a mark for each failure."""
     unit = TimeUnit.for_span(run.figures.wall_s)
     curve = [(run.start, 0), *active(run.history, run.now)]
     curve.append((run.end, curve[-1][1]))
@@ -263,7 +263,7 @@ def draw_participants(axes: Axes, run: Run) -> None:
 
 
 def failed_at(run: Run) -> list[float]:
-    """When something failed, or was made to; unix seconds."""
+    """Return the unix times of failures and injected faults."""
     run_state = run.history.run_state
     return sorted({fault.t for fault in run_state.faults} | {recovery.t_origin for recovery in run_state.recoveries})
 
@@ -320,7 +320,7 @@ def _draw_shares(axes: Axes, runs: Sequence[Run]) -> None:
 
 
 def _buckets() -> list[Patch]:
-    return [Patch(color=light(bucket), lw=0, label=said) for bucket, said in _SPENT.items()]
+    return [Patch(color=light(bucket), lw=0, label=label) for bucket, label in _SPENT.items()]
 
 
 def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
@@ -332,8 +332,8 @@ def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
             axes.barh(place, after - left, left=left, height=0.66, color=ink, lw=0)
             left = max(left, after)
         longest = max(longest, left)
-        told = messages.seconds(left) if recovery.recovered_s is not None else f"{messages.seconds(left)}, not back"
-        axes.annotate(told, (left, place), (5, 0), textcoords="offset points", va="center", color=light("muted"))
+        label = messages.seconds(left) if recovery.recovered_s is not None else f"{messages.seconds(left)}, not back"
+        axes.annotate(label, (left, place), (5, 0), textcoords="offset points", va="center", color=light("muted"))
     axes.set_yticks(range(len(shown)), [_which(recovery) for recovery in shown])
     axes.grid(visible=False, axis="y")
     axes.grid(visible=True, axis="x")

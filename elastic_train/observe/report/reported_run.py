@@ -19,7 +19,7 @@ from elastic_train.run_state import RunState
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """A run with its way through time, its figures, and how the report calls it."""
+    """A run with its history, its figures, and its name and colour in the report."""
 
     folder: Path
     name: str
@@ -29,13 +29,13 @@ class Run:
     settings: dict[str, Any]
     """Its config.toml, by section; empty if it cannot be read."""
     standing: str
-    """How it stands or ended, in a sentence or two."""
+    """Its status in a sentence or two."""
     now: float | None
-    """The present time if it still goes on."""
+    """The current time if the run is live."""
 
     @classmethod
     def read(cls, path: Path, clock: Clock) -> Self:
-        """The run in the folder `path`. Raises EnvironmentProblem where there is none or nothing has happened yet."""
+        """Read the run in the folder `path`. Raise EnvironmentProblem if there is none or its log is empty."""
         folder = find_run(path)
         history = RunHistory.of(folder)
         if history.run_state.started_t is None:
@@ -55,7 +55,7 @@ class Run:
 
     @property
     def is_calm(self) -> bool:
-        """Whether nothing failed in it and nothing was made to."""
+        """Whether the run had no failure and no injected fault."""
         return not self.history.run_state.recoveries and not self.history.run_state.faults
 
     @property
@@ -65,26 +65,26 @@ class Run:
 
     @property
     def end(self) -> float:
-        """Unix seconds of its end, or of the last that is known of it."""
+        """Unix seconds of its end, or the latest time at which it is known to have run."""
         return self.start + self.figures.wall_s
 
 
 def told_apart(runs: Sequence[Run]) -> list[Run]:
-    """The runs with a name and a colour each. The first without failures is the reference of those that had some."""
+    """Give each run a distinct name and colour. The first without failures is the reference for those with some."""
     names = [run.name for run in runs]
     all_calm = all(run.is_calm for run in runs)
     calm = next((index for index, run in enumerate(runs) if run.is_calm and not all_calm), None)
-    told, others = [], 0
+    labelled, others = [], 0
     for index, run in enumerate(runs):
         name = run.name if names.count(run.name) == 1 else str(run.folder)
         if index == calm:
-            told.append(replace(run, name=f"{name}, without failures", ink="reference"))
+            labelled.append(replace(run, name=f"{name}, without failures", ink="reference"))
         elif index == 0 or (index == 1 and calm == 0):
-            told.append(replace(run, name=name, ink="run"))
+            labelled.append(replace(run, name=name, ink="run"))
         else:
-            told.append(replace(run, name=name, ink=f"other-{others % 3 + 1}"))
+            labelled.append(replace(run, name=name, ink=f"other-{others % 3 + 1}"))
             others += 1
-    return told
+    return labelled
 
 
 def _standing(run_state: RunState, controller: Controller | None, now: float | None) -> str:

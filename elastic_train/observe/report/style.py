@@ -1,9 +1,7 @@
-"""What all pictures of the report have in common: their look, their measures, and how they come onto a page.
+"""The style of the report's charts: light and dark colours, sizes, and embedding in the page.
 
-The colours of the report, on white and on a dark page.
-
-Those of one picture can be told apart with any of the three colour blindnesses. Pictures are drawn in the light ones;
-a page turns them into CSS variables, so each light colour stands for one ink alone.
+The colours of one chart stay distinct under all three kinds of colour blindness. Charts are drawn in the light colours.
+The page replaces these with CSS variables, so each light colour must be unique.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ INKS: Mapping[str, tuple[str, str]] = {
     "sync": ("#1f5f93", "#b9dcf5"),
     "heal": ("#1b9e77", "#2fb98f"),
     "down": ("#d0442c", "#dc5a42"),
-    # The way back, from the failure on.
+    # Recovery phases, in order.
     "phase-1": ("#b23a26", "#c54a35"),
     "phase-2": ("#e5814a", "#e78a56"),
     "phase-3": ("#f3c66f", "#f0c874"),
@@ -59,16 +57,16 @@ _NAMES = {light: name for name, (light, _) in INKS.items()}
 
 _WIDTH = 9.6
 _LEFT, _RIGHT = 0.62, 0.18
-"""Inches beside the axes: the same everywhere, so that pictures over time stand exactly below each other."""
+"""Margins in inches. They are the same in all charts, so that the time axes line up."""
 
 
 def light(name: str) -> str:
-    """The colour on white paper."""
+    """Return the colour for a white background."""
     return INKS[name][0]
 
 
 def as_variables(svg: str) -> str:
-    """The drawing with the page's colours in the place of the light ones."""
+    """Replace the light colours in an SVG with the page's CSS variables."""
     return re.sub(r"#[0-9a-f]{6}\b", lambda found: _variable(found[0]), svg)
 
 
@@ -79,7 +77,7 @@ def _variable(colour: str) -> str:
 _STYLE: dict[RcKeyType, Any] = {
     "font.size": 9,
     "font.family": ["DejaVu Sans"],
-    "text.parse_math": False,  # names of runs are no formulas
+    "text.parse_math": False,  # names of runs are not formulas
     "text.color": light("text"),
     "figure.facecolor": light("paper"),
     "axes.facecolor": "none",
@@ -116,11 +114,11 @@ class Picture:
 
     png: bytes
     svg: str
-    """Without a name space or a colour of its own: it belongs inside HTML that has the variables of `ink`."""
+    """Without namespace or colours: it belongs inside HTML that defines the variables of `INKS`."""
 
 
 class TimeUnit(NamedTuple):
-    """What a time axis counts in."""
+    """The unit of a time axis."""
 
     name: str
     seconds: float
@@ -133,7 +131,7 @@ class TimeUnit(NamedTuple):
 
 
 def picture(height: float, paint: Callable[[Figure], None]) -> Picture:
-    """What `paint` draws on an empty figure, `height` inches high."""
+    """Call `paint` on an empty figure, `height` inches high, and return the result."""
     with mpl.rc_context(_STYLE), warnings.catch_warnings():
         # A run's name may have letters that the font lacks; the page shows them all the same.
         warnings.filterwarnings("ignore", message="Glyph ")
@@ -157,7 +155,7 @@ def panels(
     left: float = _LEFT,
     sharey: bool = False,
 ) -> list[Axes]:
-    """Axes at their place in the figure, row by row, with so many inches around them."""
+    """Create a grid of axes with margins in inches, and return them row by row."""
     width, height = figure.get_size_inches()
     grid = figure.add_gridspec(
         rows,
@@ -174,7 +172,7 @@ def panels(
 
 
 def legend(axes: Axes, entries: Sequence[Line2D | Patch], gap: float = 0.08) -> None:
-    """In one line, so many inches above the axes."""
+    """Draw a one-line legend, `gap` inches above the axes."""
     axes.legend(
         handles=entries,
         ncols=len(entries),
@@ -187,7 +185,7 @@ def legend(axes: Axes, entries: Sequence[Line2D | Patch], gap: float = 0.08) -> 
 
 
 def _for_page(svg: str) -> str:
-    """Only what HTML needs: it knows the name spaces, and its own style rules."""
+    """Strip the namespaces and style rules, which the HTML page provides."""
     svg = svg[svg.index("<svg") :]
     svg = re.sub(r'<svg [^>]*?width="[^"]*" height="[^"]*" (viewBox="[^"]*")[^>]*>', r"<svg \1>", svg, count=1)
     svg = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", svg, count=1, flags=re.DOTALL)

@@ -1,4 +1,4 @@
-"""What pictures of a run are drawn from equals what the fold of its log says."""
+"""What pictures of a run are drawn from equals what the run state of its log says."""
 
 from itertools import pairwise
 from pathlib import Path
@@ -16,7 +16,7 @@ def history(tmp_path: Path) -> RunHistory:
     return RunHistory.of(walkthrough.write(tmp_path))
 
 
-def test_an_outer_step_is_one_over_all_who_took_it(history: RunHistory) -> None:
+def test_an_outer_step_is_one_over_all_its_participants(history: RunHistory) -> None:
     assert [(c.outer_step, c.participants, c.tokens, c.bytes) for c in history.commits] == [
         (1, (0, 1, 2), 300, 12288),
         (2, (1, 2), 200, 8192),
@@ -26,7 +26,7 @@ def test_an_outer_step_is_one_over_all_who_took_it(history: RunHistory) -> None:
     assert sum(c.tokens for c in history.commits) == history.run_state.tokens_committed
 
 
-def test_commits_above_a_restored_snapshot_do_not_count(history: RunHistory) -> None:
+def test_commits_above_a_restored_checkpoint_do_not_count(history: RunHistory) -> None:
     history.apply(event(15.0, "run_restored", outer_step=1, path="outputs/tiny/checkpoint"))
     assert [c.outer_step for c in history.commits] == [1]
     history.apply(sync(16.0, 2, 2, [2], 0.0))
@@ -47,10 +47,10 @@ def test_a_replica_is_active_from_when_it_trains_until_it_is_down(history: RunHi
 
 
 def test_a_quorum_is_told_once_and_steps_are_kept_by_replica(history: RunHistory) -> None:
-    assert [h.text for h in history.happenings if h.event == "quorum_changed"] == [
-        "quorum 1: replicas 0 1 2",
-        "quorum 2: replicas 1 2",
-        "quorum 3: replicas 0 1 2",
+    assert [h.text for h in history.event_messages if h.event == "quorum_changed"] == [
+        "quorum #1: replicas 0 1 2",
+        "quorum #2: replicas 1 2",
+        "quorum #3: replicas 0 1 2",
     ]
     assert [(s.step, s.loss) for s in history.steps[0]] == [(1, 8.0), (20, 7.0), (60, 5.4)]
 
@@ -83,8 +83,8 @@ def test_a_living_run_is_read_on(tmp_path: Path) -> None:
 
 
 def test_a_record_that_cannot_be_understood_hides_no_other(run_dir: Path) -> None:
-    whole = RunHistory.of(walkthrough.write(run_dir)).happenings
+    whole = RunHistory.of(walkthrough.write(run_dir)).event_messages
     first, *others = (run_dir / "events.jsonl").read_text().splitlines()
     strange = ('{"a": 1}', '{"t": 1000, "event": "sync_committed"}', '{"t": "soon", "event": "note"}')
     (run_dir / "events.jsonl").write_text("\n".join([first, *strange, *others, ""]))
-    assert RunHistory.of(run_dir).happenings == whole
+    assert RunHistory.of(run_dir).event_messages == whole

@@ -67,12 +67,12 @@ def changed(name: str, replica: int = 0, **fields: object) -> list[Record]:
             ["replica 0 incarnation 1 joined after 0 heals"],
         ),
         (
-            invariants.nobody_starts_from_scratch,
+            invariants.no_joiner_starts_from_scratch,
             without("heal_finished"),
             ["replica 0 incarnation 1 made its first step without a peer's state"],
         ),
         (
-            invariants.nobody_starts_from_scratch,
+            invariants.no_joiner_starts_from_scratch,
             changed("first_step", 0, inner_step=0),
             ["replica 0 incarnation 1 trained from step 0"],
         ),
@@ -94,7 +94,7 @@ def changed(name: str, replica: int = 0, **fields: object) -> list[Record]:
         (
             invariants.failures_are_explained,
             changed("failure_detected", 0, cause="hang", signal=None),
-            ["replica 0 incarnation 0 failed by hang without a word of explanation"],
+            ["replica 0 incarnation 0 failed by hang without a signal or an error"],
         ),
         (
             invariants.quorum_ids_rise,
@@ -144,7 +144,7 @@ def test_a_catch_up_counts_like_a_commit() -> None:
     ],
     ids=["restarted", "kept out", "failed", "did not finish", "does not tell"],
 )
-def test_only_who_never_failed_and_tells_what_it_trained_must_have_lost_nothing(log: list[Record]) -> None:
+def test_only_a_replica_that_never_failed_and_logs_its_tokens_must_lose_nothing(log: list[Record]) -> None:
     assert list(invariants.no_step_is_lost(log)) == []
 
 
@@ -167,11 +167,11 @@ def test_a_restart_before_the_release_needs_no_peer() -> None:
         event(9.0, "first_step", 1, 0, inner_step=1),
         event(9.0, "first_step", 0, 1, inner_step=1),
     ]
-    assert list(invariants.nobody_starts_from_scratch(log)) == []
+    assert list(invariants.no_joiner_starts_from_scratch(log)) == []
 
 
 @pytest.mark.parametrize("standby", [False, True])
-def test_whoever_starts_after_the_release_needs_a_peer_also_in_a_standby(standby: bool) -> None:
+def test_a_replica_that_starts_after_the_release_needs_a_peer_also_in_a_standby(standby: bool) -> None:
     log = [
         event(1.0, "procs_started", 0, 0, pids=[1], standby=False),
         event(2.0, "first_step", 0, 0, inner_step=1),
@@ -179,19 +179,19 @@ def test_whoever_starts_after_the_release_needs_a_peer_also_in_a_standby(standby
         event(4.0, "procs_started", 0, 1, pids=[2], standby=standby),
         event(9.0, "first_step", 0, 1, inner_step=21),
     ]
-    assert list(invariants.nobody_starts_from_scratch(log)) == [
+    assert list(invariants.no_joiner_starts_from_scratch(log)) == [
         "replica 0 incarnation 1 made its first step without a peer's state"
     ]
 
 
 def test_an_incarnation_whose_start_is_not_told_is_judged_by_its_number() -> None:
     log = [event(1.0, "first_step", 0, 0, inner_step=1), event(9.0, "first_step", 0, 1, inner_step=1)]
-    assert list(invariants.nobody_starts_from_scratch(log)) == [
+    assert list(invariants.no_joiner_starts_from_scratch(log)) == [
         "replica 0 incarnation 1 made its first step without a peer's state"
     ]
 
 
-def test_all_may_begin_again_from_a_durable_snapshot_together() -> None:
+def test_all_may_begin_again_from_a_checkpoint_together() -> None:
     log = [
         event(1.0, "first_step", 0, 0, inner_step=1),
         event(2.0, "procs_started", 0, 1, standby=False),
@@ -199,15 +199,15 @@ def test_all_may_begin_again_from_a_durable_snapshot_together() -> None:
         event(3.0, "run_restored", outer_step=1, path="p", replicas=[0]),
         event(4.0, "first_step", 0, 1, inner_step=5),
     ]
-    assert list(invariants.nobody_starts_from_scratch(log)) == []
+    assert list(invariants.no_joiner_starts_from_scratch(log)) == []
     # One that was not there at the release has to join.
     log.append(event(5.0, "first_step", 1, 1, inner_step=5))
-    assert list(invariants.nobody_starts_from_scratch(log)) == [
+    assert list(invariants.no_joiner_starts_from_scratch(log)) == [
         "replica 1 incarnation 1 made its first step without a peer's state"
     ]
 
 
-def test_a_restored_snapshot_may_be_followed_by_other_anchors() -> None:
+def test_a_restored_checkpoint_may_be_followed_by_other_anchors() -> None:
     log = [
         sync(1.0, 0, 1, [0], 0.0),
         sync(2.0, 0, 2, [0], 0.0) | {"anchor_hash": "lost"},

@@ -63,12 +63,12 @@ def test_without_a_terminal_there_are_plain_lines() -> None:
         "    8.0 s  fault injected: kill in replica 0 rank 0 at point step",
         "    8.2 s  replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
         "    8.2 s  replica 0 restarts in place now",
-        "    8.5 s  replica 0 goes on in its standby, 0.50 s after its failure",
+        "    8.5 s  replica 0 switches to its standby, 0.50 s after its failure",
         "   11.1 s  replica 0 gets the state of outer step 2 from replica 1",
         "   11.6 s  replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
         "   11.8 s  replica 0 trains again at step 41, 3.80 s after its failure",
-        "   12.9 s  replica 0 is a member of a quorum again, 4.90 s after its failure",
-        "   12.9 s  quorum 3: replicas 0 1 2",
+        "   12.9 s  replica 0 rejoined the quorum, 4.90 s after its failure",
+        "   12.9 s  quorum #3: replicas 0 1 2",
         "   14.0 s  run succeeded",
     ]:
         assert lines.count(line) == 1, line
@@ -114,7 +114,7 @@ def test_a_dumb_terminal_gets_plain_lines() -> None:
     assert output(console).startswith("replica 0  step:  3  loss:  2.50000")
 
 
-def test_what_it_cannot_read_is_logged_once_and_hurts_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_what_it_cannot_read_is_logged_once_and_does_no_harm(caplog: pytest.LogCaptureFixture) -> None:
     console = plain_console()
     with LiveView(console=console) as view:
         view.on_event({"event": "joined"})
@@ -133,7 +133,7 @@ def test_a_view_that_cannot_be_drawn_is_logged_once(
 
     monkeypatch.setattr(table, "heading", broken)
     view = LiveView(console=terminal())
-    assert frame(view) == frame(view) == "the view failed; the run goes on\n"
+    assert frame(view) == frame(view) == "the view failed; the run continues\n"
     assert len(caplog.records) == 1
     assert "no ink" in caplog.text
 
@@ -141,7 +141,7 @@ def test_a_view_that_cannot_be_drawn_is_logged_once(
 @pytest.mark.parametrize(
     ("problem", "complaints"), [(OSError("disk full"), 1), (SystemExit(1), 0)], ids=["disk full", "reader gone"]
 )
-def test_a_console_that_fails_hurts_nobody(
+def test_a_console_that_fails_does_no_harm(
     problem: BaseException, complaints: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Failing(io.StringIO):

@@ -38,8 +38,8 @@ def test_a_living_run(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
     text = shown(run_dir)
-    assert text.startswith("tiny running  12.0 s  efficiency 37%  1 failed  quorum 2 of replicas 1 2")
-    assert f"driven by process {os.getpid()}" in text
+    assert text.startswith("tiny running  12.0 s  efficiency 37%  1 failed  2 of 3 replicas take part")
+    assert f"controller: pid {os.getpid()}" in text
     rows = [line.split() for line in text.splitlines()]
     assert ["1", "RUNNING", "0", "40", "6.0000", "1,234", "2", "2", "1.50", "s", "2.00", "s", "ago"] in rows
     assert "killed by SIGKILL" in text
@@ -75,7 +75,7 @@ def test_a_folder_that_does_not_name_its_controller(run_dir: Path, content: str 
     walkthrough.write(run_dir, upto=12.0)
     if content is not None:
         (run_dir / "controller.json").write_text(content)
-    assert "does not say which process drives it" in shown(run_dir)
+    assert "names no controller" in shown(run_dir)
 
 
 def test_json_holds_the_same(run_dir: Path) -> None:

@@ -22,12 +22,12 @@ def test_the_walk_through_in_words() -> None:
         "    state from replica 1, 12.3 MB in 0.50 s",
         "    after its failure, in its standby: detected 0.20 s, processes up 0.50 s, trainers built 3.00 s, "
         "state received 3.60 s, first step 3.80 s, member of a quorum 4.90 s",
-        "    cost: replica 0 away for 3.80 s, 9.0% of the replicas' time; "
+        "    cost: replica 0 down for 3.80 s, 9.0% of the replicas' time; "
         "others waited at most 1.50 s at a sync without it; "
         "others waited 0.05 s at the sync in which it joined",
         "log: outputs/tiny/events.jsonl",
-        "as pictures: elastic-train report outputs/tiny",
-        "last state: outputs/tiny/last (outer step 3)",
+        "for charts: elastic-train report outputs/tiny",
+        "last checkpoint: outputs/tiny/last (outer step 3)",
     ]
 
 
@@ -79,15 +79,15 @@ def test_it_says_where_the_stacks_of_a_failure_are() -> None:
         event(7.0, "failure_detected", 0, cause="signal", signal="SIGKILL"),
     ]
 
-    told = [line.strip() for line in summary_lines(RunState.of(log)) if "stood" in line]
+    told = [line.strip() for line in summary_lines(RunState.of(log)) if "stack traces" in line]
 
-    assert told == ["where its threads stood: /runs/a/stacks/replica_1.0"]
+    assert told == ["stack traces: /runs/a/stacks/replica_1.0"]
     run_state, sentences = RunState(), []
     for each in log:
         run_state.apply(each)
         sentences.append(messages.event_message(each, run_state))
     assert sentences[1:] == [
-        "replica 1 failed: no progress: no step for 5 s; where its threads stood: stacks/replica_1.0",
+        "replica 1 failed: no progress: no step for 5 s; stack traces: stacks/replica_1.0",
         "replica 0 failed: killed by SIGKILL",
     ]
 
@@ -102,7 +102,7 @@ def test_a_replica_that_was_given_up_is_named() -> None:
     ]
     lines = summary_lines(RunState.of(log))
     assert "  replica 1 failed: no progress: no step for 5 s" in lines
-    assert "    cost: replica 1 away for 4.00 s, 20.0% of the replicas' time; it did not come back" in lines
+    assert "    cost: replica 1 down for 4.00 s, 20.0% of the replicas' time; it did not come back" in lines
     assert "replica 1 was given up: no progress" in lines
 
 
@@ -115,8 +115,8 @@ def test_a_failure_on_the_way_back_is_told() -> None:
         event(8.0, "run_finished", status="succeeded"),
     ]
     lines = summary_lines(RunState.of(log))
-    assert "    cost: replica 0 away for 1.00 s, 12.5% of the replicas' time; it failed again on the way back" in lines
-    assert "    cost: replica 0 away for 4.00 s, 50.0% of the replicas' time" in lines
+    assert "    cost: replica 0 down for 1.00 s, 12.5% of the replicas' time; it failed again while recovering" in lines
+    assert "    cost: replica 0 down for 4.00 s, 50.0% of the replicas' time" in lines
 
 
 def test_of_many_failures_the_last_are_told_and_all_are_counted() -> None:
@@ -176,17 +176,17 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         (
             "fenced",
             {"cause": "non_finite", "outer_step": 4},
-            "replica 2 is kept out of the average: values are not finite",
+            "replica 2 is excluded from the average: values are not finite",
         ),
         (
             "doubt_settled",
             {"outer_step": 5, "outcome": "commit", "duration_s": 0.25},
-            "replica 2 saw no vote on outer step 5 pass; its peers say after 0.25 s: it was committed",
+            "replica 2 saw no vote on outer step 5 pass; its peers report after 0.25 s: it was committed",
         ),
         (
             "doubt_settled",
             {"outer_step": 5, "outcome": "abort"},
-            "replica 2 saw no vote on outer step 5 pass; its peers say: no replica committed it",
+            "replica 2 saw no vote on outer step 5 pass; its peers report: no replica committed it",
         ),
         (
             "caught_up",
@@ -209,7 +209,7 @@ def test_what_a_sync_met_with_is_a_sentence(name: str, fields: dict[str, object]
     ("standby", "said", "how"),
     [
         (False, "replica 0 has processes again, 0.50 s after its failure", "after its failure:"),
-        (True, "replica 0 goes on in its standby, 0.50 s after its failure", "after its failure, in its standby:"),
+        (True, "replica 0 switches to its standby, 0.50 s after its failure", "after its failure, in its standby:"),
     ],
 )
 def test_it_is_said_whether_a_replica_goes_on_in_its_standby(standby: bool, said: str, how: str) -> None:

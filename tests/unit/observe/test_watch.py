@@ -75,7 +75,7 @@ class Deaf(Console):
         raise SystemExit(1)
 
 
-def test_it_ends_when_nobody_reads_on(run_dir: Path) -> None:
+def test_it_ends_when_its_output_has_no_reader(run_dir: Path) -> None:
     """As in `watch | head`, of a run that goes on."""
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())

@@ -1,4 +1,4 @@
-// The page: it listens to the server and draws what it hears, at most once a frame.
+// The page: it receives the server's messages and redraws at most once per frame.
 
 import { Charts } from "./charts.js";
 import { Control } from "./control.js";
@@ -11,7 +11,7 @@ import { watchTheme } from "./theme.js";
 const model = new Model(), range = new Range(), control = new Control();
 const lanes = new Lanes(model, range), charts = new Charts(model, range);
 let showsAll = false;
-let isLooking = false;
+let isZooming = false;
 let waiting = []; // messages that came since the last frame
 
 function redraw() {
@@ -20,16 +20,16 @@ function redraw() {
   charts.draw();
 }
 
-// The whole run is thinned out; a part of it is asked for again, as closely as it can be drawn.
-async function lookCloser() {
-  if (range.isWhole || isLooking || !model.run) return;
-  isLooking = true;
+// The whole run is downsampled, so request the zoomed range at a higher resolution.
+async function zoom() {
+  if (range.isWhole || isZooming || !model.run) return;
+  isZooming = true;
   try {
     const [since, until] = range.of(model), response = await fetch(`/api/window?since=${since}&until=${until}`);
-    if (response.ok && !range.isWhole) model.lookCloser(await response.json());
+    if (response.ok && !range.isWhole) model.zoom(await response.json());
     redraw();
   } finally {
-    isLooking = false;
+    isZooming = false;
   }
 }
 
@@ -42,7 +42,7 @@ function recolour() {
 
 // `performance.getEntriesByName("update")` has how long each took.
 function update() {
-  performance.mark("heard");
+  performance.mark("received");
   const messages = waiting;
   waiting = [];
   for (const { message, isWhole } of messages) model.apply(message, isWhole);
@@ -51,12 +51,12 @@ function update() {
   if (messages.some(({ message }) => message.recoveries)) drawRecoveries(model, showsAll);
   drawReplicas(model, control.acts);
   redraw();
-  lookCloser();
+  zoom();
   // uPlot draws in a microtask of its own, which comes before this one.
-  queueMicrotask(() => performance.measure("update", "heard"));
+  queueMicrotask(() => performance.measure("update", "received"));
 }
 
-function hear(event, isWhole) {
+function receive(event, isWhole) {
   if (!waiting.length) requestAnimationFrame(update);
   waiting.push({ message: JSON.parse(event.data), isWhole });
 }
@@ -65,11 +65,11 @@ function listen() {
   const source = new EventSource("/api/live"), link = document.getElementById("link");
   source.addEventListener("whole", (event) => {
     link.textContent = "";
-    hear(event, true);
+    receive(event, true);
   });
-  source.addEventListener("news", (event) => hear(event, false));
+  source.addEventListener("news", (event) => receive(event, false));
   source.addEventListener("error", () => {
-    link.textContent = model.lives ? "The dashboard does not answer; trying again" : "The dashboard has ended";
+    link.textContent = model.lives ? "The dashboard does not answer; retrying" : "The dashboard has ended";
   });
 }
 
@@ -84,9 +84,9 @@ function offerRanges() {
   }
   range.onChange(() => {
     mark();
-    model.lookCloser(null);
+    model.zoom(null);
     redraw();
-    lookCloser();
+    zoom();
   });
   mark();
 }

@@ -10,7 +10,7 @@ const LOSS = 1, PARTICIPANTS = 2, WAIT = 3, REDUCE = 4, BYTES = 5;
 
 const isMany = (table) => table.columns.length - 1 > MANY;
 
-// The curves of all replicas, or between which two they lie.
+// Return the curves of all replicas, or only their upper and lower envelope if there are many.
 function bundle(table) {
   if (!isMany(table)) return table.columns;
   const [times, ...columns] = table.columns, low = [], high = [];
@@ -50,7 +50,7 @@ const CHARTS = [
       { label: "held out", stroke: colours["curve-1"], width: 2, points: true },
     ],
     axis: (value) => value.toFixed(value < 10 ? 1 : 0),
-    told: (values) => {
+    caption: (values) => {
       const all = values.at(-2), heldOut = values.at(-1), parts = [spread(values.slice(0, -2), (value) => value.toFixed(3))];
       if (all !== null) parts.push(`over all, at the last sync: ${all.toFixed(4)}`);
       if (heldOut !== null) parts.push(`on held-out data: ${heldOut.toFixed(4)}`);
@@ -65,7 +65,7 @@ const CHARTS = [
     data: (model) => bundle(model.shown.tps),
     series: (model, colours) => strands(model.shown.tps, colours),
     axis: short,
-    told: (values) => spread(values, count),
+    caption: (values) => spread(values, count),
     isBundle: (model) => isMany(model.shown.tps),
     idle: () => "of one rank of each replica",
     zero: true,
@@ -75,12 +75,12 @@ const CHARTS = [
     height: 96,
     data: (model) => joined(upTo(model.active.columns, model.now), [model.shown.syncs.columns[0], model.shown.syncs.columns[PARTICIPANTS] ?? []]),
     series: (_, colours) => [
-      { label: "there", stroke: colours.accent, fill: colours.track, width: 1.5, stepped: true },
+      { label: "active", stroke: colours.accent, fill: colours.track, width: 1.5, stepped: true },
       { label: "in the sync", stroke: colours.ink, width: 0, points: true },
     ],
     axis: (value) => (Number.isInteger(value) ? String(value) : ""),
-    told: ([there, synced]) => `${there ?? "–"} there${synced === null ? "" : `, ${synced} in the last sync`}`,
-    idle: () => "there; from close by each sync is a dot",
+    caption: ([there, synced]) => `${there ?? "–"} active${synced === null ? "" : `, ${synced} in the last sync`}`,
+    idle: () => "active replicas; dots: syncs (zoom in)",
     zero: true,
   },
   {
@@ -92,7 +92,7 @@ const CHARTS = [
       { label: "reduction", stroke: colours["curve-0"], width: 1.5 },
     ],
     axis: (value) => `${+value.toFixed(2)} s`,
-    told: ([wait, reduce]) => (reduce === null ? "" : `waited ${seconds(wait ?? 0)}, reduced in ${seconds(reduce)}`),
+    caption: ([wait, reduce]) => (reduce === null ? "" : `waited ${seconds(wait ?? 0)}, reduced in ${seconds(reduce)}`),
     idle: () => "longest wait for the others (orange), and exchange (blue)",
     zero: true,
   },
@@ -102,7 +102,7 @@ const CHARTS = [
     data: (model) => [0, BYTES].map((column) => model.shown.syncs.columns[column] ?? []),
     series: (_, colours) => [{ label: "sent", stroke: colours["curve-2"], width: 1.5 }],
     axis: size,
-    told: ([sent]) => (sent === null ? "" : `${size(sent)} sent by all replicas`),
+    caption: ([sent]) => (sent === null ? "" : `${size(sent)} sent by all replicas`),
     idle: () => "sent by all replicas together",
     zero: true,
     isLast: true,
@@ -113,7 +113,7 @@ export class Charts {
   #model;
   #range;
   #drawn = [];
-  // What is out of sight is drawn when it comes into view.
+  // A chart outside the viewport is drawn when it scrolls into view.
   #sight = new IntersectionObserver((entries) => {
     for (const { target, isIntersecting } of entries) this.#drawn.find((chart) => chart.place === target)?.see(isIntersecting);
   }, { rootMargin: "80px" });
@@ -126,7 +126,7 @@ export class Charts {
     });
   }
 
-  // Curves are made anew when their colours change, or when there are more of them.
+  // Rebuild the charts when the colours or the number of curves change.
   remake() {
     const place = document.getElementById("charts");
     place.replaceChildren();
@@ -153,7 +153,7 @@ class Chart {
   #chart;
   #model;
   #range;
-  #told;
+  #caption;
   #isSeen = true;
 
   constructor(chart, place, model, range, colours) {
@@ -164,8 +164,8 @@ class Chart {
     this.place.className = "chart";
     const title = this.place.appendChild(document.createElement("h3"));
     title.append(chart.title, " ");
-    this.#told = title.appendChild(document.createElement("span"));
-    this.#told.textContent = chart.idle(model);
+    this.#caption = title.appendChild(document.createElement("span"));
+    this.#caption.textContent = chart.idle(model);
     const gutter = parseFloat(style("--gutter"));
     const grid = { stroke: colours.line, width: 1 };
     const font = `12px ${getComputedStyle(document.body).fontFamily}`;
@@ -230,13 +230,13 @@ class Chart {
     this.plot.setSize({ width: this.#width, height: this.#chart.height });
   }
 
-  // The pointer is somewhere over the lanes or over one of the charts: all tell of the same moment.
+  // Show the values at time t, so that all charts follow the pointer together.
   point(t, source) {
     if (t === null || t < 0) {
-      this.#told.textContent = this.#chart.idle(this.#model);
+      this.#caption.textContent = this.#chart.idle(this.#model);
     } else {
       const columns = this.plot.data, at = before(columns[0], t);
-      this.#told.textContent = this.#chart.told(columns.slice(1).map((column) => lastKnown(column, at))) || this.#chart.idle(this.#model);
+      this.#caption.textContent = this.#chart.caption(columns.slice(1).map((column) => lastKnown(column, at))) || this.#chart.idle(this.#model);
     }
     if (source === this) return;
     this.pointing = true;
@@ -270,7 +270,7 @@ function joined(...tables) {
   return [known[0] ?? [], ...tables.flatMap(([times, ...columns]) => columns.map(() => (times.length ? known[next++] : new Array((known[0] ?? []).length).fill(null))))];
 }
 
-// The last value still holds.
+// Extend the last value to the present.
 function upTo([times, values = []], now) {
   return times.length && now > times.at(-1) ? [[...times, now], [...values, values.at(-1)]] : [times, values];
 }

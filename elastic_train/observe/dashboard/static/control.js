@@ -1,5 +1,5 @@
-// What can be asked of the run, by who has its token. It comes behind the # of the printed address, which no browser sends,
-// and is taken out of the address at once.
+// Control requests, which need the run's token. The token follows the # of the printed address, a part that browsers do
+// not send. It is removed from the address bar at once.
 
 const KEY = "elastic_train.token";
 
@@ -18,7 +18,7 @@ export class Control {
     this.#token = given ?? sessionStorage.getItem(KEY) ?? "";
   }
 
-  // Asks whether this page may act, and what can be asked for.
+  // Check the token and fetch the options for injecting a fault.
   async open() {
     const response = await this.#send({ method: "GET" });
     this.#offered = response.ok ? await response.json() : null;
@@ -32,7 +32,7 @@ export class Control {
   }
 
   async #inject(replica) {
-    const asked = await this.#confirm(`Inject a fault into replica ${replica}`, "It acts at the next passage of its point, and is written to the log.", "Inject", true);
+    const asked = await this.#confirm(`Inject a fault into replica ${replica}`, "The fault fires when the rank next reaches the chosen point, and is logged.", "Inject", true);
     if (asked) await this.#request({ op: "inject", replica, rank: Number(asked.rank), kind: asked.kind, point: asked.point });
   }
 

@@ -1,4 +1,4 @@
-// Figures as people read them; durations in the words that the console uses. A unit stays on the line of its figure.
+// Number formatting. Durations match the console's, and a unit stays on the line of its number.
 
 export function seconds(value) {
   if (value < 9.995) return `${value.toFixed(2)}\u00a0s`;
@@ -8,7 +8,7 @@ export function seconds(value) {
   return `${Math.floor(minutes / 60)} h ${pad(minutes % 60)} min`;
 }
 
-export function roughly(value) {
+export function approximate(value) {
   if (value < 55) return `${Math.max(5, 5 * Math.round(value / 5))} s`;
   const minutes = Math.max(1, Math.round(value / 60));
   if (minutes < 60) return `${minutes} min`;
@@ -48,7 +48,7 @@ export function figure(value, digits = 4) {
   return value === null || value === undefined ? "–" : value.toFixed(digits);
 }
 
-// The same as `words.slots`, but for many.
+// Like `messages.slots`, but a long list becomes a count.
 export function replicas(numbers) {
   if (numbers.length === 1) return `replica ${numbers[0]}`;
   return numbers.length > 8 ? `${numbers.length} replicas` : `replicas ${numbers.join(" ")}`;

@@ -3,7 +3,7 @@
 import { moment, seconds } from "./format.js";
 import { BUCKETS } from "./model.js";
 
-const NAMES = { train: "trains", wait: "waits", sync: "syncs", heal: "fetches its state", down: "is not there" };
+const NAMES = { train: "trains", wait: "waits", sync: "syncs", heal: "fetches its state", down: "is down" };
 const AXIS = 20, RIGHT = 10, ARROWS = 60;
 
 export class Lanes {
@@ -105,7 +105,7 @@ export class Lanes {
     for (let slot = 0; slot < count; slot += every) pen.fillText(String(slot), left - 10, y(slot) + (pitch - gap) / 2 + 0.5);
   }
 
-  // By colour, as changing it costs more than a rectangle does: a lane may have hundreds of pieces.
+  // Draw by colour: a lane may have hundreds of pieces, and changing the colour costs more than a rectangle.
   #drawLane(pen, lane, top, height) {
     const { x, from, to, left, right } = this.place, last = lane.ends.length - 1;
     const pieces = BUCKETS.map(() => []);
@@ -124,7 +124,7 @@ export class Lanes {
         }
       }
       if (bucket !== "down") return;
-      // Where it went away; at the very beginning no replica was there yet.
+      // Mark where the replica went down, except at the start of the run.
       pen.fillStyle = this.#colours.down;
       for (let index = 0; index < edges.length; index += 2) {
         if (edges[index] > Math.max(left, x(0))) pen.fillRect(edges[index] - 0.75, top, 1.5, height);
@@ -169,7 +169,7 @@ export class Lanes {
       if (this.#drag) this.#drag.at = event.offsetX;
       const t = time(event.offsetX);
       this.#range.point(t, this);
-      this.#tell(t, event);
+      this.#showHint(t, event);
     });
     canvas.addEventListener("pointerleave", () => {
       this.#hint.hidden = true;
@@ -186,7 +186,7 @@ export class Lanes {
     canvas.addEventListener("dblclick", () => this.#range.follow(null));
   }
 
-  #tell(t, event) {
+  #showHint(t, event) {
     const slot = Math.floor((event.offsetY - AXIS) / this.place.pitch), lane = this.#model.shown.lanes.get(slot);
     this.#hint.hidden = !lane || t < 0 || t > this.#model.now;
     if (this.#hint.hidden) return;

@@ -1,4 +1,4 @@
-// The run as the server told it: everything at first, then only what has changed. docs/dashboard.md describes the messages.
+// The run's data from the server: the full state first, then the changes. docs/dashboard.md describes the messages.
 
 export const BUCKETS = ["train", "wait", "sync", "heal", "down"];
 const KEPT = 300;
@@ -34,7 +34,7 @@ class Picture {
     return this;
   }
 
-  // Pieces of a lane are kept as two lists: what, and until when.
+  // The pieces of a lane are kept as two lists: buckets and end times.
   #extend(slot, { since, pieces }) {
     const lane = this.lanes.get(slot) ?? { start: since, buckets: [], ends: [] };
     while (lane.ends.length && lane.ends.at(-1) > since) {
@@ -64,8 +64,8 @@ export class Model {
   validations = [];
   run = null;
   #whole = new Picture();
-  #closer = null;
-  #heard = 0;
+  #zoomed = null;
+  #received = 0;
 
   apply(message, isWhole) {
     if (isWhole) {
@@ -75,24 +75,24 @@ export class Model {
     for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "next_quorum", "wall_s"]) {
       if (name in message) this[name] = message[name];
     }
-    this.#heard = performance.now();
+    this.#received = performance.now();
     this.#whole.apply(message);
     if (message.active) this.active.replace({ ...message.active, since: 0 });
     if (message.happenings) this.happenings = [...this.happenings, ...message.happenings].slice(-KEPT);
   }
 
-  // A part of the run in more detail, which is shown in the place of the whole; null: the whole again.
-  lookCloser(message) {
-    this.#closer = message && new Picture().apply(message);
+  // Show a detailed part of the run instead of the whole; null shows the whole again.
+  zoom(message) {
+    this.#zoomed = message && new Picture().apply(message);
   }
 
   get shown() {
-    return this.#closer ?? this.#whole;
+    return this.#zoomed ?? this.#whole;
   }
 
-  // Seconds since the start of the run; the clock of the server goes on here between its messages.
+  // Seconds since the start of the run, extrapolated between the server's messages.
   get now() {
-    return this.wall_s + (this.lives ? (performance.now() - this.#heard) / 1000 : 0);
+    return this.wall_s + (this.lives ? (performance.now() - this.#received) / 1000 : 0);
   }
 
   get replicas() {

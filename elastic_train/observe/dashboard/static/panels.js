@@ -1,15 +1,15 @@
-// What stands around the charts as text: how the run goes, what happened, the recoveries, and each replica.
+// The text panels around the charts: run status, events, recoveries and replicas.
 
-import { count, figure, moment, replicas, roughly, seconds, short, size } from "./format.js";
+import { count, figure, moment, replicas, approximate, seconds, short, size } from "./format.js";
 import { BUCKETS } from "./model.js";
 
 const PHASES = {
-  "detected": "noticed",
+  "detected": "detected",
   "processes up": "processes up",
   "trainers built": "trainers built",
   "state received": "state received",
   "first step": "first step",
-  "member of a quorum": "member again",
+  "member of a quorum": "rejoined the quorum",
 };
 const COLOURS = {
   RUNNING: "--curve-2", DRAINING: "--wait", SUCCEEDED: "--accent", HEALING: "--heal", JOINING: "--heal",
@@ -52,11 +52,11 @@ export function drawRun(model) {
 export function drawTimes(model) {
   const { run, now, lives } = model;
   drawStandings(model);
-  const left = lives && run.time_left_s !== null ? `, about ${roughly(run.time_left_s)} left` : "";
+  const left = lives && run.time_left_s !== null ? `, about ${approximate(run.time_left_s)} left` : "";
   write(at("times"), `${seconds(now)}${left}`);
 }
 
-// Rounded down: 100 % is said of nothing less.
+// Round down, so that 100 % means complete.
 function tokens({ tokens_in_model: trained, tokens_planned: planned }) {
   if (!planned) return trained ? `, ${short(trained)} tokens in the model` : "";
   return `, ${short(trained)} of ${short(planned)} tokens (${Math.floor((100 * trained) / planned)}\u00a0%) in the model`;
@@ -85,8 +85,8 @@ function drawFigures({ run, failures, recoveries, wall_s }) {
   const members = run.quorum?.participants ?? [];
   const figures = [
     ["Loss", figure(run.loss), run.first_loss === null ? "" : `from ${figure(run.first_loss)}`],
-    ["Training efficiency", run.efficiency === null ? "–" : `${(100 * run.efficiency).toFixed(1)} %`, total ? `${((100 * down) / total).toFixed(1)} % not there` : ""],
-    [isOver ? "Replicas at the end" : "Replicas training", `${isOver ? members.length : here.length}`, run.quorum ? `quorum ${run.quorum.quorum_id} of ${replicas(members)}` : "no quorum yet", ` of ${run.replicas.length}`],
+    ["Training efficiency", run.efficiency === null ? "–" : `${(100 * run.efficiency).toFixed(1)} %`, total ? `${((100 * down) / total).toFixed(1)} % starting or down` : ""],
+    [isOver ? "Replicas at the end" : "Replicas training", `${isOver ? members.length : here.length}`, run.quorum ? `quorum #${run.quorum.quorum_id}: ${replicas(members)}` : "no quorum yet", ` of ${run.replicas.length}`],
     [isOver ? "Tokens per second, mean" : "Tokens per second", rate ? short(rate) : "–", `${short(run.tokens_committed)} committed`],
     ["Outer steps", count(run.outer_step), lastSync(run)],
     ["Failures", count(failures), took.length ? `typically back in ${seconds(took[took.length >> 1])}` : "none so far"],
@@ -168,7 +168,7 @@ function recovery(each, start, longest) {
   way.title = told.join("\n");
   way.setAttribute("role", "img");
   way.setAttribute("aria-label", told.join(", "));
-  const end = each.t_failed_again !== null ? "failed again" : each.phases["first step"] === undefined ? "away" : seconds(each.phases["first step"]);
+  const end = each.t_failed_again !== null ? "failed again" : each.phases["first step"] === undefined ? "down" : seconds(each.phases["first step"]);
   const until = make("span", end, "took");
   until.title = "from the failure to the next inner step";
   item.append(make("time", moment((each.t_fault ?? each.t_detected) - start)), what, way, until);

@@ -4,7 +4,7 @@ export class Range {
   #watchers = [];
   #pointed = [];
   last = null; // seconds up to now; null: from the start
-  fixed = null; // [from, to] that somebody has chosen
+  fixed = null; // [from, to] that the user has chosen
 
   of(model) {
     if (this.fixed) return this.fixed;

@@ -1,4 +1,4 @@
-// Light or dark: as the machine has it, until somebody chooses.
+// Light or dark theme: the system's, until the user chooses one.
 
 const KEY = "elastic_train.theme";
 const dark = matchMedia("(prefers-color-scheme: dark)");

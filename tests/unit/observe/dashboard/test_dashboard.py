@@ -1,4 +1,4 @@
-"""The dashboard shows what the log says, to whom it may, and only its owner can act by it."""
+"""The dashboard shows the log to permitted clients, and only the run's owner can send control requests."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import LineFile
-from elastic_train.observe.dashboard import app as audience
+from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app
 from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
@@ -90,7 +90,7 @@ def test_its_numbers_are_those_of_the_log(run_dir: Path, upto: float) -> None:
         }
         column = COMMIT_COLUMNS.index("bytes") + 1
         assert [row[column] for row in told["syncs"]["rows"]] == [commit.bytes for commit in history.commits]
-        assert [each["text"] for each in told["happenings"]] == [each.text for each in history.happenings]
+        assert [each["text"] for each in told["happenings"]] == [each.text for each in history.event_messages]
 
     visit(run_dir, look)
 
@@ -110,19 +110,19 @@ def test_a_part_of_the_run_can_be_had_alone(run_dir: Path) -> None:
     visit(run_dir, look)
 
 
-def test_who_was_told_the_news_knows_what_a_new_one_is_told(run_dir: Path) -> None:
+def test_the_changes_add_up_to_what_a_new_browser_gets(run_dir: Path) -> None:
     """Event by event, also where the log says later what an earlier time was spent on."""
     run_dir.mkdir()
     records = [("events.jsonl", each) for each in walkthrough.events()]
     records += [("metrics.jsonl", each) for each in walkthrough.metrics_records()]
-    board = PageState(run_dir, ManualClock(START))
+    page_state = PageState(run_dir, ManualClock(START))
     known: dict[str, Any] = {"happenings": [], "lanes": {}}
     for name, record in sorted(records, key=lambda each: each[1]["t"]):
         lines = LineFile(run_dir / name)
         lines.append(record)
         lines.close()
-        board.read()
-        news = json.loads(json.dumps(board.news()))
+        page_state.read()
+        news = json.loads(json.dumps(page_state.news()))
         known["happenings"] += news.pop("happenings", [])
         for slot, lane in news.pop("lanes").items():
             known["lanes"][slot] = extended(known["lanes"].get(slot, []), lane)
@@ -131,7 +131,7 @@ def test_who_was_told_the_news_knows_what_a_new_one_is_told(run_dir: Path) -> No
                 kept = [row for row in known.get(series, []) if row[0] < rows["since"]]
                 known[series] = kept + rows["rows"]
         known |= news
-    whole = json.loads(json.dumps(board.whole()))
+    whole = json.loads(json.dumps(page_state.whole()))
     whole["lanes"] = {slot: extended([], lane) for slot, lane in whole["lanes"].items()}
     whole |= {series: whole[series]["rows"] for series in ("loss", "tps", "syncs")}
     known |= {series: [padded(row, whole[series]) for row in known[series]] for series in ("loss", "tps", "syncs")}
@@ -181,7 +181,7 @@ def test_a_browser_gets_everything_and_then_the_news(run_dir: Path) -> None:
     visit(run_dir, look)
 
 
-def test_only_who_has_the_token_may_act(run_dir: Path) -> None:
+def test_control_requests_need_the_token(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     run = Run({"ok": True, "text": "it will"})
 
@@ -231,7 +231,7 @@ def test_a_request_that_the_run_does_not_take(run_dir: Path, reply: dict[str, An
     visit(run_dir, look, Run(reply))
 
 
-def test_a_name_that_points_here_by_somebody_elses_will_is_not_answered(run_dir: Path) -> None:
+def test_a_foreign_name_that_points_here_is_not_answered(run_dir: Path) -> None:
     walkthrough.write(run_dir)
 
     async def look(client: TestClient) -> None:
@@ -254,7 +254,7 @@ def test_other_names_are_not(host: str) -> None:
     assert not Access("", frozenset({"localhost", "node7"})).knows(host)
 
 
-def test_without_a_secret_nobody_may_act() -> None:
+def test_without_a_secret_no_client_may_act() -> None:
     assert not Access("", frozenset()).allows("Bearer ")
 
 
@@ -314,13 +314,13 @@ def test_prometheus_gets_the_same_figures(run_dir: Path) -> None:
 def test_what_began_with_the_last_event_shows(run_dir: Path) -> None:
     """All replicas may wait for long, and no event comes meanwhile."""
     walkthrough.write(run_dir, upto=12.95)
-    board = PageState(run_dir, ManualClock(START + 100.0))
-    board.read()
-    board.news()
+    page_state = PageState(run_dir, ManualClock(START + 100.0))
+    page_state.read()
+    page_state.news()
     waits = walkthrough.event(13.1, "wait_started", 1, 0, rank=0, what="the data hub")
     LineFile(run_dir / "events.jsonl").append(waits)
-    board.read()
-    pieces = board.news()["lanes"]["1"]["pieces"]
+    page_state.read()
+    pieces = page_state.news()["lanes"]["1"]["pieces"]
     assert BUCKETS[pieces[-1][0]] == "wait"
 
 
@@ -345,8 +345,8 @@ def test_grafanas_panels_and_the_docs_name_metrics_that_there_are(run_dir: Path)
 def test_a_folder_that_cannot_be_read_for_a_moment_is_read_on(
     run_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(audience, "_LOOK_S", 0)
-    board = PageState(walkthrough.write(run_dir), ManualClock(START))
+    monkeypatch.setattr(app_module, "_POLL_S", 0)
+    page_state = PageState(walkthrough.write(run_dir), ManualClock(START))
 
     async def looking() -> None:
         read_again = asyncio.Event()
@@ -357,8 +357,8 @@ def test_a_folder_that_cannot_be_read_for_a_moment_is_read_on(
                 raise error
             read_again.set()
 
-        monkeypatch.setattr(board, "read", read)
-        task = asyncio.ensure_future(audience.Subscribers(board).keep_informed())
+        monkeypatch.setattr(page_state, "read", read)
+        task = asyncio.ensure_future(app_module.Subscribers(page_state).poll_log())
         await asyncio.wait_for(read_again.wait(), 60)
         task.cancel()
 

@@ -1,4 +1,4 @@
-"""What is thinned out for the page keeps what matters: extremes, and who was away."""
+"""What is thinned out for the page keeps what matters: extremes, and downtime."""
 
 import math
 from itertools import pairwise
@@ -41,7 +41,7 @@ def test_two_values_of_one_cell_keep_their_order() -> None:
 
 
 def intervals(count: int, *, away: int) -> list[Stretch]:
-    """Ten seconds of training, a short sync, and so on; after one of them it was away for a moment."""
+    """Ten seconds of training, a short sync, and so on; after one of them it was down for a moment."""
     stretches: list[Stretch] = []
     for number in range(count):
         start = 10.0 * number

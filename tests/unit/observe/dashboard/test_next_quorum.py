@@ -37,7 +37,7 @@ def at(run_dir: Path, seconds: float, *, at_the_end: tuple[int, ...] = (), least
         (
             8.25,
             (1, 2),
-            "Not yet: replica 0 has failed, and may still be alive to the Lighthouse. Replicas 1 2 wait.",
+            "Not yet: replica 0 has failed, but its heartbeat may not have timed out. Replicas 1 2 wait.",
         ),
         (
             11.2,
@@ -58,7 +58,7 @@ def test_what_it_waits_for(run_dir: Path, seconds: float, at_the_end: tuple[int,
 
 def test_too_few(run_dir: Path) -> None:
     told = at(run_dir, 11.2, at_the_end=(1, 2), least=3)
-    assert told.text.startswith("Not ready: 2 replicas are there, and lighthouse.min_replicas asks for 3.")
+    assert told.text.startswith("Not ready: 2 replicas are there, and lighthouse.min_replicas requires 3.")
     assert not told.ready
 
 

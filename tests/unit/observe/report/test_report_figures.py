@@ -1,4 +1,4 @@
-"""The figures of a report equal those of the fold, and pictures get no more points than they can show."""
+"""The figures of a report equal those of the run state, and pictures get no more points than they can show."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def figures(history: RunHistory) -> Figures:
     return figures_of(history)
 
 
-def test_they_are_those_of_the_fold(history: RunHistory, figures: Figures) -> None:
+def test_they_are_those_of_the_run_state(history: RunHistory, figures: Figures) -> None:
     run_state = history.run_state
     assert (figures.wall_s, figures.efficiency, figures.tokens) == (
         14.0,
@@ -52,7 +52,7 @@ def test_rates_are_over_the_time_in_which_it_trained(history: RunHistory, figure
     assert figures.survivor_wait_s == 1.5
 
 
-def test_who_starts_a_moment_later_was_not_away() -> None:
+def test_a_replica_that_starts_a_moment_later_was_not_away() -> None:
     history = RunHistory()
     for record in walkthrough.events():
         late = record["event"] == "replica_state" and record["replica"] == 2 and record["to"] == "RUNNING"
@@ -60,7 +60,7 @@ def test_who_starts_a_moment_later_was_not_away() -> None:
     assert participation(history) == pytest.approx({2: 3.8 / 8.4, 3: 4.6 / 8.4})
 
 
-def test_a_failed_attempt_counts_once_whoever_tells_of_it(history: RunHistory) -> None:
+def test_a_failed_attempt_counts_once_however_many_replicas_log_it(history: RunHistory) -> None:
     for replica in (1, 2):
         history.apply(event(13.1, "sync_retried", replica, outer_step=3, attempt=1, cause="comm_error"))
     history.apply(event(13.2, "sync_retried", 2, outer_step=3, attempt=2, cause="comm_error"))
@@ -83,7 +83,7 @@ def test_shares_count_what_holds_within_the_span() -> None:
     assert shares_of_time([], Span(0.0, 0.0)) == {}
 
 
-def test_the_loss_of_a_step_is_the_mean_of_those_who_logged_it(history: RunHistory) -> None:
+def test_the_loss_of_a_step_is_the_mean_of_the_replicas_that_logged_it(history: RunHistory) -> None:
     assert [loss.step for loss in step_losses(history)] == [1, 20, 40, 60]
     assert [loss.t for loss in step_losses(history)] == [START + after for after in (5.2, 7.0, 10.0, 13.0)]
     assert [loss.loss for loss in step_losses(history)] == pytest.approx([8.1, 7.0, 6.0, 5.2])
