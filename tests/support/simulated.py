@@ -11,9 +11,10 @@ from elastic_train.config import (
     RecoveryConfig,
     RunConfig,
 )
-from elastic_train.tools.simulation.cluster import Cluster, Rhythm
+from elastic_train.tools.simulation.cluster import Cluster, SyncSchedule
 from elastic_train.tools.simulation.failure_rates import SimulatedFailure
-from elastic_train.tools.simulation.inputs import MEANING, Duration, Inputs
+from elastic_train.tools.simulation.flags import MEANING
+from elastic_train.tools.simulation.inputs import Duration, Inputs
 from elastic_train.tools.simulation.outcome import Outcome
 
 TIMES = {
@@ -29,8 +30,8 @@ TIMES = {
 }
 """What is not here takes no time."""
 
-DILOCO = Rhythm(steps=20)
-LOCKSTEP = Rhythm(steps=1, is_lockstep=True)
+DILOCO = SyncSchedule(steps=20)
+LOCKSTEP = SyncSchedule(steps=1, is_lockstep=True)
 
 
 def config(*, replicas: int = 4, **sections: Any) -> RunConfig:
@@ -53,7 +54,7 @@ def simulated(
     strikes: Iterable[SimulatedFailure] = (),
     *,
     of: RunConfig | None = None,
-    rhythm: Rhythm = DILOCO,
+    schedule: SyncSchedule = DILOCO,
     hours: float | None = None,
     steps: int = 200,
     seed: int = 0,
@@ -64,7 +65,7 @@ def simulated(
         of or config(),
         inputs(**seconds),
         iter(strikes),
-        rhythm=rhythm,
+        schedule=schedule,
         seed=seed,
         steps=steps if hours is None else None,
     )

@@ -1,1 +1,11 @@
-"""What this machine has, against what a run needs: found out before a run fails over it."""
+"""``elastic-train doctor``: check that this machine can run a config.
+
+- ``diagnosis``: lists and runs the checks, and formats their findings
+- ``finding``: a check's result and its severity
+- ``probe``: imports the libraries in a subprocess
+- ``versions``: Python and library versions
+- ``hardware``: accelerators, RDMA and memory
+- ``machine``: resource limits, /dev/shm, clock, addresses and ports
+- ``batch_system``: the scheduler and its hosts
+- ``paths``: data, tokenizer, weights, certificates and the run folder
+"""

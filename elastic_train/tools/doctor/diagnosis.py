@@ -1,6 +1,6 @@
-"""All checks, each by itself: one that fails or does not end is a line of the result, and stops no other.
+"""Run the checks and format their findings as text or JSON.
 
-Findings for people, and for programs.
+A check that fails or hangs becomes a finding and stops no other check.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from elastic_train.config import RunConfig
 from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.doctor import batch_system, hardware, machine, paths, versions
 from elastic_train.tools.doctor.finding import Finding, Level, error
-from elastic_train.tools.doctor.probe import Probe, ProbeFailed, look
+from elastic_train.tools.doctor.probe import Probe, ProbeFailed, run_probe
 
-BOUND_S = 150.0
-"""On all checks together."""
+TIMEOUT_S = 150.0
+"""Timeout for all checks together."""
 PROBE_S = 120.0
-"""On importing the libraries: on a cold file system that takes a minute."""
+"""Timeout for importing the libraries, which takes a minute on a cold file system."""
 
 _LEVEL_WIDTH = max(len(level) for level in Level)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Check:
-    """One thing that is looked at."""
+    """A named check."""
 
     name: str
     examine: Callable[[], Iterable[Finding]]
@@ -37,58 +37,55 @@ class Check:
 
 @dataclass(frozen=True, kw_only=True)
 class Checked:
-    """A finding, and whose it is."""
+    """A finding with the name of its check."""
 
     check: str
     finding: Finding
 
 
 class _Probing:
-    """What the libraries say, which several checks ask for and is asked of them once."""
+    """Runs the library probe once and shares the result among the checks."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._found: Probe | ProbeFailed | None = None
 
-    def told(self) -> Probe:
-        """
-        Raises:
-            ProbeFailed: they say nothing.
-        """
+    def result(self) -> Probe:
+        """Return the probe's result, or raise ``ProbeFailed``."""
         with self._lock:
             if self._found is None:
                 try:
-                    self._found = look(PROBE_S)
+                    self._found = run_probe(PROBE_S)
                 except ProbeFailed as failure:
                     self._found = failure
         if isinstance(self._found, ProbeFailed):
             raise self._found
         return self._found
 
-    def known(self) -> Probe:
-        """The same; nothing is known if they say nothing, for that is told by the check of the libraries."""
+    def result_or_empty(self) -> Probe:
+        """Return an empty result if the probe failed. The library check reports that failure."""
         try:
-            return self.told()
+            return self.result()
         except ProbeFailed:
             return Probe(failures={})
 
 
 def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Check]:
-    """What is looked at for a config, or for whatever may be run here."""
+    """Return the checks for a config, or general ones without a config."""
     probing = _Probing()
     found = [
         ("versions", lambda: versions.judge_installation(versions.wanted())),
-        ("libraries", lambda: versions.judge_imports(probing.told())),
+        ("libraries", lambda: versions.judge_imports(probing.result())),
         (
             "accelerators",
-            lambda: hardware.judge_accelerators(visible_devices.find(os.environ), probing.known(), config),
+            lambda: hardware.judge_accelerators(visible_devices.find(os.environ), probing.result_or_empty(), config),
         ),
-        ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), probing.known(), config)),
-        ("device memory", lambda: hardware.judge_device(config, probing.known())),
-        ("host memory", lambda: hardware.judge_host(config, probing.known(), hardware.host_memory())),
+        ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), probing.result_or_empty(), config)),
+        ("device memory", lambda: hardware.judge_device(config, probing.result_or_empty())),
+        ("host memory", lambda: hardware.judge_host(config, probing.result_or_empty(), hardware.host_memory())),
         ("shared memory", lambda: machine.judge_shared_memory(machine.shared_memory_bytes(), config)),
         ("limits", lambda: machine.judge_limits(machine.limits(), has_rdma=bool(hardware.rdma_ports()))),
-        ("clock", lambda: machine.judge_clock(machine.is_clock_kept(), config)),
+        ("clock", lambda: machine.judge_clock(machine.is_clock_synced(), config)),
         ("addresses", lambda: machine.judge_addresses(config)),
         ("ports", lambda: machine.judge_ports(config)),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),
@@ -96,24 +93,24 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Chec
         ("hosts", lambda: _hosts(config, clock or SystemClock())),
         ("data", lambda: paths.judge_data(config)),
         ("tokenizer", lambda: paths.judge_tokenizer(config)),
-        ("weights", lambda: paths.judge_beginning(config)),
+        ("weights", lambda: paths.judge_initial_weights(config)),
         ("tls", lambda: paths.judge_tls(config)),
         ("run folder", lambda: _folder(config)),
     ]
     return [Check(name=name, examine=examine) for name, examine in found]
 
 
-def run_checks(checks: Sequence[Check], *, bound_s: float = BOUND_S, clock: Clock | None = None) -> list[Checked]:
-    """Make all of them at once; what they have found, in their order."""
+def run_checks(checks: Sequence[Check], *, timeout_s: float = TIMEOUT_S, clock: Clock | None = None) -> list[Checked]:
+    """Run the checks in parallel and return their findings in order."""
     clock = clock or SystemClock()
-    ends_at = clock.monotonic() + bound_s
+    ends_at = clock.monotonic() + timeout_s
     results: dict[str, list[Finding]] = {}
 
     def make(check: Check) -> None:
         try:
             results[check.name] = list(check.examine())
         except Exception as failure:
-            results[check.name] = [error(_said(failure))]
+            results[check.name] = [error(_failure_text(failure))]
 
     threads = [threading.Thread(target=make, args=(check,), name=check.name, daemon=True) for check in checks]
     for thread in threads:
@@ -121,13 +118,13 @@ def run_checks(checks: Sequence[Check], *, bound_s: float = BOUND_S, clock: Cloc
     found = []
     for check, thread in zip(checks, threads, strict=True):
         thread.join(max(ends_at - clock.monotonic(), 0.0))
-        late = [error(f"did not end within {bound_s:g} s", "what it looks at hangs: a file system, a driver, a name")]
+        late = [error(f"did not end within {timeout_s:g} s", "look for a hanging file system, driver or DNS lookup")]
         found += [Checked(check=check.name, finding=finding) for finding in results.get(check.name, late)]
     return found
 
 
 def without_config(found: Iterable[Checked]) -> list[Checked]:
-    """Nothing is an error where nobody has said what is to run."""
+    """Turn errors into warnings. Without a config, the requirements are unknown."""
     return [
         replace(each, finding=replace(each.finding, level=Level.WARNING)) if each.finding.level is Level.ERROR else each
         for each in found
@@ -141,17 +138,17 @@ def _hosts(config: RunConfig | None, clock: Clock) -> Iterator[Finding]:
 
 def _folder(config: RunConfig | None) -> Iterator[Finding]:
     if config is not None:
-        yield from paths.judge_folder(paths.look_at(Path(config.job.dump_folder)), config)
+        yield from paths.judge_folder(paths.folder_facts(Path(config.job.dump_folder)), config)
 
 
-def _said(failure: Exception) -> str:
+def _failure_text(failure: Exception) -> str:
     if isinstance(failure, ProbeFailed):
         return str(failure)
     return f"the check itself failed: {type(failure).__name__}: {failure}"
 
 
 def lines(found: Sequence[Checked]) -> Iterator[str]:
-    """One for each finding, one more for what to do about it, and the sum."""
+    """Yield a line for each finding and remedy, then the totals."""
     width = max((len(each.check) for each in found), default=0)
     for each in found:
         finding = each.finding
@@ -162,7 +159,7 @@ def lines(found: Sequence[Checked]) -> Iterator[str]:
 
 
 def as_dict(found: Sequence[Checked], config: Path | None) -> dict[str, Any]:
-    """One object of what JSON knows."""
+    """Return the findings as a JSON object."""
     return {
         "config": None if config is None else str(config),
         "errors": count(found, Level.ERROR),

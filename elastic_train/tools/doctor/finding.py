@@ -1,4 +1,4 @@
-"""What a check has found, and how bad that is."""
+"""A check's result and its severity."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class Level(StrEnum):
-    """How bad it is."""
+    """Severity of a finding."""
 
     OK = "ok"
     WARNING = "warning"
@@ -39,5 +39,5 @@ def error(text: str, remedy: str = "") -> Finding:
 
 
 def problem(refusal: Exception) -> Finding:
-    """What a run would refuse to start with: its one line says what to do."""
+    """Turn a run's startup error into a finding. Its message includes the remedy."""
     return Finding(level=Level.ERROR, text=str(refusal))

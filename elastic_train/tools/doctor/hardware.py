@@ -1,7 +1,4 @@
-"""Accelerators, and the cards that carry their traffic to other hosts.
-
-Whether the model fits: the plan's estimate of memory against what there is here.
-"""
+"""Check accelerators and RDMA cards, and that the estimated memory fits this machine."""
 
 from __future__ import annotations
 
@@ -24,30 +21,30 @@ ON_THIS_MACHINE = ("local", "process")
 """Kinds of schedulers whose replicas run here."""
 
 _TIGHT = 0.9
-"""Part of the memory beyond which an estimate does not promise that it fits."""
+"""Above this fraction of the memory, the estimate is too rough to promise a fit."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RdmaPort:
-    """A port of a card that reads and writes the memory of other hosts."""
+    """A port of an RDMA card."""
 
     name: str
     state: str
-    """As the kernel says it: ACTIVE, DOWN, ..."""
+    """As the kernel reports it: ACTIVE, DOWN, ..."""
     link: str
     """InfiniBand or Ethernet."""
     rate: str
 
 
 def rdma_ports(cards: Path = _CARDS) -> tuple[RdmaPort, ...]:
-    """What the kernel knows of them."""
+    """Read the RDMA ports from sysfs."""
     return tuple(
         RdmaPort(
             name=f"{port.parents[1].name}:{port.name}",
             # The kernel writes a number before the word.
-            state=_said(port / "state").rpartition(" ")[2],
-            link=_said(port / "link_layer"),
-            rate=_said(port / "rate"),
+            state=_read(port / "state").rpartition(" ")[2],
+            link=_read(port / "link_layer"),
+            rate=_read(port / "rate"),
         )
         for port in sorted(cards.glob("*/ports/*"))
     )
@@ -64,7 +61,7 @@ def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | No
     if len(seen) < len(found.ids):
         yield error(
             f"torch sees {len(seen)} of {len(found.ids)} accelerators ({found.variable}, or the kernel's devices)",
-            f"this torch is built for {probe.build}: install the build that fits the driver, and look whether other "
+            f"this torch is built for {probe.build}: install the build that fits the driver, and check whether other "
             "tools (nvidia-smi, rocm-smi) see them",
         )
     if not seen:
@@ -75,7 +72,7 @@ def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | No
         elif config is None or here:
             yield ok("none: a run on this machine trains on its CPU")
         else:
-            yield ok("none here; each host of the run sees to its own")
+            yield ok("none here; each host of the run checks its own")
         return
     yield ok(", ".join(_counted(seen)))
     if config is None:
@@ -100,7 +97,7 @@ def judge_accelerators(found: Accelerators, probe: Probe, config: RunConfig | No
 
 
 def judge_rdma(ports: Sequence[RdmaPort], probe: Probe, config: RunConfig | None) -> Iterator[Finding]:
-    """Whether collectives between hosts have a fast way."""
+    """Check that collectives between hosts can use RDMA."""
     if not ports:
         several = config is not None and config.scheduler.kind not in ON_THIS_MACHINE
         if several and probe.accelerators:
@@ -115,7 +112,7 @@ def judge_rdma(ports: Sequence[RdmaPort], probe: Probe, config: RunConfig | None
     if active:
         yield ok(", ".join(f"{port.name} {port.link} {port.rate}" for port in active))
     if down := [f"{port.name} is {port.state}" for port in ports if port not in active]:
-        yield warning(", ".join(down), "look at cable and switch, or leave it out with NCCL_IB_HCA")
+        yield warning(", ".join(down), "check cable and switch, or exclude the port with NCCL_IB_HCA")
 
 
 def _counted(accelerators: Sequence[Accelerator]) -> Iterator[str]:
@@ -123,7 +120,7 @@ def _counted(accelerators: Sequence[Accelerator]) -> Iterator[str]:
         yield f"{len(list(same))} x {each.name} with {messages.size(each.memory)}"
 
 
-def _said(file: Path) -> str:
+def _read(file: Path) -> str:
     try:
         return file.read_text().strip()
     except OSError:
@@ -144,14 +141,14 @@ def host_memory() -> HostMemory:
 
 
 def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
-    """An accelerator's memory."""
+    """Check that a rank fits into an accelerator's memory."""
     if config is None:
         return
     needed = memory_of(config).on_device
-    told = f"a rank needs about {messages.size(needed)}"
+    text = f"a rank needs about {messages.size(needed)}"
     if not probe.accelerators:
         if config.scheduler.kind not in ON_THIS_MACHINE:
-            yield ok(f"{told} on its accelerator")
+            yield ok(f"{text} on its accelerator")
         return
     has = min(each.memory for each in probe.accelerators)
     remedy = (
@@ -159,16 +156,16 @@ def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
         '"full"), or lower training.local_batch_size or training.seq_len'
     )
     if needed > has:
-        told = f"{told}, and an accelerator here has {messages.size(has)}"
-        yield error(told, remedy) if config.scheduler.kind in ON_THIS_MACHINE else warning(told, remedy)
+        text = f"{text}, and an accelerator here has {messages.size(has)}"
+        yield error(text, remedy) if config.scheduler.kind in ON_THIS_MACHINE else warning(text, remedy)
     elif needed > _TIGHT * has:
-        yield warning(f"{told} of {messages.size(has)}, which is tight for an estimate", remedy)
+        yield warning(f"{text} of {messages.size(has)}, which is tight for an estimate", remedy)
     else:
-        yield ok(f"{told} of {messages.size(has)}")
+        yield ok(f"{text} of {messages.size(has)}")
 
 
 def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Iterator[Finding]:
-    """The host's memory, for all ranks that share it and one replica that serves a slow peer."""
+    """Check host memory for all ranks on the host, with one replica serving a slow peer."""
     if config is None:
         return
     here = config.scheduler.kind in ON_THIS_MACHINE
@@ -187,7 +184,8 @@ def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Itera
         yield error(f"{messages.size(needed)} are needed, and this machine has {messages.size(has.total)}", remedy)
     elif needed > has.available:
         yield warning(
-            f"{messages.size(needed)} are needed, and {messages.size(has.available)} of {messages.size(has.total)} are free",
+            f"{messages.size(needed)} are needed, and {messages.size(has.available)} of "
+            f"{messages.size(has.total)} are free",
             remedy,
         )
     else:

@@ -1,7 +1,4 @@
-"""Limits of the machine that a run meets late: descriptors, locked memory, /dev/shm, a clock that runs away.
-
-Addresses at which other hosts reach this machine, and ports.
-"""
+"""Check resource limits, /dev/shm, clock synchronization, and this machine's addresses and ports."""
 
 from __future__ import annotations
 
@@ -26,9 +23,9 @@ UNLIMITED = resource.RLIM_INFINITY
 _OPEN_FILES = 4096
 """A rank has some hundred descriptors: connections to peers, of collectives, of Monarch."""
 _THREADS = 4096
-"""Of all processes of the user; a rank has some hundred."""
+"""Counted over all the user's processes. A rank has a few hundred threads."""
 _SHARED_BYTES = 1_000_000_000
-"""What a collective library puts there for the ranks of a host, generously; containers have 64 MB by default."""
+"""Generous estimate of a collective library's use of /dev/shm per host. Containers have 64 MB by default."""
 
 _TIME_ERROR = 5
 _STA_UNSYNC = 0x40
@@ -58,7 +55,7 @@ def limits() -> Limits:
 
 
 def shared_memory_bytes(place: Path = Path("/dev/shm")) -> int | None:
-    """Size of the file system for shared memory; None: there is none."""
+    """Return the size of the shared memory file system, or None if it is missing."""
     try:
         found = os.statvfs(place)
     except OSError:
@@ -66,8 +63,8 @@ def shared_memory_bytes(place: Path = Path("/dev/shm")) -> int | None:
     return found.f_blocks * found.f_frsize
 
 
-def is_clock_kept() -> bool | None:
-    """Whether something keeps the clock right, as the kernel was told; None: it does not say."""
+def is_clock_synced() -> bool | None:
+    """Return whether the kernel reports a synchronized clock, or None if unknown."""
     state = (ctypes.c_char * _TIMEX_BYTES)()
     code = ctypes.CDLL(None, use_errno=True).adjtimex(state)
     if code < 0:
@@ -81,25 +78,25 @@ def judge_limits(has: Limits, *, has_rdma: bool) -> Iterator[Finding]:
     if _less(has.open_files, _OPEN_FILES):
         fine = False
         yield warning(
-            f"{has.open_files} open files for a process are few for many peers",
+            f"{has.open_files} open files for a process are too few for many peers",
             "ulimit -n 65536 before the run, and LimitNOFILE where a service starts it",
         )
     if _less(has.threads, _THREADS):
         fine = False
-        yield warning(f"{has.threads} threads for all processes of a user are few", "ulimit -u 65536")
+        yield warning(f"{has.threads} threads for all processes of a user may be too few", "ulimit -u 65536")
     if has_rdma and has.locked_bytes != UNLIMITED:
         fine = False
         yield warning(
-            f"locked memory is limited to {messages.size(has.locked_bytes)}, and RDMA locks what it sends from",
+            f"locked memory is limited to {messages.size(has.locked_bytes)}, and RDMA locks its send buffers",
             "ulimit -l unlimited; in a container also CAP_IPC_LOCK",
         )
     if fine:
         files = "any number of" if has.open_files == UNLIMITED else has.open_files
-        yield ok(f"{files} open files; locked memory {_told(has.locked_bytes)}")
+        yield ok(f"{files} open files; locked memory {_limit_text(has.locked_bytes)}")
 
 
 def judge_shared_memory(size: int | None, config: RunConfig | None) -> Iterator[Finding]:
-    """What ranks on one host, with accelerators, exchange in /dev/shm. States that outlive a process are not there."""
+    """Check /dev/shm for collectives within a host. States that outlive a process are stored elsewhere."""
     if size is None:
         yield warning("there is no /dev/shm", "mount a tmpfs there: collective libraries need it")
         return
@@ -110,8 +107,8 @@ def judge_shared_memory(size: int | None, config: RunConfig | None) -> Iterator[
             yield ok(f"pods have {asked}")
         else:
             yield warning(
-                "pods have what the container runtime gives, often 64 MiB, and NCCL or RCCL may need more",
-                'set scheduler.kubernetes.shared_memory, as to "64Gi"',
+                "pods have the container runtime's default, often 64 MiB, and NCCL or RCCL may need more",
+                'set scheduler.kubernetes.shared_memory, for example to "64Gi"',
             )
     elif size < _SHARED_BYTES and not alone:
         yield warning(
@@ -122,28 +119,28 @@ def judge_shared_memory(size: int | None, config: RunConfig | None) -> Iterator[
         yield ok(f"/dev/shm has {messages.size(size)}")
 
 
-def judge_clock(is_kept: bool | None, config: RunConfig | None) -> Iterator[Finding]:
-    """The log of a run has times of several hosts."""
-    if is_kept:
-        yield ok("kept right, the kernel says")
+def judge_clock(is_synced: bool | None, config: RunConfig | None) -> Iterator[Finding]:
+    """Check clock synchronization. A run's log mixes timestamps of several hosts."""
+    if is_synced:
+        yield ok("synchronized")
         return
-    text = "nothing keeps it right (NTP)" if is_kept is False else "the kernel does not say whether it is kept right"
+    text = "not synchronized (NTP)" if is_synced is False else "synchronization status unknown"
     if config is not None and config.scheduler.kind in ON_THIS_MACHINE:
-        yield ok(f"{text}, and one machine needs nothing of that")
+        yield ok(f"{text}, which does not matter on one machine")
     else:
-        yield warning(text, "run chrony or systemd-timesyncd on all hosts: the log's times are those of who wrote it")
+        yield warning(text, "run chrony or systemd-timesyncd on all hosts: each host logs with its own clock")
 
 
 def _less(has: int, needs: int) -> bool:
     return has != UNLIMITED and has < needs
 
 
-def _told(size: int) -> str:
+def _limit_text(size: int) -> str:
     return "unlimited" if size == UNLIMITED else messages.size(size)
 
 
 def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
-    """How this machine's name resolves, and at which address hosts of this config reach it."""
+    """Check this machine's host name, and the address at which other hosts reach it."""
     name = socket.gethostname()
     try:
         named = address_of(name)
@@ -166,7 +163,7 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
     except OSError as failure:
         yield error(
             f"orchestrator.advertise_host = {host} has no address here ({failure.strerror})",
-            "give this machine's address, or a name that it has everywhere",
+            "give this machine's address, or a name that resolves on all hosts",
         )
         return
     interface = interface_of(address)
@@ -175,14 +172,14 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
     else:
         yield warning(
             f"hosts are to reach this machine at {address}, which no interface here has",
-            "set orchestrator.advertise_host to an address of this machine, or see that the other one leads here",
+            "set orchestrator.advertise_host to an address of this machine, or route that address here",
         )
 
 
 def judge_ports(
     config: RunConfig | None, *, is_free: Callable[[str, int], str] | None = None, ports: Path = _RANGE
 ) -> Iterator[Finding]:
-    """Whether the ports that the config names can be used, and whether there are enough of the others.
+    """Check that the configured ports are free, and that there are enough ephemeral ports.
 
     Args:
         is_free: why a port cannot be used at an address; "" if it can.
@@ -203,7 +200,7 @@ def judge_ports(
 
 
 def why_taken(host: str, port: int) -> str:
-    """Why nothing can listen there; "" if it can."""
+    """Return why the port cannot be bound, or "" if it can."""
     try:
         ReservedPort(host, port).close()
     except OSError as failure:
@@ -212,13 +209,13 @@ def why_taken(host: str, port: int) -> str:
 
 
 def _fixed(config: RunConfig | None) -> Iterator[tuple[str, str, int]]:
-    """Ports that listen on the controller's machine by the config's word: key, address, port."""
+    """Yield key, address and port of each configured listener on the controller's machine."""
     if config is None:
         return
     try:
         addressed = with_addresses(config)
     except EnvironmentProblem:
-        # It is told where addresses are.
+        # The address check reports this.
         return
     if not addressed.lighthouse.address:
         yield "lighthouse.port", addressed.lighthouse.host, addressed.lighthouse.port

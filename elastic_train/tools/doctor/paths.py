@@ -1,4 +1,4 @@
-"""What a run reads and writes: data, tokenizer, certificates, the folder for runs."""
+"""Check a run's files: data, tokenizer, weights, certificates and the run folder."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from elastic_train.tools.planning.memory import share_of
 
 _MOUNTS = Path("/proc/self/mountinfo")
 _SHARED = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "fuse", "9p", "cifs", "smb", "afs", "weka", "wekafs", "panfs")
-"""How the types of file systems begin that several hosts may see."""
-_SNAPSHOT_BYTES = 20
-"""Of one parameter: itself, both moments, anchor and outer momentum."""
+"""Type prefixes of shared file systems."""
+_CHECKPOINT_BYTES = 20
+"""Per parameter: its value, both moments, anchor and outer momentum."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class FolderFacts:
-    """A folder that is there, or the nearest one above it that is."""
+    """Properties of a folder, or of its nearest existing ancestor."""
 
     wanted: Path
     there: Path
@@ -36,8 +36,8 @@ class FolderFacts:
     """Its type."""
 
 
-def look_at(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
-    """The folder as it is."""
+def folder_facts(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
+    """Read the folder's permissions, free space and file system."""
     absolute = wanted.expanduser().absolute()
     there = next(folder for folder in (absolute, *absolute.parents) if folder.exists())
     room = os.statvfs(there)
@@ -51,7 +51,7 @@ def look_at(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
 
 
 def filesystem_of(path: Path, mounts: Path = _MOUNTS) -> str:
-    """Type of the file system that a path is on; "" if nobody says."""
+    """Return the type of the path's file system, or "" if unknown."""
     best, kind = Path(), ""
     for line in mounts.read_text().splitlines():
         before, _, after = line.partition(" - ")
@@ -63,7 +63,7 @@ def filesystem_of(path: Path, mounts: Path = _MOUNTS) -> str:
 
 
 def judge_data(config: RunConfig | None) -> Iterator[Finding]:
-    """Whether the data sets are there. What is on a hub is not asked for."""
+    """Check that the data sets exist, without contacting a hub."""
     if config is None:
         return
     sections = [("training", config.training.dataset, config.training.dataset_path)]
@@ -73,19 +73,21 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
         try:
             check_dataset(dataset, path)
         except EnvironmentProblem as refusal:
-            # The keys to blame have the same names in their own section.
+            # Both sections use the same key names.
             yield problem(EnvironmentProblem(str(refusal).replace("training.dataset", f"{section}.dataset")))
             continue
         source = find_source(dataset, path)
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
-            yield ok(f"{section}: {dataset} is on a hub, which was not asked; hosts must reach it, or have it cached")
+            yield ok(
+                f"{section}: {dataset} is on a hub, which was not contacted; hosts must reach it, or have it cached"
+            )
         else:
             read = f" ({extent(source)})" if source.is_local else ""
             yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
 
 
 def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
-    """Whether the tokenizer's files are there."""
+    """Check that the tokenizer's files exist."""
     if config is None:
         return
     try:
@@ -97,8 +99,8 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
     yield ok(f"{place}{_everywhere(config)}" if place else "the embedded one")
 
 
-def judge_beginning(config: RunConfig | None) -> Iterator[Finding]:
-    """Whether the weights that the run is to begin from are those of its model."""
+def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:
+    """Check that the initial weights match the model."""
     if config is None:
         return
     try:
@@ -110,12 +112,12 @@ def judge_beginning(config: RunConfig | None) -> Iterator[Finding]:
 
 
 def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
-    """Whether the files for TLS between peers fit each other."""
+    """Check that the peers' TLS files match each other."""
     if config is None:
         return
     tls = tls_of(config.peer_ckpt)
     if tls is None:
-        yield ok("not used: what peers send each other is not encrypted")
+        yield ok("not used: traffic between peers is not encrypted")
         return
     try:
         tls.check()
@@ -126,7 +128,7 @@ def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
 
 
 def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
-    """Whether runs can be written there, and read back by all who must."""
+    """Check that the run folder is writable, large enough, and visible to all hosts."""
     if not folder.is_writable:
         yield error(
             f"{folder.wanted} cannot be written: {folder.there} is not writable",
@@ -139,14 +141,14 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
     if elsewhere and not folder.filesystem.startswith(_SHARED):
         yield warning(
             f"{folder.wanted} is on {folder.filesystem or 'a file system'}, which other hosts do not see",
-            "put job.dump_folder on a shared file system: durable snapshots are written by a replica, and read by all "
+            "put job.dump_folder on a shared file system: checkpoints are written by a replica, and read by all "
             "(docs/hosts.md)",
         )
     kept = 1 + (checkpoint.keep_latest_k if checkpoint.enable else 0)
-    needed = _SNAPSHOT_BYTES * share_of(config).numel * config.orchestrator.procs_per_replica * kept
+    needed = _CHECKPOINT_BYTES * share_of(config).numel * config.orchestrator.procs_per_replica * kept
     if folder.free_bytes < needed:
         yield warning(
-            f"{'a snapshot takes' if kept == 1 else f'{kept} snapshots take'} up to {messages.size(needed)}, and "
+            f"{'a checkpoint takes' if kept == 1 else f'{kept} checkpoints take'} up to {messages.size(needed)}, and "
             f"{messages.size(folder.free_bytes)} are free",
             "make room, or lower checkpoint.keep_latest_k",
         )

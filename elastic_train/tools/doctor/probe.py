@@ -1,9 +1,7 @@
-"""What can only be learned by importing the libraries: run in a process of its own, which may hang or crash.
+"""Import the libraries in a subprocess, which prints their properties as one JSON object.
 
-A driver that does not answer, or a library that does not fit, ends this program and not who asked. It prints one JSON
-object.
-
-Programs that are asked something and may not answer: they and all they have started end in time.
+A hanging driver or an incompatible library then cannot take the caller down. ``run_program`` enforces the timeout on
+the subprocess and its children.
 """
 
 from __future__ import annotations
@@ -20,34 +18,34 @@ from dataclasses import dataclass
 from typing import Any
 
 _REST_S = 1.0
-"""How long the rest of what an ended program has said may take to come."""
+"""Timeout for reading the remaining output of a killed program."""
 
 
 _LIBRARIES = ("torch", "torchft", "monarch.actor")
 
 
 class NoAnswer(Exception):
-    """The program did not end in time, or cannot be started; the text says which."""
+    """The program timed out or could not start."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Said:
-    """How a program has ended."""
+class ProgramResult:
+    """A program's exit code and output."""
 
     code: int
     """Negative: the signal that ended it."""
     output: str
     complaint: str
-    """The last line of what it wrote to stderr, if any."""
+    """Last line of stderr, if any."""
 
     @property
     def end(self) -> str:
-        """For people."""
+        """The exit status as readable text."""
         how = f"signal {-self.code}" if self.code < 0 else f"code {self.code}"
-        return f"{how}: {self.complaint or 'it said nothing'}"
+        return f"{how}: {self.complaint or 'no error output'}"
 
 
-def ask(words: Sequence[str], within_s: float) -> Said:
+def run_program(words: Sequence[str], within_s: float) -> ProgramResult:
     """Run a program to its end.
 
     Raises:
@@ -74,16 +72,16 @@ def ask(words: Sequence[str], within_s: float) -> Said:
             process.communicate(timeout=_REST_S)
         raise NoAnswer(f"no answer within {within_s:g} s") from late
     lines = complaints.strip().splitlines()
-    return Said(code=process.returncode, output=output, complaint=lines[-1] if lines else "")
+    return ProgramResult(code=process.returncode, output=output, complaint=lines[-1] if lines else "")
 
 
 class ProbeFailed(Exception):
-    """The libraries could not be looked at; the text says why."""
+    """The probe timed out or crashed."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Accelerator:
-    """One that torch sees."""
+    """An accelerator visible to torch."""
 
     name: str
     memory: int
@@ -92,7 +90,7 @@ class Accelerator:
 
 @dataclass(frozen=True, kw_only=True)
 class Probe:
-    """What the libraries say of themselves."""
+    """Versions and capabilities of the libraries."""
 
     failures: Mapping[str, str]
     """Libraries that cannot be imported, and why."""
@@ -109,32 +107,32 @@ class Probe:
 
     @property
     def build(self) -> str:
-        """What torch is built for."""
+        """The platform that torch is built for."""
         if self.rocm:
             return f"ROCm {self.rocm}"
         return f"CUDA {self.cuda}" if self.cuda else "CPU"
 
 
-def look(within_s: float) -> Probe:
-    """Ask the libraries, in another process.
+def run_probe(within_s: float) -> Probe:
+    """Run the probe in a subprocess.
 
     Raises:
-        ProbeFailed: they do not answer in time, or end the process.
+        ProbeFailed: it timed out or crashed.
     """
     try:
-        said = ask([sys.executable, "-P", "-m", "elastic_train.tools.doctor.probe"], within_s)
-    except NoAnswer as silence:
-        raise ProbeFailed(f"a process that imports the libraries and asks for accelerators: {silence}") from silence
-    if said.code:
-        raise ProbeFailed(f"a process that imports the libraries ended with {said.end}")
-    return parsed(said.output)
+        reply = run_program([sys.executable, "-P", "-m", "elastic_train.tools.doctor.probe"], within_s)
+    except NoAnswer as no_answer:
+        raise ProbeFailed(f"a process that imports the libraries and lists accelerators: {no_answer}") from no_answer
+    if reply.code:
+        raise ProbeFailed(f"a process that imports the libraries ended with {reply.end}")
+    return parsed(reply.output)
 
 
 def parsed(text: str) -> Probe:
-    """What the program has printed. Libraries may have printed before it."""
-    said = json.loads(text.strip().splitlines()[-1])
-    accelerators = tuple(Accelerator(**each) for each in said.pop("accelerators"))
-    return Probe(**said, accelerators=accelerators)
+    """Parse the probe's last output line. Libraries may have printed earlier ones."""
+    reply = json.loads(text.strip().splitlines()[-1])
+    accelerators = tuple(Accelerator(**each) for each in reply.pop("accelerators"))
+    return Probe(**reply, accelerators=accelerators)
 
 
 def _main() -> None:
@@ -144,10 +142,10 @@ def _main() -> None:
             importlib.import_module(library)
         except Exception as error:
             failures[library] = f"{type(error).__name__}: {error}"
-    said: dict[str, Any] = {"failures": failures, "accelerators": []}
+    reply: dict[str, Any] = {"failures": failures, "accelerators": []}
     if "torch" not in failures:
-        said |= _torch()
-    sys.stdout.write(json.dumps(said) + "\n")
+        reply |= _torch()
+    sys.stdout.write(json.dumps(reply) + "\n")
 
 
 def _torch() -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Python and the libraries, against the versions that the package asks for."""
+"""Check the versions of Python and the libraries against the package's requirements."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from elastic_train.tools.doctor.probe import Probe
 
 PACKAGE = "elastic_train"
 
-_TOLD = ("torch", "torchft", "torchtitan", "torchmonarch")
-"""Whose versions are told even if nothing is wrong."""
+_SHOWN = ("torch", "torchft", "torchtitan", "torchmonarch")
+"""Libraries whose versions are always shown."""
 
 
 def installed(names: Sequence[str]) -> dict[str, str | None]:
-    """Versions by name; None: it is not there."""
+    """Return versions by name, with None for a missing package."""
     found: dict[str, str | None] = {}
     for name in names:
         try:
@@ -30,7 +30,7 @@ def installed(names: Sequence[str]) -> dict[str, str | None]:
 
 
 def wanted() -> tuple[str, list[Requirement]] | None:
-    """What the package says of the Python and the libraries it needs; None: it is not installed as a package."""
+    """Return the required Python and libraries, or None if the package is not installed."""
     try:
         python = metadata(PACKAGE)["Requires-Python"]
         found = [Requirement(text) for text in requires(PACKAGE) or []]
@@ -63,11 +63,11 @@ def judge_libraries(needs: Sequence[Requirement], has: Mapping[str, str | None])
                 f"pip install '{each.name}{each.specifier}'",
             )
     if not wrong:
-        yield ok(", ".join(f"{name} {has[name]}" for name in _TOLD if has.get(name)))
+        yield ok(", ".join(f"{name} {has[name]}" for name in _SHOWN if has.get(name)))
 
 
 def judge_imports(probe: Probe) -> Iterator[Finding]:
-    """Whether what is installed can be loaded, and what torch is built for."""
+    """Report import failures and the platform of the torch build."""
     for name, why in probe.failures.items():
         yield error(f"{name} cannot be imported: {why}", "install a build of it for this machine and this torch")
     if probe.torch:
@@ -79,7 +79,7 @@ def judge_imports(probe: Probe) -> Iterator[Finding]:
 
 
 def judge_installation(needs: tuple[str, list[Requirement]] | None) -> Iterator[Finding]:
-    """All of the above that needs no import."""
+    """Check the versions without importing the libraries."""
     if needs is None:
         yield warning(
             f"{PACKAGE} is not installed as a package, so the versions of its libraries cannot be checked",

@@ -1,1 +1,7 @@
-"""What a config comes to, worked out before anything is started: hosts, ranks, memory, traffic."""
+"""The dry run: compute a config's hosts, ranks, memory and traffic without starting anything.
+
+- ``plan``: builds and formats the plan
+- ``memory``: parameter counts and memory of a rank
+- ``traffic``: bytes and duration of syncs and state transfers
+- ``job_requests``: the commands or job scripts for the scheduler
+"""

@@ -1,10 +1,9 @@
-"""What a scheduler would be asked for a config, word by word, without asking it."""
+"""Build a config's exact scheduler requests without submitting them."""
 
 from __future__ import annotations
 
 import contextlib
 import shlex
-from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
@@ -13,28 +12,21 @@ from elastic_train.orchestrator.addresses import address_of, bracketed, with_add
 from elastic_train.orchestrator.scheduler import make_queue
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.worker_command import job_request, remote_words, worker_command
+from elastic_train.tools.planning.plan import Request
 
 _UNKNOWN = "CONTROLLER"
-"""Stands for an address that is not known here."""
+"""Placeholder for an unknown controller address."""
 _ANY_PORT = "PORT"
-"""Stands for one that is chosen when the run starts."""
+"""Placeholder for a port chosen at startup."""
 _MARK = "dryrun"
-"""Stands for what sets the jobs of one run apart from those of others."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Request:
-    """What is asked, and for whom."""
-
-    title: str
-    text: str
+"""Placeholder for the run's id in job names."""
 
 
 def requests_of(config: RunConfig) -> tuple[Request, ...]:
-    """The first replica's; those of the others differ in what the title says.
+    """Return the first replica's requests. Each title explains how the other replicas differ.
 
     Raises:
-        EnvironmentProblem: what is needed to ask this scheduler is not here.
+        EnvironmentProblem: the scheduler's client is unavailable.
     """
     monarch_env.configure()
     match config.scheduler.kind:
@@ -49,7 +41,9 @@ def requests_of(config: RunConfig) -> tuple[Request, ...]:
 
 def _process(config: RunConfig) -> Request:
     command = worker_command(config, "--address", config.orchestrator.advertise_host or "127.0.0.1")
-    return Request(title="what stands for the first host; the others have another --position", text=shlex.join(command))
+    return Request(
+        title="the process that acts as the first host; the others have another --position", text=shlex.join(command)
+    )
 
 
 def _ssh(config: RunConfig) -> Request:
@@ -64,11 +58,11 @@ def _ssh(config: RunConfig) -> Request:
     )
 
 
-def rehearse(config: RunConfig) -> None:
-    """Ask a batch system whether it would take the first replica's job, and for nothing more.
+def dry_run_job(config: RunConfig) -> None:
+    """Check that the batch system would accept the first replica's job, without submitting it.
 
     Raises:
-        EnvironmentProblem: what is needed to ask it is not here.
+        EnvironmentProblem: its client is unavailable.
         JobRefused: it would not.
         QueueUnreachable: there was no answer.
     """
@@ -82,7 +76,7 @@ def _job(config: RunConfig) -> Request:
     try:
         text = queue.describe(request).rstrip()
     except (JobRefused, QueueUnreachable) as failure:
-        raise EnvironmentProblem(f"what would be asked of {config.scheduler.kind} is not known: {failure}") from failure
+        raise EnvironmentProblem(f"cannot build the request for {config.scheduler.kind}: {failure}") from failure
     return Request(
         title=f"the job of replica 0; those of the others have their own name ({', '.join(stands)})",
         text=text,
@@ -90,7 +84,7 @@ def _job(config: RunConfig) -> Request:
 
 
 def _example(config: RunConfig) -> tuple[BatchQueue, JobRequest, list[str]]:
-    """A batch system, the first replica's job, and what in it stands for something that only a run has."""
+    """Return the queue, the first replica's job, and explanations of its placeholders."""
     address = config.orchestrator.advertise_host
     if not address:
         address = _UNKNOWN

@@ -1,14 +1,12 @@
-"""Memory that a rank needs, on its accelerator and on its host: an estimate, made of parts that say what they are.
+"""Count the parameters of a rank, and estimate its accelerator and host memory.
 
-Parameters, gradients and optimizer states are exact. Activations are counted tensor by tensor for torchtitan's layer,
-in the way of "Reducing Activation Recomputation in Large Transformer Models" (arXiv 2205.05198, section 4): what the
-backward pass needs, for attention that never makes its matrix. What the outer sync takes is in docs/diloco.md.
+Shapes follow ``torchtitan.models.llama3``, with one fused projection to queries, keys and values. Sharding follows
+torchtitan's order: pipeline stages, tensor parallelism by rows or columns, then FSDP. FSDP splits rows over the data
+and context parallel ranks, and pads the last shards.
 
-The parameters of a model, and how many of them a rank holds.
-
-The shapes are those of torchtitan's Llama 3 (``torchtitan.models.llama3``, with one fused projection to queries, keys
-and values). What shards them is its order: pipeline stages first, then tensor parallelism by rows or by columns, then
-FSDP by rows over the ranks of data and context parallelism, the last ones padded.
+Parameters, gradients and optimizer states are exact. Activations kept for the backward pass are counted per tensor, as
+in "Reducing Activation Recomputation in Large Transformer Models" (arXiv 2205.05198, section 4). Attention is assumed
+never to materialize its matrix. See docs/diloco.md for the outer sync's memory.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ _LOSS_CHUNKS = 8
 _LOSS_BYTES = 14
 """For each logit: itself in bfloat16, and in float32 its log-softmax and the gradients of both."""
 _NORMALIZER_BYTES = 4
-"""That attention keeps for each head of a token, and a norm for each token."""
+"""Kept per token by each attention head and each norm."""
 _BUCKETS = 3
 """Buffers of the size of a bucket; compression takes up to as many again."""
 
@@ -57,11 +55,11 @@ class Weight:
         return prod(self.shape)
 
     def gathered(self, tensor_parallel: int) -> int:
-        """Numbers that a rank has of it while FSDP has it gathered."""
+        """Return the elements on one rank while FSDP has the parameter gathered."""
         return self.numel if self.split is None else self.numel // tensor_parallel
 
     def shard(self, tensor_parallel: int, shards: int) -> int:
-        """Numbers that the fullest rank keeps of it."""
+        """Return the elements of the largest shard."""
         rows, rest = self.shape[0], prod(self.shape[1:])
         if self.split == 0:
             rows //= tensor_parallel
@@ -72,7 +70,7 @@ class Weight:
 
 @dataclass(frozen=True, kw_only=True)
 class Share:
-    """What the rank that holds the most has of the model."""
+    """The part of the model on the fullest rank."""
 
     layers: int
     numel: int
@@ -103,7 +101,7 @@ def embedding(shape: Shape) -> list[Weight]:
 
 
 def head(shape: Shape) -> list[Weight]:
-    """What comes behind the layers: a norm, and the output layer unless it is the embedding."""
+    """Return the final norm, and the output layer unless it is tied to the embedding."""
     norm = Weight(shape=(shape.dim,), split=None)
     return [norm] if shape.is_tied else [norm, *embedding(shape)]
 
@@ -115,7 +113,7 @@ def total(shape: Shape) -> int:
 
 
 def share_of(config: RunConfig) -> Share:
-    """What the fullest rank of a replica holds."""
+    """Return the share of a replica's fullest rank."""
     stages = [_share(config, units) for units in _stages(config)]
     return max(stages, key=lambda share: share.numel)
 
@@ -134,7 +132,7 @@ def _share(config: RunConfig, units: list[list[Weight]]) -> Share:
 
 
 def _stages(config: RunConfig) -> list[list[list[Weight]]]:
-    """What FSDP gathers together, for each rank of the pipeline."""
+    """Return the FSDP units of each pipeline rank."""
     shape = SHAPES[config.model.flavor]
     # The last norm is counted with the output layer.
     around = {"tok_embeddings": embedding(shape), "norm": None, "lm_head": head(shape)}
@@ -153,12 +151,12 @@ class Item:
 
 @dataclass(frozen=True, kw_only=True)
 class Memory:
-    """What the fullest rank needs."""
+    """Memory of the fullest rank."""
 
     device: tuple[Item, ...]
     host: tuple[Item, ...]
     spare: int
-    """Bytes more on the host, at most, once it has kept a snapshot for a slow peer."""
+    """Maximum extra host bytes after keeping a snapshot for a slow peer."""
 
     @property
     def on_device(self) -> int:
@@ -170,7 +168,7 @@ class Memory:
 
 
 def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
-    """What a rank of this config needs.
+    """Estimate the memory of one rank.
 
     Args:
         accelerated: whether it has an accelerator. One without has both on its host; it trains in float32, with its
@@ -199,7 +197,7 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
 def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
     """Bytes that one layer keeps of one token until its backward pass.
 
-    none: the input of each norm, of each product and of attention. selective: the layer's input, what attention gives,
+    none: the input of each norm, of each product and of attention. selective: the layer's input, attention's output,
     and every second product in the order of the layer (torchtitan's ``SelectiveAC``). full: the layer's input alone.
 
     Args:
@@ -212,13 +210,13 @@ def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
             return element * shape.dim
         case "selective":
             return element * (4 * shape.dim + 2 * shape.kv_dim + shape.hidden) + attention
-    # The compiler keeps at most what there would be without recomputing.
+    # The compiler keeps no more than mode "none" does.
     norms = 2 * _NORMALIZER_BYTES
     return element * (6 * shape.dim + 2 * shape.kv_dim + 4 * shape.hidden) + attention + norms
 
 
 def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
-    """Parameters, gradients, moments; then what comes and goes within a step."""
+    """Yield parameters, gradients and moments, then a step's temporary memory."""
     number = _BYTES[config.training.dtype]
     yield Item(what="parameters", size=number * share.numel)
     yield Item(what="gradients", size=number * share.numel)
@@ -231,8 +229,10 @@ def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Ite
 
 
 def _gathered(config: RunConfig, share: Share) -> int:
-    """The largest unit whole, with its gradient before and after the cast for the reduction, and the layer behind it,
-    which FSDP fetches ahead (``torch.distributed.fsdp.fully_shard``)."""
+    """Return the bytes of the largest unit and of the next layer, which FSDP's ``fully_shard`` prefetches.
+
+    The unit's gradient counts twice: before and after the cast for the reduction.
+    """
     cast, reduced = _BYTES[config.training.mixed_precision_param], _BYTES[config.training.mixed_precision_reduce]
     policy, pipelined = config.parallelism.fsdp_reshard_after_forward, config.parallelism.pipeline_parallel_degree > 1
     stays = policy == "never" or (policy == "default" and pipelined)
@@ -244,7 +244,7 @@ def _activations(config: RunConfig, share: Share) -> int:
     shape, mode = SHAPES[config.model.flavor], config.activation_checkpoint.mode
     element = _BYTES[config.training.mixed_precision_param]
     kept = activations_per_token(shape, mode, element)
-    # While a layer goes backward, it has what it would have kept.
+    # The backward pass recomputes one layer's activations at a time.
     again = activations_per_token(shape, "none", element) - kept
     parallelism, training = config.parallelism, config.training
     sequences, in_flight = training.local_batch_size, 1
@@ -268,7 +268,7 @@ def _tokens(config: RunConfig, sequences: int) -> int:
 
 
 def _outer_state(config: RunConfig, share: Share, place: str) -> Iterator[Item]:
-    """What stays from sync to sync, as far as it is there."""
+    """Yield the state that persists between syncs in ``place``."""
     diloco, moments = config.diloco, 2 * _BYTES[config.training.dtype] * share.numel
     pair = 2 * _OUTER_BYTES * share.numel
     if diloco.engine == "torchft":
@@ -286,7 +286,7 @@ def _outer_state(config: RunConfig, share: Share, place: str) -> Iterator[Item]:
 
 
 def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
-    """What the exchange needs, where the group wants its tensors."""
+    """Yield the exchange's buffers, which live on the process group's device."""
     diloco, replicas = config.diloco, config.orchestrator.replicas
     if diloco.engine == "torchft":
         yield Item(what="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
@@ -301,6 +301,6 @@ def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
 
 
 def _spare(config: RunConfig, share: Share) -> int:
-    """An anchor on the accelerator is shown by a copy, so keeping that takes nothing more."""
+    """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
     keeps = config.diloco.engine == "elastic" and config.peer_ckpt.snapshots > 1
     return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0

@@ -1,7 +1,4 @@
-"""A run as it is meant to be, worked out from its config alone.
-
-A plan in lines for people.
-"""
+"""Compute the plan of a run from its config, and format it as text."""
 
 from __future__ import annotations
 
@@ -14,7 +11,6 @@ from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.flavors import SHAPES
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
-from elastic_train.tools.planning.job_requests import Request
 from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of, total
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
@@ -26,9 +22,9 @@ from elastic_train.tools.planning.traffic import (
 )
 
 _LINKS_GBIT_S = (25, 100, 400)
-"""Of a host, for times that can be compared."""
+"""Host link speeds for which times are shown."""
 _COMMON_GBIT_S = 10
-"""What every cluster is taken to have."""
+"""Link speed assumed of every cluster."""
 _CORES = (1, 4, 16)
 
 
@@ -43,7 +39,7 @@ class AllocationPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class Degree:
-    """A way in which the ranks of a replica share the work, and how many of them do."""
+    """A kind of parallelism within a replica, and its degree."""
 
     what: str
     ranks: int
@@ -51,7 +47,7 @@ class Degree:
 
 @dataclass(frozen=True, kw_only=True)
 class Tokens:
-    """How much is trained."""
+    """Token counts of a run."""
 
     replica_step: int
     """In one inner step of one replica."""
@@ -66,7 +62,7 @@ class Tokens:
 
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:
-    """What a config comes to."""
+    """Layout, memory, traffic and schedule of a run."""
 
     flavor: str
     parameters: int
@@ -81,8 +77,16 @@ class RunPlan:
     schedule: OuterSchedule
 
 
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """A scheduler request: a command or a job script."""
+
+    title: str
+    text: str
+
+
 def plan_of(config: RunConfig) -> RunPlan:
-    """Works it out. Looks at nothing but the config."""
+    """Compute the plan from the config alone."""
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     return RunPlan(
         flavor=config.model.flavor,
@@ -133,7 +137,7 @@ def _tokens(config: RunConfig) -> Tokens:
 
 
 def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) -> list[str]:
-    """The plan, then what the scheduler is asked. No line of a request is changed."""
+    """Format the plan, followed by the scheduler requests verbatim."""
     return [
         *_model(plan),
         "",
@@ -209,15 +213,16 @@ def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     traffic, compression = plan.traffic, config.diloco.compression
     how = "uncompressed" if compression == "none" else compression
     yield (
-        f"an outer sync sends {messages.size(traffic.sync_rank)} from a rank, {messages.size(traffic.sync_replica)} from a "
-        f"replica ({how})"
+        f"an outer sync sends {messages.size(traffic.sync_rank)} from a rank, "
+        f"{messages.size(traffic.sync_replica)} from a replica ({how})"
     )
     if traffic.sync_host:
         yield f"  the host of one replica needs {_times(traffic.sync_host)}"
     if config.diloco.engine == "elastic":
         yield f"  a rank works on it for {_sync_times(config, plan)}"
         yield (
-            f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, beside their training"
+            f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, "
+            "beside their training"
         )
         hosts = config.orchestrator.hosts_per_replica
         yield f"  its host needs {_times(traffic.state_replica // hosts)}"

@@ -1,7 +1,4 @@
-"""What replicas send each other: at an outer sync, and when one of them takes a peer's state.
-
-How long an outer sync and an interval take: estimates, from measured rates and from stated assumptions.
-"""
+"""Estimate the bytes and duration of outer syncs and state transfers, from measured rates and stated assumptions."""
 
 from __future__ import annotations
 
@@ -14,35 +11,35 @@ from elastic_train.config.flavors import SHAPES
 from elastic_train.tools.planning.memory import Share, share_of, total
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
-"""Of one number: ``diloco.compress`` gives 128 of them a common scale of four bytes."""
+"""Bytes per element. ``diloco.compress`` adds a four-byte scale for every 128."""
 _STATE_BYTES = 16
-"""Of one parameter: anchor, outer momentum, and both moments of the inner optimizer."""
+"""Per parameter: anchor, outer momentum, and both moments of the inner optimizer."""
 
 ACCELERATOR_TFLOPS = 400
-"""Assumed: what one accelerator achieves in training."""
+"""Assumed training throughput of one accelerator."""
 _SHORTEST_STEP_S = 0.1
 """Assumed: a small model does not keep an accelerator busy."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Traffic:
-    """Bytes that leave the fullest rank, and all that leave its replica."""
+    """Bytes sent by the fullest rank and by its replica."""
 
     sync_rank: int
-    """In one sync, which is of one fragment."""
+    """Per sync of one fragment."""
     sync_replica: int
     sync_host: int
     """From one host of the replica."""
     state_rank: int
-    """Of the state that a rank that comes back receives."""
+    """State that one rank of a joiner receives."""
     state_replica: int
 
 
 def traffic_of(config: RunConfig) -> Traffic:
-    """What is sent once all replicas are there.
+    """Return the traffic with all replicas present.
 
-    By the algorithms that need the fewest bytes: an all-reduce sends each number twice, but for the part of a rank
-    itself, and so does the exchange of encoded numbers (docs/diloco.md).
+    An optimal all-reduce sends each element twice, except the rank's own part. So does the compressed exchange
+    (docs/diloco.md).
     """
     share, procs = share_of(config), config.orchestrator.procs_per_replica
     sync = _sync(config, share)
@@ -58,7 +55,7 @@ def traffic_of(config: RunConfig) -> Traffic:
 
 
 def seconds(size: int, gbit_s: float) -> float:
-    """How long so many bytes take on a link that does nothing else."""
+    """Return the time to send ``size`` bytes over an idle link."""
     return 8 * size / (gbit_s * 1e9)
 
 

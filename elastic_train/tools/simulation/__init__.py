@@ -1,5 +1,16 @@
-"""What a config would achieve on a cluster that fails: a run, worked out event by event, that starts no process.
+"""``elastic-train simulate``: a discrete-event simulation of a run on a cluster with failures.
 
-States, escalation and the choice of faults are those of a real run: the same table, the same policy, the same draws.
-Only what takes time in reality, a step or a restart, is a number here, and every such number is shown with its source.
+It uses the real state machine, restart policy and fault draws, but starts no process. Durations are inputs, and each is
+shown with its source.
+
+- ``flags``: the command's options
+- ``simulate``: the command and its output
+- ``inputs``: given and assumed durations
+- ``measured``: durations read from a run folder
+- ``failure_rates``: draws the failures
+- ``comparison``: three training methods under the same failures
+- ``cluster``: the event loop of one run
+- ``replicas``: replica state, membership and quorum rules
+- ``outcome``: time accounting and the result
+- ``chart``: the PNG
 """

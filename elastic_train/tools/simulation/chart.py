@@ -1,4 +1,4 @@
-"""A simulation as a picture, in a report's look: what each way makes of the time, by size, and who takes part."""
+"""Plot each method's useful time by cluster size, and the participants over time, in the report's style."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _BAR = 0.25
 
 
 def draw(comparisons: Sequence[Comparison], path: Path) -> None:
-    """Writes a PNG."""
+    """Write a PNG."""
 
     def paint(figure: Figure) -> None:
         shares, *courses = panels(figure, len(comparisons) + 1, 1, top=0.35)
@@ -61,5 +61,5 @@ def _draw_participants(axes: Axes, comparison: Comparison) -> None:
         axes.set(xlabel=unit.name, xlim=(0, times[-1]), ylim=(fewest, comparison.replicas + 0.3))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
     axes.yaxis.set_major_formatter("{x:,.0f}")
-    label = f"who takes part, of {comparison.replicas:,} replicas of this program"
+    label = f"participants, of {comparison.replicas:,} replicas of this program"
     legend(axes, [Line2D([], [], color=light("run"), lw=2, label=label)])

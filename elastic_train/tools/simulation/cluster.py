@@ -1,7 +1,6 @@
-"""Replicas that train together, fail and come back, on a clock that simpy moves from event to event.
+"""Simulate replicas that train, fail and recover, on simpy's clock.
 
-Those that train are in step with each other, so an interval is one event for all of them, however many they are. Only a
-replica that has failed has events of its own.
+Training replicas move in step, so an interval is one event for all of them. Only a failed replica has its own events.
 """
 
 from __future__ import annotations
@@ -32,27 +31,28 @@ from elastic_train.tools.simulation.outcome import Outcome
 from elastic_train.tools.simulation.replicas import Members, Replica, is_complete
 
 _Steps = Generator[simpy.Event, Any, None]
-"""What a process of simpy's waits for, one after the other."""
+"""A simpy process."""
 _Attempt = Generator[simpy.Event, Any, bool]
-"""The same, and in the end whether it succeeded."""
+"""A simpy process that returns whether it succeeded."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rhythm:
-    """How often replicas come together, and what holds them together."""
+class SyncSchedule:
+    """How often and how the replicas sync."""
 
     steps: int
     """Inner steps from one sync to the next."""
     wait_s: float = 0.0
-    """For whoever happens to be the slowest this time, on top of Inputs.wait_s."""
+    """Wait for the slowest replica due to jitter, on top of Inputs.wait_s."""
     is_lockstep: bool = False
-    """Whether they average gradients in each step: then one that dies takes the step of all with it, and all wait while
-    one that is back gets its state."""
+    """Whether gradients are averaged at each step. A failure then costs all replicas that step, and all wait while a
+    joiner heals.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Progress:
-    """What is in the model."""
+    """Committed training progress."""
 
     commits: int = 0
     step: int = 0
@@ -70,45 +70,51 @@ class Cluster:
         inputs: Inputs,
         strikes: Iterator[SimulatedFailure],
         *,
-        rhythm: Rhythm,
+        schedule: SyncSchedule,
         seed: int,
         steps: int | None = None,
     ) -> None:
         """
         Args:
-            steps: after which the run is over; None: it goes on for as long as it is let.
+            steps: length of the run; None runs until the time limit.
         """
-        self._config, self._inputs, self._strikes, self._rhythm, self._steps = config, inputs, strikes, rhythm, steps
+        self._config, self._inputs, self._strikes, self._schedule, self._steps = (
+            config,
+            inputs,
+            strikes,
+            schedule,
+            steps,
+        )
         self._chance = random.Random(f"{seed} cluster")
         self._tokens = plan_of(config).tokens.replica_step
         self._env = simpy.Environment()
         self._replicas = [Replica(slot=slot) for slot in range(config.orchestrator.replicas)]
-        self._roster = Members(len(self._replicas))
+        self._membership = Members(len(self._replicas))
         self._progress = self._saved = _Progress()
         self._failures = self._retired = 0
         self._end = ""
 
         self._own_s: dict[int, float] = {}
-        """What members trained in this interval, if they were not there for all of it."""
-        self._quota, self._step_s, self._began = rhythm.steps, 1.0, 0.0
+        """Training seconds of members that joined during this interval."""
+        self._quota, self._step_s, self._began = schedule.steps, 1.0, 0.0
         self._restore_request: tuple[str, str] | None = None
-        """Cause and reason for which the run cannot go on as it is."""
-        self._struck, self._news, self._lost = self._env.event(), self._env.event(), self._env.event()
+        """Cause and reason of a pending restore."""
+        self._struck, self._changed, self._lost = self._env.event(), self._env.event(), self._env.event()
 
     def run(self, most_s: float) -> Outcome:
-        """All of it, or so many seconds."""
+        """Simulate to the end of the run, or for at most ``most_s`` seconds."""
         env = self._env
         whole = env.process(self._run_attempts())
         env.run(until=whole | env.timeout(most_s))
-        # Where a time was asked for, a cluster whose run has ended is there all the same.
+        # With a fixed duration, the time after an early end still counts.
         seconds = most_s if self._steps is None else env.now
         if self._steps is not None and whole.is_alive:
-            self._end = f"it was not waited for any longer, at step {self._progress.step} of {self._steps}"
+            self._end = f"time limit reached at step {self._progress.step} of {self._steps}"
         return Outcome(
             seconds=seconds,
-            spent=self._roster.account.seconds(seconds),
+            spent=self._membership.account.seconds(seconds),
             useful_s=self._progress.trained_s,
-            participants=self._roster.participants,
+            participants=self._membership.participants,
             commits=self._progress.commits,
             steps=self._progress.step,
             tokens=round(self._progress.tokens),
@@ -117,16 +123,16 @@ class Cluster:
             end=self._end,
         )
 
-    # -- all of them -------------------------------------------------------------------------------------------------
+    # -- run attempts ------------------------------------------------------------------------------------------------
 
     def _run_attempts(self) -> _Steps:
-        """From one common beginning to the next, like the manager's Restorer."""
+        """Run one run attempt after another, like the manager's Restorer."""
         env, recovery = self._env, self._config.recovery
         for replica in self._replicas:
             replica.lifecycle.apply(Trigger.ALLOCATED)
         yield env.timeout(self._inputs.start_s.draw(self._chance))
         self._release(self._replicas)
-        env.process(self._suffer())
+        env.process(self._inject_failures())
         losses: list[RunFailure] = []
         while True:
             began = env.now
@@ -141,7 +147,7 @@ class Cluster:
                 cause=cause,
                 reason=reason,
                 outer_step=self._saved.commits or None,
-                without="there is no durable snapshot to go back to",
+                without="there is no checkpoint to go back to",
                 healthy_s=env.now - began,
             )
             decision = decide_restore(loss, losses, recovery=recovery, jitter=self._chance.random())
@@ -151,87 +157,87 @@ class Cluster:
             losses.append(loss)
             self._progress = self._saved
             yield env.timeout(decision.delay_s)
-            yield from self._begin_again()
+            yield from self._restore()
 
-    def _begin_again(self) -> _Steps:
-        """All that have hosts start from the last durable snapshot; whoever waits for one comes later, as a joiner."""
+    def _restore(self) -> _Steps:
+        """Restart replicas that have hosts from the last checkpoint. The others join later."""
         env = self._env
         beginning = [replica for replica in self._replicas if replica.lifecycle.allows(Trigger.RESTORE)]
         takes_s = 0.0
         for replica in beginning:
             takes_s = max(takes_s, self._start_s(replica, has_standby=True))
             replica.interrupt()
-            self._roster.leave(env.now, replica)
+            self._membership.leave(env.now, replica)
             replica.lifecycle.apply(Trigger.RESTORE)
             replica.incarnation += 1
             replica.lives = True
         yield env.timeout(takes_s)
         self._restore_request, self._lost = None, env.event()
-        self._roster.forget_the_dead()
-        self._release([replica for replica in beginning if replica.lives and replica.way_back is None])
-        if not self._roster.members:
-            self._lose("start_timeout", "no replica survived the start")
+        self._membership.forget_the_dead()
+        self._release([replica for replica in beginning if replica.lives and replica.recovery_process is None])
+        if not self._membership.members:
+            self._request_restore("start_timeout", "no replica survived the start")
 
     def _release(self, replicas: list[Replica]) -> None:
         for replica in replicas:
             replica.lifecycle.apply(Trigger.READY)
             replica.lifecycle.apply(Trigger.RELEASED)
             replica.running_since = self._env.now
-            self._roster.enter(self._env.now, replica)
-        self._tell()
+            self._membership.enter(self._env.now, replica)
+        self._notify()
 
     def _stop(self, reason: str) -> None:
         self._end = f"{reason} (after {self._env.now / 3600:.2f} h)"
         for replica in self._replicas:
             replica.interrupt()
-            self._roster.leave(self._env.now, replica)
+            self._membership.leave(self._env.now, replica)
             replica.lives = False
 
-    def _lose(self, cause: str, reason: str) -> None:
+    def _request_restore(self, cause: str, reason: str) -> None:
         if not self._lost.triggered:
             self._restore_request = (cause, reason)
             self._lost.succeed()
 
-    # -- those that train --------------------------------------------------------------------------------------------
+    # -- training ----------------------------------------------------------------------------------------------------
 
     def _train(self) -> _Steps:
         try:
             while self._steps is None or self._progress.step < self._steps:
                 yield from self._interval()
                 while not (yield from self._sync()):
-                    if self._rhythm.is_lockstep:
+                    if self._schedule.is_lockstep:
                         break
         except simpy.Interrupt:
             return
 
     def _interval(self) -> _Steps:
-        steps = self._rhythm.steps
+        steps = self._schedule.steps
         self._quota = steps if self._steps is None else min(steps, self._steps - self._progress.step)
         self._step_s = self._inputs.step_s.draw(self._chance)
         self._began = self._env.now
         self._own_s.clear()
         self._struck = self._env.event()
-        self._roster.switch(self._env.now, "train")
+        self._membership.switch(self._env.now, "train")
         yield self._env.timeout(self._quota * self._step_s)
-        self._roster.switch(self._env.now, "wait")
+        self._membership.switch(self._env.now, "wait")
         wait_s = self._inputs.wait_s.draw(self._chance)
-        if self._rhythm.is_lockstep:
+        if self._schedule.is_lockstep:
             wait_s *= self._quota / self._config.diloco.sync_every
-        wait_s += self._rhythm.wait_s
+        wait_s += self._schedule.wait_s
         if wait_s:
             yield self._env.timeout(wait_s)
 
     def _sync(self) -> _Attempt:
-        """One attempt; returns whether it was committed."""
+        """Run one attempt and return whether it committed."""
         env, inputs = self._env, self._inputs
-        self._roster.switch(self._env.now, "wait")
-        yield from self._assemble()
-        if self._rhythm.is_lockstep:
+        self._membership.switch(self._env.now, "wait")
+        yield from self._wait_for_quorum()
+        if self._schedule.is_lockstep:
             exchange_s = inputs.exchange_s.draw(self._chance)
         else:
             beside_s = self._config.diloco.overlap_steps * self._step_s
             exchange_s = max(0.0, inputs.sync_s.draw(self._chance) - beside_s)
-        self._roster.switch(self._env.now, "sync")
+        self._membership.switch(self._env.now, "sync")
         if exchange_s and not self._struck.triggered:
             yield env.timeout(exchange_s) | self._struck
         if self._struck.triggered:
@@ -239,45 +245,45 @@ class Cluster:
         self._commit()
         return True
 
-    def _assemble(self) -> _Steps:
-        """Wait for the quorum, and for what its joiners cost."""
+    def _wait_for_quorum(self) -> _Steps:
+        """Wait for the quorum and its joiners."""
         env, lighthouse = self._env, self._config.lighthouse
         asked = env.now
-        while not is_complete(self._roster.assembly(env.now, asked), lighthouse):
-            changes_at = self._roster.changes_at(env.now, asked, lighthouse.join_timeout_ms / 1000)
+        while not is_complete(self._membership.quorum_view(env.now, asked), lighthouse):
+            changes_at = self._membership.changes_at(env.now, asked, lighthouse.join_timeout_ms / 1000)
             if changes_at is None:
-                yield self._news
+                yield self._changed
             else:
-                yield self._news | env.timeout(max(changes_at - env.now, lighthouse.quorum_tick_ms / 1000))
-        self._roster.forget_the_dead()
-        if not self._rhythm.is_lockstep:
-            # What members trained is not lost with one that dies; only an exchange that it is in fails.
+                yield self._changed | env.timeout(max(changes_at - env.now, lighthouse.quorum_tick_ms / 1000))
+        self._membership.forget_the_dead()
+        if not self._schedule.is_lockstep:
+            # A member's death fails only an exchange in progress. The others keep their training.
             self._struck = env.event()
-        joining = list(self._roster.joiners)
+        joining = list(self._membership.joiners)
         if not joining:
             return
         yield env.timeout(self._joining_s(len(joining)))
         for slot in joining:
-            if slot in self._roster.joiners:
-                self._take_in(self._replicas[slot])
+            if slot in self._membership.joiners:
+                self._admit(self._replicas[slot])
 
     def _joining_s(self, joiners: int) -> float:
-        """What members wait for those that join."""
-        if self._rhythm.is_lockstep:
+        """Return how long members wait for the joiners."""
+        if self._schedule.is_lockstep:
             slowest = max(self._inputs.transfer_s.draw(self._chance) for _ in range(joiners))
             return max(0.0, slowest - self._step_s)
-        # Each ends its interval with the inner step that it is in.
+        # Each joiner finishes its current inner step.
         return self._step_s * max(self._chance.random() for _ in range(joiners))
 
-    def _take_in(self, replica: Replica) -> None:
+    def _admit(self, replica: Replica) -> None:
         now = self._env.now
-        self._own_s[replica.slot] = 0.0 if self._rhythm.is_lockstep else now - self._roster.joiners[replica.slot]
+        self._own_s[replica.slot] = 0.0 if self._schedule.is_lockstep else now - self._membership.joiners[replica.slot]
         replica.lifecycle.apply(Trigger.JOINED)
         replica.running_since = now
-        self._roster.enter(now, replica)
+        self._membership.enter(now, replica)
 
     def _commit(self) -> None:
-        whole = len(self._roster.members) - len(self._own_s)
+        whole = len(self._membership.members) - len(self._own_s)
         trained_s = whole * self._quota * self._step_s + sum(self._own_s.values())
         before = self._progress
         self._progress = _Progress(
@@ -290,51 +296,53 @@ class Cluster:
         if checkpoint.enable and self._progress.step // checkpoint.interval > before.step // checkpoint.interval:
             self._saved = self._progress
 
-    def _tell(self) -> None:
-        """Wake whoever waits for somebody to come or to go."""
-        news, self._news = self._news, self._env.event()
-        news.succeed()
+    def _notify(self) -> None:
+        """Wake the processes that wait for a membership change."""
+        changed, self._changed = self._changed, self._env.event()
+        changed.succeed()
 
-    # -- those that fail ---------------------------------------------------------------------------------------------
+    # -- failures ----------------------------------------------------------------------------------------------------
 
-    def _suffer(self) -> _Steps:
+    def _inject_failures(self) -> _Steps:
         released = self._env.now
         for strike in self._strikes:
             yield self._env.timeout(max(0.0, released + strike.t - self._env.now))
             replica = self._replicas[strike.replica]
-            if replica.lives and (replica.slot in self._roster.members or not strike.on_purpose):
+            if replica.lives and (replica.slot in self._membership.members or not strike.on_purpose):
                 self._fail(replica, KINDS[strike.kind])
 
     def _fail(self, replica: Replica, kind: FailureKind) -> None:
-        env, slot, roster = self._env, replica.slot, self._roster
+        env, slot, membership = self._env, replica.slot, self._membership
         unnoticed_s = kind.unnoticed_s(self._config.recovery, self._inputs.detect_s.draw(self._chance))
-        step = self._step() if slot in roster.members or slot in roster.joiners else 0
-        if slot in roster.members and not self._struck.triggered:
+        step = self._step() if slot in membership.members or slot in membership.joiners else 0
+        if slot in membership.members and not self._struck.triggered:
             self._struck.succeed()
         self._failures += 1
         self._own_s.pop(slot, None)
         replica.interrupt()
         beats_s = self._config.lighthouse.heartbeat_timeout_ms / 1000 + (unnoticed_s if kind.beats else 0.0)
-        if kind.cause != "host_lost" and not self._rhythm.is_lockstep:
+        if kind.cause != "host_lost" and not self._schedule.is_lockstep:
             beats_s = min(beats_s, unnoticed_s + self._config.known_death_ms / 1000)
-        roster.leave(env.now, replica, beats_until=env.now + beats_s)
+        membership.leave(env.now, replica, beats_until=env.now + beats_s)
         replica.lives = False
-        replica.way_back = env.process(self._return(replica, kind, step, unnoticed_s))
-        self._tell()
+        replica.recovery_process = env.process(self._recover(replica, kind, step, unnoticed_s))
+        self._notify()
         if not self._has_state():
-            self._lose(kind.cause, f"no replica holds the state any more, since replica {slot} failed ({kind.error})")
+            self._request_restore(
+                kind.cause, f"no replica holds the state any more, since replica {slot} failed ({kind.error})"
+            )
 
     def _has_state(self) -> bool:
-        """Whether somebody can give it to a joiner."""
-        roster = self._roster
-        return bool(roster.members) or (bool(roster.joiners) and not self._rhythm.is_lockstep)
+        """Return whether a replica can act as donor."""
+        membership = self._membership
+        return bool(membership.members) or (bool(membership.joiners) and not self._schedule.is_lockstep)
 
     def _step(self) -> int:
         done = int((self._env.now - self._began) / self._step_s)
         return self._progress.step + min(done, self._quota)
 
-    def _return(self, replica: Replica, kind: FailureKind, step: int, unnoticed_s: float) -> _Steps:
-        """What the slot of a failed replica does, like ReplicaSlot."""
+    def _recover(self, replica: Replica, kind: FailureKind, step: int, unnoticed_s: float) -> _Steps:
+        """Recover a failed replica, like ReplicaSlot."""
         try:
             yield self._env.timeout(unnoticed_s)
             if (yield from self._escalate(replica, kind, step)):
@@ -343,7 +351,7 @@ class Cluster:
             return
 
     def _escalate(self, replica: Replica, kind: FailureKind, step: int) -> _Attempt:
-        """Carry out what the policy decides; returns whether the replica has trainers again."""
+        """Apply the restart policy and return whether the replica has trainers again."""
         env, config, lifecycle = self._env, self._config, replica.lifecycle
         failure = replica.failure(kind, step, env.now)
         lifecycle.apply(Trigger.FAILED)
@@ -359,7 +367,7 @@ class Cluster:
         replica.failures.append(failure)
         match decision:
             case RequestRestore() | Stop():
-                self._lose(decision.cause, decision.reason)
+                self._request_restore(decision.cause, decision.reason)
                 return False
             case Retire():
                 lifecycle.apply(Trigger.RETIRE)
@@ -370,7 +378,7 @@ class Cluster:
                 lifecycle.apply(Trigger.RESTART)
             case Reallocate():
                 if failure.cause == "host_lost":
-                    # Only then is nothing left of it for certain.
+                    # Only then are the lost host's processes certain to be gone.
                     yield env.timeout(config.recovery.isolation_timeout_s)
                 yield env.timeout(decision.delay_s)
                 lifecycle.apply(Trigger.REALLOCATE)
@@ -386,7 +394,7 @@ class Cluster:
         return True
 
     def _start_s(self, replica: Replica, *, has_standby: bool) -> float:
-        """From the decision to built trainers: in its standby, which is waited for if that is quicker than without."""
+        """Return the time from the decision to built trainers. Wait for the standby if that beats a cold start."""
         inputs, chance = self._inputs, self._chance
         cold_s = inputs.cold_restart_s.draw(chance)
         if not (self._config.recovery.standby and has_standby) or replica.running_since is None:
@@ -395,21 +403,21 @@ class Cluster:
         return min(cold_s, warms_s + inputs.restart_s.draw(chance))
 
     def _join(self, replica: Replica) -> _Steps:
-        """Take a peer's state, ask to become a member, and train until the others sync."""
-        env, roster, lifecycle = self._env, self._roster, replica.lifecycle
-        roster.spend(env.now, replica, "wait")
+        """Fetch a donor's state, request the quorum, and train until the next sync."""
+        env, membership, lifecycle = self._env, self._membership, replica.lifecycle
+        membership.spend(env.now, replica, "wait")
         while not self._has_state():
-            yield self._news
+            yield self._changed
         lifecycle.apply(Trigger.HEAL_STARTED)
-        if not self._rhythm.is_lockstep:
-            roster.spend(env.now, replica, "heal")
+        if not self._schedule.is_lockstep:
+            membership.spend(env.now, replica, "heal")
             yield env.timeout(self._inputs.transfer_s.draw(self._chance))
             lifecycle.apply(Trigger.HEAL_FINISHED)
-            roster.spend(env.now, replica, "wait")
-        roster.ask(env.now, replica)
-        self._tell()
-        if not self._rhythm.is_lockstep:
+            membership.spend(env.now, replica, "wait")
+        membership.ask(env.now, replica)
+        self._notify()
+        if not self._schedule.is_lockstep:
             # The log of a run counts it as training from the end of its first step on.
             yield env.timeout(self._step_s)
-            if replica.slot in roster.joiners:
-                roster.spend(env.now, replica, "train")
+            if replica.slot in membership.joiners:
+                membership.spend(env.now, replica, "train")

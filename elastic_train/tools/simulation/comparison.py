@@ -1,7 +1,6 @@
-"""The same cluster under the same failures, trained in three ways.
+"""Compare three training methods on the same cluster under the same failures.
 
-The usual answer to a failure, to compare with: all stop, all start again, and what came after the last checkpoint is
-lost.
+The baseline stops and restarts all replicas after a failure, and loses the work since the last checkpoint.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from statistics import NormalDist
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.tools.planning.plan import plan_of
-from elastic_train.tools.simulation.cluster import Cluster, Rhythm
+from elastic_train.tools.simulation.cluster import Cluster, SyncSchedule
 from elastic_train.tools.simulation.failure_rates import KINDS, FailureRates, SimulatedFailure, mean_gap_s, strikes
 from elastic_train.tools.simulation.inputs import Inputs
 from elastic_train.tools.simulation.outcome import Outcome
@@ -25,12 +24,96 @@ ELASTIC = "this program"
 LOCKSTEP = "per-step elastic"
 RELOAD = "checkpoint and restart"
 
-_PATIENCE = 20
-"""How many times longer than without failures a run may take before it is not waited for any more."""
+_MOST_SLOWDOWN = 20
+"""Time limit, as a multiple of the run's duration without failures."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario:
+    """Simulation parameters other than config and inputs."""
+
+    rates: FailureRates
+    seconds: float | None
+    """How long; None: until `training.steps` are done."""
+    checkpoint_every_s: float | None
+    """Training time between checkpoints; None selects the optimum."""
+    jitter: float
+    """Standard deviation of a replica's step time, as a fraction of a step."""
+    seed: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """Results for one cluster size."""
+
+    hosts: int
+    replicas: int
+    accelerators: int
+    checkpoint_every_s: float
+    outcomes: Mapping[str, Outcome]
+    """By training method."""
+
+
+def sized(config: RunConfig, hosts: int) -> RunConfig:
+    """Return the config resized to ``hosts`` hosts. Raises ConfigError."""
+    each = config.orchestrator.hosts_per_replica
+    if hosts < each or hosts % each:
+        raise ConfigError(f"--hosts {hosts}: a replica has {each} hosts (orchestrator.hosts_per_replica)")
+    replicas = hosts // each
+    if replicas < config.lighthouse.min_replicas:
+        raise ConfigError(
+            f"--hosts {hosts}: these are {replicas} replicas, fewer than lighthouse.min_replicas = "
+            f"{config.lighthouse.min_replicas}"
+        )
+    return replace(config, orchestrator=replace(config.orchestrator, replicas=replicas))
+
+
+def compare(config: RunConfig, inputs: Inputs, scenario: Scenario) -> Comparison:
+    """Simulate all three methods for the duration of the elastic run. Raises ConfigError."""
+    rates, seed = scenario.rates, scenario.seed
+    interval = config.diloco.sync_every // config.diloco.fragments
+    steps = config.training.steps if scenario.seconds is None else None
+    most_s = scenario.seconds
+    if most_s is None:
+        syncs_s = (inputs.sync_s.mean + inputs.wait_s.mean) / interval
+        most_s = _MOST_SLOWDOWN * (inputs.start_s.most + config.training.steps * (inputs.step_s.mean + syncs_s))
+    replicas, spread_s = config.orchestrator.replicas, scenario.jitter * inputs.step_s.mean
+    slowest_s = spread_s * slowest_of(replicas)
+    schedule = SyncSchedule(steps=interval, wait_s=math.sqrt(interval) * slowest_s)
+    elastic = Cluster(config, inputs, strikes(config, rates, seed), schedule=schedule, seed=seed, steps=steps).run(
+        most_s
+    )
+    schedule = SyncSchedule(steps=1, wait_s=slowest_s, is_lockstep=True)
+    lockstep = Cluster(config, inputs, strikes(config, rates, seed), schedule=schedule, seed=seed).run(elastic.seconds)
+    every_s = scenario.checkpoint_every_s
+    if every_s is None:
+        every_s = best_interval_s(inputs.checkpoint_s.mean, mean_gap_s(config, rates))
+    reload = stop_and_reload(
+        config,
+        inputs,
+        strikes(config, rates, seed),
+        slowest_s=slowest_s,
+        every_s=every_s,
+        seed=seed,
+        most_s=elastic.seconds,
+    )
+    orchestrator = config.orchestrator
+    return Comparison(
+        hosts=replicas * orchestrator.hosts_per_replica,
+        replicas=replicas,
+        accelerators=replicas * orchestrator.procs_per_replica,
+        checkpoint_every_s=every_s,
+        outcomes={ELASTIC: elastic, LOCKSTEP: lockstep, RELOAD: reload},
+    )
+
+
+def slowest_of(count: int) -> float:
+    """Return the expected maximum of ``count`` standard normal values, by Blom's approximation."""
+    return NormalDist().inv_cdf((count - 0.375) / (count + 0.25)) if count > 1 else 0.0
 
 
 def best_interval_s(checkpoint_s: float, mean_gap_s: float) -> float:
-    """The training between two checkpoints with which the least is lost, by Young (doi 10.1145/361147.361115)."""
+    """Return Young's optimal checkpoint interval (doi 10.1145/361147.361115)."""
     return math.sqrt(2 * checkpoint_s * mean_gap_s)
 
 
@@ -44,10 +127,10 @@ def stop_and_reload(
     seed: int,
     most_s: float,
 ) -> Outcome:
-    """So many seconds of a job in which all wait for each other at each step.
+    """Simulate ``most_s`` seconds of a synchronous job that restarts from checkpoints.
 
     Args:
-        slowest_s: what they wait for whoever happens to be the slowest this time, on top of Inputs.wait_s.
+        slowest_s: wait for the slowest replica due to jitter, on top of Inputs.wait_s.
         every_s: the training between two checkpoints; infinity: there is none.
     """
     replicas = config.orchestrator.replicas
@@ -87,7 +170,7 @@ def stop_and_reload(
 def _stretches(
     config: RunConfig, inputs: Inputs, strikes: Iterator[SimulatedFailure], chance: random.Random, most_s: float
 ) -> Iterator[tuple[float, float]]:
-    """From when until when the job trains. Each failure ends one; it is empty if the job was not back yet."""
+    """Yield start and end of each training period. A failure during a restart yields an empty period."""
     released = began = min(most_s, inputs.start_s.draw(chance))
     for strike in strikes:
         t = released + strike.t
@@ -113,85 +196,3 @@ def _participants(stretches: list[tuple[float, float]], replicas: int, most_s: f
             if ended < most_s:
                 changes.append((ended, 0))
     return changes
-
-
-@dataclass(frozen=True, kw_only=True)
-class Question:
-    """What is to be simulated, besides config and inputs."""
-
-    wear: FailureRates
-    seconds: float | None
-    """How long; None: until `training.steps` are done."""
-    checkpoint_every_s: float | None
-    """Training between two checkpoints; None: what loses the least."""
-    jitter: float
-    """By how much a replica's steps differ from each other: their standard deviation, as a part of a step."""
-    seed: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class Comparison:
-    """What came of one size of cluster."""
-
-    hosts: int
-    replicas: int
-    accelerators: int
-    checkpoint_every_s: float
-    outcomes: Mapping[str, Outcome]
-    """By the way in which it was trained."""
-
-
-def sized(config: RunConfig, hosts: int) -> RunConfig:
-    """The config on so many hosts. Raises ConfigError."""
-    each = config.orchestrator.hosts_per_replica
-    if hosts < each or hosts % each:
-        raise ConfigError(f"--hosts {hosts}: a replica has {each} hosts (orchestrator.hosts_per_replica)")
-    replicas = hosts // each
-    if replicas < config.lighthouse.min_replicas:
-        raise ConfigError(
-            f"--hosts {hosts}: these are {replicas} replicas, fewer than lighthouse.min_replicas = "
-            f"{config.lighthouse.min_replicas}"
-        )
-    return replace(config, orchestrator=replace(config.orchestrator, replicas=replicas))
-
-
-def compare(config: RunConfig, inputs: Inputs, question: Question) -> Comparison:
-    """All three ways, for as long as this program takes. Raises ConfigError."""
-    wear, seed = question.wear, question.seed
-    interval = config.diloco.sync_every // config.diloco.fragments
-    steps = config.training.steps if question.seconds is None else None
-    most_s = question.seconds
-    if most_s is None:
-        syncs_s = (inputs.sync_s.mean + inputs.wait_s.mean) / interval
-        most_s = _PATIENCE * (inputs.start_s.most + config.training.steps * (inputs.step_s.mean + syncs_s))
-    replicas, spread_s = config.orchestrator.replicas, question.jitter * inputs.step_s.mean
-    slowest_s = spread_s * slowest_of(replicas)
-    rhythm = Rhythm(steps=interval, wait_s=math.sqrt(interval) * slowest_s)
-    elastic = Cluster(config, inputs, strikes(config, wear, seed), rhythm=rhythm, seed=seed, steps=steps).run(most_s)
-    rhythm = Rhythm(steps=1, wait_s=slowest_s, is_lockstep=True)
-    lockstep = Cluster(config, inputs, strikes(config, wear, seed), rhythm=rhythm, seed=seed).run(elastic.seconds)
-    every_s = question.checkpoint_every_s
-    if every_s is None:
-        every_s = best_interval_s(inputs.checkpoint_s.mean, mean_gap_s(config, wear))
-    reload = stop_and_reload(
-        config,
-        inputs,
-        strikes(config, wear, seed),
-        slowest_s=slowest_s,
-        every_s=every_s,
-        seed=seed,
-        most_s=elastic.seconds,
-    )
-    orchestrator = config.orchestrator
-    return Comparison(
-        hosts=replicas * orchestrator.hosts_per_replica,
-        replicas=replicas,
-        accelerators=replicas * orchestrator.procs_per_replica,
-        checkpoint_every_s=every_s,
-        outcomes={ELASTIC: elastic, LOCKSTEP: lockstep, RELOAD: reload},
-    )
-
-
-def slowest_of(count: int) -> float:
-    """By how many standard deviations the slowest of so many is behind the mean, by Blom's approximation."""
-    return NormalDist().inv_cdf((count - 0.375) / (count + 0.25)) if count > 1 else 0.0

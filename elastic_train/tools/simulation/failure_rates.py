@@ -1,4 +1,4 @@
-"""What fails on a cluster, and when: drawn from a seed alone, so that all who are compared suffer the same."""
+"""Draw failures from a seed alone, so that all compared methods get the same ones."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ class FailureKind:
     """One of elastic_train.event_types.CAUSES."""
     error: str
     found_after: str = ""
-    """The key of `[recovery]` that bounds how long it goes unnoticed; empty: it shows like a dead process."""
+    """The `[recovery]` timeout that detects it; empty if it is detected like a dead process."""
     beats: bool = False
     """Whether its heartbeats go on until it is noticed."""
     keeps_standby: bool = True
     """Whether the replica's next incarnation finds the standby of this one."""
 
     def unnoticed_s(self, recovery: RecoveryConfig, detect_s: float) -> float:
-        """Until something is done about it."""
+        """Return the time until detection."""
         return float(getattr(recovery, self.found_after)) if self.found_after else detect_s
 
 
@@ -47,21 +47,21 @@ KINDS: Mapping[str, FailureKind] = MappingProxyType(
         "device": FailureKind(cause="device_error", error="its accelerator failed", keeps_standby=False),
     }
 )
-"""By the names that `[faults]` has for them; `device` is of the simulation alone."""
+"""By their names in `[faults]`. `device` exists only in the simulation."""
 
 PROCESS, HOST, DEVICE = "kill", "host", "device"
 
 
 @dataclass(frozen=True, kw_only=True)
 class SimulatedFailure:
-    """One failure to come."""
+    """A scheduled failure."""
 
     t: float
     """Seconds since all began to train."""
     replica: int
     kind: str
     on_purpose: bool = False
-    """One that `[faults]` injects strikes only a replica that trains."""
+    """Injected by `[faults]`. Such a failure hits only a training replica."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,38 +69,38 @@ class FailureRates:
     """How often hosts fail by themselves."""
 
     mtbf_hours: float
-    """Of one host, on average from one failure to the next; 0: never."""
+    """Mean time between failures of one host; 0: never."""
     host_share: float
-    """Of these failures, those that take the whole host."""
+    """Fraction of failures that lose the whole host."""
     device_share: float
-    """Those of an accelerator; what is left are processes that die."""
+    """Fraction that are accelerator failures. The rest are process deaths."""
 
 
-def strikes(config: RunConfig, wear: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
-    """All that strikes this config's replicas, in order and most often without an end. Raises ConfigError."""
+def strikes(config: RunConfig, rates: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
+    """Return the failures in time order, usually as an endless iterator. Raises ConfigError."""
     for kind in config.faults.kinds:
         if kind not in KINDS:
             known = ", ".join(name for name in KINDS if name != DEVICE)
             raise ConfigError(f'faults.kinds: "{kind}" cannot be simulated, only {known} can')
     on_purpose = [_injected(config)] if config.faults.every_s > 0 else []
-    by_itself = [_worn(config, wear, seed)] if wear.mtbf_hours > 0 else []
+    by_itself = [_spontaneous(config, rates, seed)] if rates.mtbf_hours > 0 else []
     return heapq.merge(*on_purpose, *by_itself, key=lambda strike: strike.t)
 
 
-def mean_gap_s(config: RunConfig, wear: FailureRates) -> float:
-    """Seconds from one failure of the whole cluster to the next, on average; infinity if nothing fails."""
+def mean_gap_s(config: RunConfig, rates: FailureRates) -> float:
+    """Return the whole cluster's mean seconds between failures; infinity if nothing fails."""
     hosts = config.orchestrator.replicas * config.orchestrator.hosts_per_replica
-    rate = hosts / (3600 * wear.mtbf_hours) if wear.mtbf_hours > 0 else 0.0
+    rate = hosts / (3600 * rates.mtbf_hours) if rates.mtbf_hours > 0 else 0.0
     if config.faults.every_s > 0:
         rate += 1 / config.faults.every_s
     return 1 / rate if rate > 0 else float("inf")
 
 
-def _worn(config: RunConfig, wear: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
+def _spontaneous(config: RunConfig, rates: FailureRates, seed: int) -> Iterator[SimulatedFailure]:
     chance = random.Random(f"{seed} wear")
     replicas = config.orchestrator.replicas
-    each_s = 3600 * wear.mtbf_hours / (replicas * config.orchestrator.hosts_per_replica)
-    shares = (wear.host_share, wear.device_share, 1 - wear.host_share - wear.device_share)
+    each_s = 3600 * rates.mtbf_hours / (replicas * config.orchestrator.hosts_per_replica)
+    shares = (rates.host_share, rates.device_share, 1 - rates.host_share - rates.device_share)
     t = 0.0
     while True:
         t += chance.expovariate(1 / each_s)

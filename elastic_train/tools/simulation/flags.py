@@ -1,13 +1,33 @@
-"""What `elastic-train simulate` takes beside the keys of the config."""
+"""Options of `elastic-train simulate`. Every command loads this module, so keep its imports light."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
+from types import MappingProxyType
 
 import click
 
 from elastic_train.number_flags import FiniteFloat
-from elastic_train.tools.simulation.inputs import MEANING
+
+MEANING: Mapping[str, str] = MappingProxyType(
+    {
+        "step_s": "An inner step of a replica.",
+        "wait_s": "Wait for slower replicas at a sync with all members present.",
+        "sync_s": "The exchange of an outer sync.",
+        "start_s": "From the start of the run until all train.",
+        "detect_s": "From the death of a process until it is noticed.",
+        "restart_s": "From detection until the trainers are built, in a warm standby.",
+        "cold_restart_s": "The same in new processes.",
+        "standby_s": "From the first step of a replica until its standby is warm.",
+        "allocate_s": "Time to allocate a replacement host.",
+        "transfer_s": "State transfer, from built trainers until the replica trains.",
+        "checkpoint_s": "Time that the baseline pauses to write a checkpoint, or to read one.",
+        "exchange_s": "Time that per-step gradient averaging adds to a step.",
+    }
+)
+"""Help text of every input, in display order."""
+
 
 _FOLDER = click.Path(path_type=Path)
 _POSITIVE = FiniteFloat(min=0, min_open=True)
@@ -28,9 +48,9 @@ class HostCounts(click.ParamType[tuple[int, ...]]):
         try:
             counts = tuple(int(count) for count in value.split(","))
         except ValueError:
-            self.fail(f"{value} are no numbers of hosts: give them as in 16,32,1024", param, ctx)
+            self.fail(f"{value} is not a list of host counts: give them as in 16,32,1024", param, ctx)
         if max(counts) > _MOST_HOSTS:
-            self.fail(f"{max(counts)} hosts are too many to work out: at most {_MOST_HOSTS}", param, ctx)
+            self.fail(f"{max(counts)} hosts are too many to simulate: at most {_MOST_HOSTS}", param, ctx)
         return counts
 
 
@@ -41,56 +61,56 @@ FLAGS: tuple[click.Option, ...] = (
         metavar="N,N,...",
         help="Sizes of the cluster, one result for each. [default: that of CONFIG]",
     ),
-    click.Option(["--hours"], type=_POSITIVE, help="How long it goes on. [default: until training.steps are done]"),
+    click.Option(["--hours"], type=_POSITIVE, help="Simulated duration. [default: until training.steps are done]"),
     click.Option(
-        ["--from", "run_dir"], type=_FOLDER, metavar="RUN_DIR", help="A run that has measured how long things take."
+        ["--from", "run_dir"], type=_FOLDER, metavar="RUN_DIR", help="Use the durations measured in this run."
     ),
     click.Option(
         ["--mtbf_hours"],
         type=FiniteFloat(min=0),
         default=6300.0,
         show_default=True,
-        help="Hours from one failure of ONE host to its next, on average; 0: never. What [faults] injects at random "
-        "comes on top.",
+        help="Mean hours between failures of ONE host; 0: never. Random faults from [faults] are added.",
     ),
     click.Option(
         ["--host_share"],
         type=FiniteFloat(0, 1),
         default=0.2,
         show_default=True,
-        help="Part of these failures that takes the whole host.",
+        help="Fraction of failures that lose the whole host.",
     ),
     click.Option(
         ["--device_share"],
         type=FiniteFloat(0, 1),
         default=0.6,
         show_default=True,
-        help="Part of them that is an accelerator's; the rest are processes that die.",
+        help="Fraction that are accelerator failures; the rest are process deaths.",
     ),
     click.Option(
         ["--link_gbit_s"],
         type=_POSITIVE,
         default=400.0,
         show_default=True,
-        help="Network of a host, from which exchange and transfer are reckoned where nobody has measured them.",
+        help="Link speed of a host, used to estimate unmeasured sync and transfer times.",
     ),
     click.Option(
         ["--jitter"],
         type=FiniteFloat(min=0),
         default=0.0,
         show_default=True,
-        help="By how much a replica's steps differ from each other, as their standard deviation in parts of a step: "
-        "whoever comes together waits for the slowest.",
+        help="Standard deviation of the step time, as a fraction of a step. Each sync waits for the slowest replica.",
     ),
     click.Option(
         ["--checkpoint_every_s"],
         type=_POSITIVE,
-        help="Training between two checkpoints of a job that needs them. [default: what loses the least]",
+        help="Checkpoint interval of the checkpoint-and-restart baseline. [default: the optimum]",
     ),
     click.Option(
-        ["--cost_per_hour"], type=FiniteFloat(min=0), help="Of one accelerator, to tell what wasted time costs."
+        ["--cost_per_hour"], type=FiniteFloat(min=0), help="Price of one accelerator hour, for the cost of wasted time."
     ),
-    click.Option(["--seed"], type=click.IntRange(min=0), default=0, show_default=True, help="Decides what fails when."),
+    click.Option(
+        ["--seed"], type=click.IntRange(min=0), default=0, show_default=True, help="Random seed of the failures."
+    ),
     *(click.Option([f"--{name}"], metavar="S", help=meaning) for name, meaning in MEANING.items()),
     click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
     click.Option(["--out"], type=_FOLDER, metavar="DIR", help="Folder for a picture and the JSON object."),

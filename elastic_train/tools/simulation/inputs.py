@@ -1,13 +1,7 @@
-"""What a simulation cannot know by itself: how long things take on the cluster that is meant.
+"""The durations that a simulation needs: given by a flag, measured in a run, or assumed.
 
-Each number is given by a flag, measured in a run (`measured`), or assumed (`assumed`).
-
-How long something takes, and who says so: a value, a range, or all that was measured.
-
-Inputs of a simulation for which nobody has given or measured anything.
-
-They are for accelerators of today with nothing else to do. None was fitted to a result, and none was measured on a
-cluster: they are there to be replaced.
+The assumptions describe current, otherwise idle accelerators. None was fitted to a result or measured on a cluster, so
+replace them where possible.
 """
 
 from __future__ import annotations
@@ -16,68 +10,49 @@ import random
 import statistics
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
-from types import MappingProxyType
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.observe import messages
 from elastic_train.tools.planning.plan import plan_of
 from elastic_train.tools.planning.traffic import seconds
 
-MEANING: Mapping[str, str] = MappingProxyType(
-    {
-        "step_s": "An inner step of a replica.",
-        "wait_s": "What a replica waits for the slower ones at a sync at which nobody is missing.",
-        "sync_s": "The exchange of an outer sync.",
-        "start_s": "From the start of the run until all train.",
-        "detect_s": "From the death of a process until it is noticed.",
-        "restart_s": "From there until the trainers are built, in a warm standby.",
-        "cold_restart_s": "The same in new processes.",
-        "standby_s": "From the first step of a replica until its standby is warm.",
-        "allocate_s": "Until another host is there.",
-        "transfer_s": "A peer's state, from the built trainers until the replica trains.",
-        "checkpoint_s": "What a checkpoint stops a job that needs it, and what reading it takes.",
-        "exchange_s": "What averaging the gradients at each step adds to a step of those who do so.",
-    }
-)
-"""Of every input, in the order in which they are shown."""
-
 _FLOPS = 3e14
-"""Of one accelerator, in bfloat16: what well-kept training gets of an MI300X or an H100."""
+"""bfloat16 throughput of well-tuned training on one MI300X or H100."""
 _LEAST_STEP_S = 0.05
-"""Of a model so small that an accelerator does not matter."""
+"""Step time of a model too small to keep an accelerator busy."""
 _BACKWARD = 2 / 3
-"""Of a step, beside which gradients can be exchanged."""
+"""Fraction of a step that can overlap with the gradient exchange."""
 _EXCHANGED_BYTES = 8
 """For one parameter, where gradients are averaged in float32 by an all-reduce."""
 _STORAGE_BYTES_S = 10e9
 _SAVED_BYTES = 12
-"""Of one parameter, in a checkpoint: itself and both moments."""
+"""Checkpoint bytes per parameter: its value and both moments."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Duration:
-    """Seconds. What is drawn is one of the values, or if there are none, anything from least to most."""
+    """A distribution of seconds: one of ``values``, or without them uniform from ``least`` to ``most``."""
 
     least: float
     most: float
     source: str
-    """Who says so, for people."""
+    """Origin of the value, for display."""
     values: tuple[float, ...] = ()
 
     @classmethod
     def of(cls, seconds: float, source: str) -> Duration:
-        """Always the same."""
+        """Return a constant duration."""
         return cls(least=seconds, most=seconds, source=source)
 
     @classmethod
     def measured(cls, values: Iterable[float], source: str) -> Duration:
-        """Each value is as likely as it came. There must be one. One below 0 is of a clock that was set back."""
+        """Return the distribution of one or more values. Negative values, from a clock set back, become 0."""
         seen = tuple(sorted(max(0.0, value) for value in values))
         return cls(least=seen[0], most=seen[-1], source=source, values=seen)
 
     @classmethod
     def parse(cls, text: str, source: str) -> Duration:
-        """`30`, or `60:1800` for anything between. Raises ValueError."""
+        """Parse `30`, or a range such as `60:1800`. Raises ValueError."""
         least, _, most = text.partition(":")
         made = cls(least=float(least), most=float(most or least), source=source)
         if not 0 <= made.least <= made.most < float("inf"):
@@ -89,7 +64,7 @@ class Duration:
         return statistics.fmean(self.values) if self.values else (self.least + self.most) / 2
 
     def draw(self, chance: random.Random) -> float:
-        """One of the seconds that it may take."""
+        """Draw one duration."""
         if self.values:
             return chance.choice(self.values)
         return self.least if self.least == self.most else chance.uniform(self.least, self.most)
@@ -104,7 +79,7 @@ class Duration:
 
 @dataclass(frozen=True, kw_only=True)
 class Inputs:
-    """Their meaning is in MEANING."""
+    """All durations of a simulation. ``flags.MEANING`` explains each."""
 
     step_s: Duration
     wait_s: Duration
@@ -123,12 +98,12 @@ class Inputs:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
     def but(self, durations: Mapping[str, Duration]) -> Inputs:
-        """With those in the place of its own."""
+        """Return a copy with these durations replaced."""
         return replace(self, **durations)
 
 
 def given(flags: Mapping[str, str | None]) -> dict[str, Duration]:
-    """What flags say. Raises ConfigError."""
+    """Parse the duration flags. Raises ConfigError."""
     durations = {}
     for name, text in flags.items():
         if text is None:
@@ -143,7 +118,7 @@ def given(flags: Mapping[str, str | None]) -> dict[str, Duration]:
 
 
 def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
-    """What can be said with the config and the speed of a host's link alone."""
+    """Estimate all inputs from the config and a host's link speed."""
     plan = plan_of(config)
     flops = 6 * plan.parameters * plan.tokens.replica_step / config.orchestrator.procs_per_replica
     step_s = max(flops / _FLOPS, _LEAST_STEP_S, config.debug.min_step_s)
@@ -169,6 +144,6 @@ def assumed(config: RunConfig, link_gbit_s: float) -> Inputs:
             f"assumed: {_STORAGE_BYTES_S / 1e9:.0f} GB/s to and from storage",
         ),
         exchange_s=Duration.of(
-            max(0.0, gradients_s - _BACKWARD * step_s), f"{link}; what does not fit beside the backward pass"
+            max(0.0, gradients_s - _BACKWARD * step_s), f"{link}; the part that outlasts the backward pass"
         ),
     )

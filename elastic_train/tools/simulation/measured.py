@@ -1,6 +1,6 @@
-"""Inputs of a simulation that a run has measured: read from the folder that it left.
+"""Read a simulation's inputs from a run folder.
 
-What failures did to the others is left out of them, for the simulation works that out by itself.
+The effect of failures on other replicas is excluded, because the simulation computes it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from elastic_train.tools.simulation.inputs import Duration
 
 @dataclass(frozen=True, kw_only=True)
 class _Interval:
-    """One replica's way from a commit to the next."""
+    """One replica's time between two commits."""
 
     t: float
     step_s: float
@@ -27,7 +27,7 @@ class _Interval:
 
 
 def measured(run_dir: Path) -> dict[str, Duration]:
-    """Every input that the run in this folder says something about. Raises EnvironmentProblem."""
+    """Return every input that this run measured. Raises EnvironmentProblem."""
     folder = find_run(run_dir)
     run_state, events = RunState(), list[Record]()
 
@@ -47,15 +47,15 @@ def measured(run_dir: Path) -> dict[str, Duration]:
         for event in events
         if event["event"] == "restart_scheduled"
     }
-    cold = [_restart_s(recovery, delays_s) for recovery in back if _life_before(recovery) not in warm]
+    cold = [_restart_s(recovery, delays_s) for recovery in back if _failed_incarnation(recovery) not in warm]
     seen = {
         "step_s": [interval.step_s for interval in intervals],
         "wait_s": [interval.wait_s for interval in calm],
         "sync_s": [interval.sync_s for interval in intervals],
         "start_s": _start_s(events),
         "detect_s": [recovery.t_detected - recovery.t_fault for recovery in recoveries if recovery.t_fault is not None],
-        "restart_s": [_restart_s(recovery, delays_s) for recovery in back if _life_before(recovery) in warm],
-        # Where every failure found a standby, the first start of each replica is what comes closest.
+        "restart_s": [_restart_s(recovery, delays_s) for recovery in back if _failed_incarnation(recovery) in warm],
+        # If every restart used a standby, the first starts are the best estimate.
         "cold_restart_s": cold or list(_first_starts(events)),
         "standby_s": list(warm.values()),
         "allocate_s": list(_allocate_s(events)),
@@ -73,7 +73,7 @@ def _times(count: int) -> str:
 
 
 def _intervals(events: Iterable[Record]) -> Iterator[_Interval]:
-    """Those between two commits of one incarnation with no failed attempt between them."""
+    """Yield the intervals between two commits of one incarnation that had no failed attempt."""
     last: dict[tuple[int, int], Record] = {}
     for event in events:
         life = (event.get("replica", -1), event.get("incarnation", 0))
@@ -91,18 +91,18 @@ def _intervals(events: Iterable[Record]) -> Iterator[_Interval]:
 
 
 def _disturbs(recovery: Recovery, interval: _Interval) -> bool:
-    """Whether the sync at the end of an interval was one that a replica was missing at, or came back in."""
+    """Return whether a replica was missing from, or rejoined in, the interval's sync."""
     ended = recovery.t_joined or recovery.t_failed_again or float("inf")
     return recovery.t_origin <= interval.t <= ended + interval.sync_s + 1
 
 
-def _life_before(recovery: Recovery) -> tuple[int, int]:
-    """The one that failed, and whose standby the new one could take."""
+def _failed_incarnation(recovery: Recovery) -> tuple[int, int]:
+    """Return the failed incarnation, whose standby the new one could use."""
     return recovery.replica, recovery.incarnation - 1
 
 
 def _warm(events: Iterable[Record]) -> dict[tuple[int, int], float]:
-    """How long after its first step an incarnation had a warm standby, if it lived to see it."""
+    """Return the time from first step to warm standby, for each incarnation that had one."""
     began: dict[tuple[int, int], float] = {}
     warm = {}
     for event in events:
@@ -117,14 +117,14 @@ def _warm(events: Iterable[Record]) -> dict[tuple[int, int], float]:
 
 
 def _restart_s(recovery: Recovery, delays_s: Mapping[tuple[int, int], float]) -> float:
-    """From the detection to built trainers, without the pause that the policy decided on."""
+    """Return the time from detection to built trainers, without the policy's backoff."""
     assert recovery.t_ready is not None
     delay_s = delays_s.get((recovery.replica, recovery.incarnation), 0.0)
     return max(0.0, recovery.t_ready - recovery.t_detected - delay_s)
 
 
 def _first_starts(events: Iterable[Record]) -> Iterator[float]:
-    """From its hosts to its trainers, for each replica that was there from the beginning."""
+    """Yield the time from allocation to built trainers of each first incarnation."""
     hosts: dict[int, float] = {}
     for event in events:
         if event.get("incarnation", 0):
@@ -136,7 +136,7 @@ def _first_starts(events: Iterable[Record]) -> Iterator[float]:
 
 
 def _start_s(events: Sequence[Record]) -> list[float]:
-    """Until the release, which all replicas of the cold start hear at once."""
+    """Return the time until the start barrier released the replicas."""
     began = next((event["t"] for event in events if event["event"] == "run_started"), None)
     running = (event["t"] for event in events if event["event"] == "replica_state" and event["to"] == "RUNNING")
     released = next(running, None)
@@ -144,7 +144,7 @@ def _start_s(events: Sequence[Record]) -> list[float]:
 
 
 def _allocate_s(events: Iterable[Record]) -> Iterator[float]:
-    """Of each allocation after a replica's first."""
+    """Yield the duration of each allocation after a replica's first."""
     asked: dict[int, float] = {}
     had: set[int] = set()
     for event in events:

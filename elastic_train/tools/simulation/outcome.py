@@ -1,4 +1,4 @@
-"""What came of a simulated run, in the words of a real one's summary."""
+"""The result of a simulated run, in the terms of a real run's summary."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from elastic_train.timeline import BUCKETS
 
 
 class TimeAccount:
-    """Where the time of many replicas goes: every second of each is in one bucket. Moving all of them costs what moving
-    one does.
-    """
+    """Assigns every second of every replica to one bucket. Moving any number of replicas takes constant time."""
 
     def __init__(self, replicas: int, bucket: str) -> None:
         self._count = dict.fromkeys(BUCKETS, 0) | {bucket: replicas}
@@ -20,13 +18,13 @@ class TimeAccount:
         self._t = 0.0
 
     def move(self, t: float, before: str, after: str, replicas: int = 1) -> None:
-        """From `t` on so many replicas are in another bucket."""
+        """Move `replicas` replicas to another bucket at time `t`."""
         self._advance(t)
         self._count[before] -= replicas
         self._count[after] += replicas
 
     def seconds(self, t: float) -> dict[str, float]:
-        """Of all replicas together, by bucket, until `t`."""
+        """Return the total seconds by bucket until `t`."""
         self._advance(t)
         return dict(self._seconds)
 
@@ -42,25 +40,25 @@ class Outcome:
     """One run of one cluster."""
 
     seconds: float
-    """How long it was."""
+    """Duration of the run."""
     spent: Mapping[str, float]
     """Seconds of all replicas together, by the buckets of elastic_train.timeline."""
     useful_s: float
-    """Those of `train` whose steps are in the model at the end: not lost with a replica, nor gone back behind."""
+    """Seconds of `train` that reached the final model: neither lost with a replica nor rolled back."""
     participants: Sequence[tuple[float, int]]
-    """From each of these seconds on, so many replicas trained together."""
+    """Time and participant count at each change."""
     commits: int
-    """Outer steps, steps or checkpoints: what nobody can take away again."""
+    """Committed outer steps, steps or checkpoints, depending on the method."""
     steps: int
     """Nominal inner steps."""
     tokens: int
     """In the model at the end."""
     failures: int
-    """That struck somebody."""
+    """Failures that hit a replica."""
     retired: int = 0
     """Replicas that were given up."""
     end: str = ""
-    """Why it ended before its time, for people."""
+    """Why the run ended early, for display."""
 
     @property
     def efficiency(self) -> float:
@@ -69,17 +67,17 @@ class Outcome:
 
     @property
     def useful(self) -> float:
-        """The share of it that is in the model."""
+        """The share of all replicas' time that reached the final model."""
         return self.useful_s / self._total_s
 
     @property
     def shares(self) -> dict[str, float]:
-        """Of each bucket; they add up to 1."""
+        """The share of each bucket. They add up to 1."""
         return {bucket: spent / self._total_s for bucket, spent in self.spent.items()}
 
     @property
     def fewest(self) -> int:
-        """Participants, once they had begun."""
+        """Fewest participants since training began."""
         return min((count for _, count in self.participants), default=0)
 
     @property
@@ -88,7 +86,7 @@ class Outcome:
 
     @property
     def mean(self) -> float:
-        """Participants over the time since they had begun."""
+        """Time-weighted mean of participants since training began."""
         if not self.participants:
             return 0.0
         ends = itertools.chain((t for t, _ in self.participants[1:]), (self.seconds,))

@@ -1,13 +1,7 @@
-"""Who trains, who asks to join and who is gone: as the Lighthouse sees it, and as the time of all is counted.
+"""Simulated replicas, their membership, and the Lighthouse's quorum rules.
 
-Those that train are counted as one, so what happens to all of them costs no more than what happens to one.
-
-One simulated replica: the real table of states, and what the policy and its next start need to know of its past.
-
-When torchft's Lighthouse lets replicas go on together.
-
-The rules are those of `quorum_compute` in torchft's lighthouse.rs, on numbers instead of members, so that a quorum of
-16,384 costs what a quorum of three does.
+The rules are those of `quorum_compute` in torchft's lighthouse.rs. Quorum and time accounting work on counts, so 16,384
+replicas cost as much as three.
 """
 
 from __future__ import annotations
@@ -25,7 +19,7 @@ from elastic_train.tools.simulation.outcome import TimeAccount
 
 @dataclass(eq=False, kw_only=True)
 class Replica:
-    """A slot, from its first incarnation to its end."""
+    """A slot across its incarnations: the real state machine, and the history for the restart policy."""
 
     slot: int
     lifecycle: ReplicaLifecycle = field(default_factory=ReplicaLifecycle)
@@ -36,17 +30,17 @@ class Replica:
     bucket: str = "down"
     """Where its time goes, unless it trains in step with the others."""
     running_since: float | None = None
-    way_back: simpy.Process | None = None
-    """What becomes of it after its last failure."""
+    recovery_process: simpy.Process | None = None
+    """The recovery from its last failure."""
 
     def interrupt(self) -> None:
-        """Let its way back end where it is."""
-        if self.way_back is not None and self.way_back.is_alive:
-            self.way_back.interrupt()
-        self.way_back = None
+        """Cancel the recovery."""
+        if self.recovery_process is not None and self.recovery_process.is_alive:
+            self.recovery_process.interrupt()
+        self.recovery_process = None
 
     def failure(self, kind: FailureKind, step: int, now: float) -> Failure:
-        """What the policy is told of its last failure."""
+        """Describe the last failure for the restart policy."""
         return Failure(
             slot=self.slot,
             incarnation=self.incarnation,
@@ -59,26 +53,26 @@ class Replica:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Assembly:
-    """What the Lighthouse knows at one moment."""
+class QuorumView:
+    """The Lighthouse's view at one moment."""
 
     asked: int
-    """Replicas that have asked for the quorum, and live by their heartbeats."""
+    """Replicas with a valid heartbeat that have requested the quorum."""
     beating: int
-    """Replicas that live by their heartbeats; one that has just died still does."""
+    """Replicas with a valid heartbeat, including those that just died."""
     missing: int | None
-    """Members of the last quorum that are not among those that have asked; None: there was no quorum yet."""
+    """Members of the last quorum that have sent no request; None before the first quorum."""
     waited_s: float
-    """Since the first of them asked."""
+    """Since the first request."""
 
 
-def is_complete(assembly: Assembly, lighthouse: LighthouseConfig) -> bool:
-    """Whether those that have asked are the next quorum."""
-    if assembly.missing == 0:
+def is_complete(quorum_view: QuorumView, lighthouse: LighthouseConfig) -> bool:
+    """Return whether the requesting replicas form a quorum."""
+    if quorum_view.missing == 0:
         return True
-    if assembly.asked < lighthouse.min_replicas or assembly.asked <= assembly.beating // 2:
+    if quorum_view.asked < lighthouse.min_replicas or quorum_view.asked <= quorum_view.beating // 2:
         return False
-    return assembly.asked == assembly.beating or 1000 * assembly.waited_s >= lighthouse.join_timeout_ms
+    return quorum_view.asked == quorum_view.beating or 1000 * quorum_view.waited_s >= lighthouse.join_timeout_ms
 
 
 class Members:
@@ -87,43 +81,43 @@ class Members:
     def __init__(self, replicas: int) -> None:
         self.account = TimeAccount(replicas, "down")
         self.participants: list[tuple[float, int]] = []
-        """From each of these seconds on, so many members."""
+        """Time and member count at each change."""
         self.members: set[int] = set()
         """Slots that train in step with each other: those of the last quorum, less the dead."""
         self.joiners: dict[int, float] = {}
-        """Slots that have asked to become members, and since when; they train meanwhile."""
+        """Time of each joiner's quorum request, by slot. Joiners train meanwhile."""
         self._phase = "train"
         """The bucket of all members."""
         self._missing: set[int] = set()
         """Members of the last quorum that have died since and are not back."""
         self._silent: dict[int, float] = {}
-        """Dead slots, and until when the Lighthouse takes them for living."""
+        """Heartbeat expiry of each dead slot."""
 
     def switch(self, t: float, phase: str) -> None:
-        """All members do something else from now on."""
+        """Move all members to another bucket."""
         self.account.move(t, self._phase, phase, len(self.members))
         self._phase = phase
 
     def spend(self, t: float, replica: Replica, bucket: str) -> None:
-        """One that is no member does something else from now on."""
+        """Move a non-member to another bucket."""
         self.account.move(t, replica.bucket, bucket)
         replica.bucket = bucket
 
     def enter(self, t: float, replica: Replica) -> None:
-        """It is a member."""
+        """Make the replica a member."""
         self.joiners.pop(replica.slot, None)
         self.account.move(t, replica.bucket, self._phase)
         self.members.add(replica.slot)
         self._count(t)
 
     def ask(self, t: float, replica: Replica) -> None:
-        """It asks to be one, and is known to live again."""
+        """Record a joiner's quorum request and mark it alive."""
         self.joiners[replica.slot] = t
         self._missing.discard(replica.slot)
         self._silent.pop(replica.slot, None)
 
     def leave(self, t: float, replica: Replica, *, beats_until: float = 0.0) -> None:
-        """It does nothing more; its last heartbeat counts until `beats_until`, if it sent any."""
+        """Mark the replica down. Its last heartbeat, if any, is valid until `beats_until`."""
         slot = replica.slot
         if slot in self.members or slot in self.joiners:
             self._silent[slot] = beats_until
@@ -138,14 +132,14 @@ class Members:
         replica.bucket = "down"
 
     def forget_the_dead(self) -> None:
-        """A quorum is complete: the next one waits for its members alone."""
+        """Stop waiting for dead members once a quorum has formed."""
         self._missing.clear()
 
-    def assembly(self, t: float, asked: float) -> Assembly:
-        """What the Lighthouse knows, when the members have asked at that time."""
+    def quorum_view(self, t: float, asked: float) -> QuorumView:
+        """Return the Lighthouse's view at `t`, if the members requested the quorum at `asked`."""
         self._silent = {slot: until for slot, until in self._silent.items() if until > t}
         have_asked = len(self.members) + len(self.joiners)
-        return Assembly(
+        return QuorumView(
             asked=have_asked,
             beating=have_asked + len(self._silent),
             missing=len(self._missing),
@@ -153,7 +147,7 @@ class Members:
         )
 
     def changes_at(self, t: float, asked: float, join_timeout_s: float) -> float | None:
-        """When after `t` the answer may be another one, if nobody comes or goes; None: never."""
+        """Return the next heartbeat expiry or join timeout after `t`, or None."""
         moments = [*self._silent.values(), self._first_asked(asked) + join_timeout_s]
         return min((moment for moment in moments if moment > t), default=None)
 

@@ -1,7 +1,4 @@
-"""`elastic-train simulate`: from what was asked to what is told.
-
-A simulation in lines for people, and as plain values.
-"""
+"""`elastic-train simulate`: run the comparisons and print them as tables or JSON."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.events import plain
 from elastic_train.observe import messages
-from elastic_train.tools.simulation.comparison import Comparison, Question, compare, sized
+from elastic_train.tools.simulation.comparison import Comparison, Scenario, compare, sized
 from elastic_train.tools.simulation.failure_rates import FailureRates
 from elastic_train.tools.simulation.inputs import Inputs, assumed, given
 from elastic_train.tools.simulation.measured import measured
@@ -26,18 +23,67 @@ from elastic_train.tools.simulation.outcome import Outcome
 _COLUMNS = ("", "efficiency", "counts", "participants", "commits", "tokens", "wasted accelerator time")
 
 
+def simulate(
+    config: RunConfig,
+    *,
+    hosts: tuple[int, ...] | None,
+    hours: float | None,
+    run_dir: Path | None,
+    mtbf_hours: float,
+    host_share: float,
+    device_share: float,
+    link_gbit_s: float,
+    jitter: float,
+    checkpoint_every_s: float | None,
+    cost_per_hour: float | None,
+    seed: int,
+    as_json: bool,
+    out: Path | None,
+    **durations: str | None,
+) -> int:
+    """Return the exit code. The arguments are those of `flags`; `durations` are inputs by their names."""
+    if host_share + device_share > 1:
+        raise ConfigError("--host_share and --device_share are parts of all failures: together at most 1")
+    present = config.orchestrator.replicas * config.orchestrator.hosts_per_replica
+    sizes = [sized(config, count) for count in hosts or (present,)]
+    scenario = Scenario(
+        rates=FailureRates(mtbf_hours=mtbf_hours, host_share=host_share, device_share=device_share),
+        seconds=None if hours is None else 3600 * hours,
+        checkpoint_every_s=checkpoint_every_s,
+        jitter=jitter,
+        seed=seed,
+    )
+    inputs = assumed(sizes[-1], link_gbit_s)
+    if run_dir is not None:
+        inputs = inputs.but(measured(run_dir))
+    inputs = inputs.but(given(durations))
+    for note in _left_out(config):
+        click.echo(f"note: {note}", err=True)
+    comparisons = [compare(size, inputs, scenario) for size in sizes]
+    told = json.dumps(as_dict(comparisons, inputs, scenario, cost_per_hour))
+    for line in [told] if as_json else lines(comparisons, inputs, scenario, cost_per_hour):
+        click.echo(line)
+    if out is not None:
+        from elastic_train.tools.simulation.chart import draw
+
+        draw(comparisons, out / "simulation.png")
+        write_atomically(out / "simulation.json", f"{told}\n".encode())
+        click.echo(f"written to {out}: simulation.png and simulation.json", err=True)
+    return 0
+
+
 def lines(
-    comparisons: Sequence[Comparison], inputs: Inputs, question: Question, cost_per_hour: float | None
+    comparisons: Sequence[Comparison], inputs: Inputs, scenario: Scenario, cost_per_hour: float | None
 ) -> Iterator[str]:
-    """First what was put in, then a table for each size of cluster."""
+    """Yield the inputs, then a table for each cluster size."""
     durations = inputs.by_name()
     widest = max(len(str(duration)) for duration in durations.values())
     yield "inputs, as --help explains them:"
     for name, duration in durations.items():
         yield f"  {name:<14}  {duration!s:<{widest}}  {duration.source}"
-    if question.jitter:
-        yield f"  a replica's steps differ by {question.jitter:.1%} from each other (standard deviation)"
-    yield f"  {_wear(question)}"
+    if scenario.jitter:
+        yield f"  a replica's steps differ by {scenario.jitter:.1%} from each other (standard deviation)"
+    yield f"  {_rates_text(scenario)}"
     for comparison in comparisons:
         yield ""
         yield from _table(comparison, cost_per_hour)
@@ -46,9 +92,9 @@ def lines(
 
 
 def as_dict(
-    comparisons: Sequence[Comparison], inputs: Inputs, question: Question, cost_per_hour: float | None
+    comparisons: Sequence[Comparison], inputs: Inputs, scenario: Scenario, cost_per_hour: float | None
 ) -> dict[str, Any]:
-    """Everything, as strict JSON holds it."""
+    """Return inputs and results as strict JSON values."""
     told: dict[str, Any] = plain(
         {
             "inputs": {
@@ -60,11 +106,11 @@ def as_dict(
                 }
                 for name, duration in inputs.by_name().items()
             },
-            "mtbf_hours": question.wear.mtbf_hours,
-            "host_share": question.wear.host_share,
-            "device_share": question.wear.device_share,
-            "jitter": question.jitter,
-            "seed": question.seed,
+            "mtbf_hours": scenario.rates.mtbf_hours,
+            "host_share": scenario.rates.host_share,
+            "device_share": scenario.rates.device_share,
+            "jitter": scenario.jitter,
+            "seed": scenario.seed,
             "sizes": [
                 {
                     "hosts": comparison.hosts,
@@ -88,13 +134,13 @@ def wasted_hours(outcome: Outcome, accelerators: int) -> float:
     return (1 - outcome.useful) * accelerators * outcome.seconds / 3600
 
 
-def _wear(question: Question) -> str:
-    wear = question.wear
-    if wear.mtbf_hours <= 0:
+def _rates_text(scenario: Scenario) -> str:
+    rates = scenario.rates
+    if rates.mtbf_hours <= 0:
         return "hosts do not fail by themselves"
     return (
-        f"each host fails once in {wear.mtbf_hours:,g} h on average: the host itself {wear.host_share:.0%}, an "
-        f"accelerator {wear.device_share:.0%}, else a process"
+        f"each host fails once in {rates.mtbf_hours:,g} h on average: the host itself {rates.host_share:.0%}, an "
+        f"accelerator {rates.device_share:.0%}, else a process"
     )
 
 
@@ -117,7 +163,7 @@ def _table(comparison: Comparison, cost_per_hour: float | None) -> Iterator[str]
         if outcome.retired:
             yield f"  {way}: {outcome.retired:,} replicas were given up"
         if outcome.end:
-            yield f"  {way} ended before its time: {outcome.end}"
+            yield f"  {way} ended early: {outcome.end}"
 
 
 def _row(way: str, outcome: Outcome, accelerators: int, cost_per_hour: float | None) -> tuple[str, ...]:
@@ -141,7 +187,7 @@ def _participants(outcome: Outcome) -> str:
 
 
 def _short(count: float) -> str:
-    """A count of tokens at a glance: `67.1 B`."""
+    """Abbreviate a token count: `67.1 B`."""
     for unit in ("", " k", " M", " B"):
         if count < 1000:
             return f"{count:.1f}{unit}" if unit else f"{count:.0f}"
@@ -174,57 +220,8 @@ def _outcome(outcome: Outcome, accelerators: int, cost_per_hour: float | None) -
     }
 
 
-def simulate(
-    config: RunConfig,
-    *,
-    hosts: tuple[int, ...] | None,
-    hours: float | None,
-    run_dir: Path | None,
-    mtbf_hours: float,
-    host_share: float,
-    device_share: float,
-    link_gbit_s: float,
-    jitter: float,
-    checkpoint_every_s: float | None,
-    cost_per_hour: float | None,
-    seed: int,
-    as_json: bool,
-    out: Path | None,
-    **durations: str | None,
-) -> int:
-    """Answers with the exit code. The arguments are those of `flags`; `durations` are inputs by their names."""
-    if host_share + device_share > 1:
-        raise ConfigError("--host_share and --device_share are parts of all failures: together at most 1")
-    present = config.orchestrator.replicas * config.orchestrator.hosts_per_replica
-    sizes = [sized(config, count) for count in hosts or (present,)]
-    question = Question(
-        wear=FailureRates(mtbf_hours=mtbf_hours, host_share=host_share, device_share=device_share),
-        seconds=None if hours is None else 3600 * hours,
-        checkpoint_every_s=checkpoint_every_s,
-        jitter=jitter,
-        seed=seed,
-    )
-    inputs = assumed(sizes[-1], link_gbit_s)
-    if run_dir is not None:
-        inputs = inputs.but(measured(run_dir))
-    inputs = inputs.but(given(durations))
-    for note in _left_out(config):
-        click.echo(f"note: {note}", err=True)
-    comparisons = [compare(size, inputs, question) for size in sizes]
-    told = json.dumps(as_dict(comparisons, inputs, question, cost_per_hour))
-    for line in [told] if as_json else lines(comparisons, inputs, question, cost_per_hour):
-        click.echo(line)
-    if out is not None:
-        from elastic_train.tools.simulation.chart import draw
-
-        draw(comparisons, out / "simulation.png")
-        write_atomically(out / "simulation.json", f"{told}\n".encode())
-        click.echo(f"written to {out}: simulation.png and simulation.json", err=True)
-    return 0
-
-
 def _left_out(config: RunConfig) -> Iterator[str]:
-    """What the config says and a simulation does not do."""
+    """Yield a note for each setting that the simulation ignores."""
     if config.faults.at:
         yield "faults.at is left out; faults.every_s is not"
     if config.diloco.engine != "elastic":

@@ -1,4 +1,4 @@
-"""What a sweep runs: every combination of the values that its flags give, each a whole config.
+"""Build a config for every combination of the flags' values.
 
 All of them are built and checked before the first one starts.
 """
@@ -17,13 +17,13 @@ from elastic_train.config import ConfigError, FaultsConfig, Loaded, RunConfig, l
 from elastic_train.config.keys import changed, value_text
 
 SEED = "debug.seed"
-# Runs are compared, so they must begin alike; a seed that is drawn anew would tell them apart.
+# Compared runs must start alike, so they cannot each draw a seed.
 _SEED_IF_NONE = 0
-# How long a trial is, where it begins and writes, and what strikes it, says nothing of the training to come.
+# A trial's length, seed, folder and faults do not carry over to the recommended config.
 _OF_THE_TRIAL = ("training.steps", SEED, "job.", "faults.")
 _EVALUATE = "validation.enable"
 _BATCHES = 64
-"""That each rank evaluates where nobody says how many: few, but always the same."""
+"""Default validation batches per rank: few, but always the same ones."""
 _WITHOUT_FAULTS: dict[str, str] = {"faults.at": "[]", "faults.every_s": "0"}
 _CLOSING: Mapping[str, str] = {"[": "]", "{": "}"}
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.+-]+")
@@ -35,7 +35,7 @@ class Point:
     """One run of the sweep."""
 
     name: str
-    """Names its folder: one path component, like no other point's."""
+    """Unique folder name: one path component."""
     values: Mapping[str, str]
     """The text of the value that each swept key has here."""
     config: RunConfig
@@ -48,17 +48,16 @@ class Grid:
     """All runs of a sweep, in their order."""
 
     name: str
-    """What is swept: the config file's name."""
+    """The config file's name."""
     swept: tuple[str, ...]
     """Keys that have several values."""
     points: tuple[Point, ...]
     notes: tuple[str, ...]
-    """What a person should know about how the configs came to be."""
+    """Notes for the user from loading the configs."""
 
     @property
     def digest(self) -> str:
-        """A hexadecimal hash that is equal for sweeps of the same runs, wherever they write, and stays so when a later
-        version of this program has further keys."""
+        """A hexadecimal hash of the runs, independent of their output folder and of keys that later versions add."""
         texts = [
             f"{point.name} {key} = {value_text(value)}"
             for point in self.points
@@ -69,13 +68,13 @@ class Grid:
 
 
 def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) -> Grid:
-    """The grid of a config file and flags, each of which has one value or several.
+    """Build the grid of a config file and flags, each of which has one value or several.
 
     Args:
-        flags: text by key; :func:`split_values` says how several values are written.
+        flags: text by key; :func:`split_values` defines the list syntax.
 
     Raises:
-        ConfigError: a point is no config that a run would take, or there is but one.
+        ConfigError: a point's config is invalid, or there is only one point.
     """
     given = {key: split_values(key, text) for key, text in flags.items()}
     swept = tuple(key for key, values in given.items() if len(values) > 1)
@@ -102,7 +101,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
 
 
 def split_values(key: str, text: str) -> tuple[str, ...]:
-    """The values in a flag: commas part them, but for those inside quotes, brackets and braces.
+    """Split a flag at commas outside quotes, brackets and braces.
 
     So `5,10` are two values, `["0.0@5:kill", "1.0@9:kill"]` is one array, `["0.0@5:kill"],[]` are two of them, and
     `"a, b"` is one string.
@@ -119,7 +118,7 @@ def split_values(key: str, text: str) -> tuple[str, ...]:
 
 
 def label(values: Mapping[str, str]) -> str:
-    """Values with their keys, as short as they can be told apart: `sync_every 5, outer_lr 0.7`."""
+    """Return the shortest unambiguous label: `sync_every 5, outer_lr 0.7`."""
     return ", ".join(f"{name} {text}" for name, text in zip(short_names(tuple(values)), values.values(), strict=True))
 
 
@@ -130,10 +129,10 @@ def short_names(keys: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> Loaded:
-    """The config of a point. It evaluates the global model at its end, unless a flag forbids it.
+    """Load a point's config, with a final evaluation of the global model unless a flag disables it.
 
-    What replicas log while they train is the loss of their own parameters, which says little of what comes out of the
-    outer step: it can be the same for two intervals of which one learns and the other does not.
+    Replicas log the loss of their local parameters, which predicts the outer step's result poorly. It can be equal for
+    two intervals of which only one learns.
     """
     loaded = load_config(path, chosen, environ)
     if loaded.config.validation.enable or _EVALUATE in chosen:
@@ -183,5 +182,5 @@ def _parts(text: str) -> Iterator[str]:
 
 
 def _folder_name(number: int, values: Mapping[str, str]) -> str:
-    """The number keeps names apart whose values differ only in what a name cannot hold, and keeps their order."""
+    """Return a safe folder name. The number keeps the names unique and ordered."""
     return _NOT_IN_A_NAME.sub("-", f"{number:02} {label(values)}")[:_LONGEST_NAME].rstrip("-")

@@ -1,4 +1,4 @@
-"""The sweep as a picture, in a report's look: how each run learned, and what its loss costs in bytes and in time."""
+"""Plot a sweep in the report's style: loss curves, and final loss against bytes and time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.observe.report.style import legend, light, panels, picture
-from elastic_train.tools.sweep.recommendation import Recommendation, Setting
+from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting
 from elastic_train.tools.sweep.results import Trial, TrialFigures
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _HEIGHT = 6.6
 _CURVES_END = 3.75
 """Inches from the top."""
 _NAMED = 8
-"""More settings than these have no room in a line; their colours are named by the points below."""
+"""Most settings that fit into the legend. With more, only the points below are labelled."""
 _COLOURS = "viridis"
 _LIGHTEST = 0.88
 """The end of the colours is too light to see on white."""
@@ -38,7 +38,7 @@ _Colour = tuple[float, float, float, float]
 
 
 def draw(
-    settings: Sequence[Setting],
+    settings: Sequence[SweepSetting],
     trials: Mapping[str, Sequence[Trial]],
     recommendation: Recommendation | None,
     path: Path,
@@ -46,7 +46,7 @@ def draw(
     title: str,
     loss: str,
 ) -> None:
-    """Writes a PNG.
+    """Write a PNG.
 
     Args:
         trials: the runs of each setting, by its name.
@@ -77,20 +77,20 @@ def draw(
 
 
 def _draw_curves(axes: Axes, trials: Mapping[str, Sequence[Trial]], colours: Mapping[str, _Colour]) -> None:
-    """Each interval's mean loss, at the middle of the tokens that it is the mean of."""
+    """Plot each interval's mean loss at the midpoint of its tokens."""
     for name, colour in colours.items():
         for trial in trials[name]:
             before = [0, *(interval.tokens for interval in trial.intervals)]
             middles = [(before[number] + interval.tokens) / 2 for number, interval in enumerate(trial.intervals)]
             axes.plot(middles, [interval.loss for interval in trial.intervals], color=colour, lw=1.3)
-    axes.set(xlabel="tokens that came into the model", ylabel="training loss")
+    axes.set(xlabel="committed tokens", ylabel="training loss")
     _count_in_powers(axes)
     if len(colours) <= _NAMED:
         legend(axes, [Line2D([], [], color=colour, lw=2, label=name) for name, colour in colours.items()])
 
 
-def _draw_setting(axes: Axes, setting: Setting, cost: Callable[[TrialFigures], float], colour: _Colour) -> None:
-    """The mean of a setting's runs, and the runs themselves small beside it."""
+def _draw_setting(axes: Axes, setting: SweepSetting, cost: Callable[[TrialFigures], float], colour: _Colour) -> None:
+    """Plot the mean of a setting's runs, and each run as a small dot."""
     if len(setting.runs) > 1:
         axes.plot([cost(run) for run in setting.runs], [run.loss for run in setting.runs], "o", color=colour, ms=3)
     place = cost(setting.mean), setting.mean.loss

@@ -1,14 +1,11 @@
-"""Which setting to take, and why, in words.
+"""Choose the best setting of a sweep, and format the result as a table, JSON and a config.
 
-What counts is the loss that a setting reaches in a given time: it has the price of syncs, of waiting and of failures in
-it as well as what longer intervals do to learning. Runs end after the same steps, not at the same time, so each loss is
-taken back to the moment at which the fastest setting was through, by what the last doubling of tokens had brought.
+The criterion is the loss reached in a given time. It covers syncs, waiting, failures and the effect of longer intervals
+on learning. Runs end after equal steps, not equal time. So each loss is extrapolated back to when the fastest setting
+finished, using the gain of the last doubling of tokens.
 
-Losses that are within the tolerance of the lowest count as equal. Among those the setting that sends the fewest bytes
-for a token is taken, since it will suffer least from a slower network, and among those that send as few the one with
-the lowest loss. The scatter of repeated runs makes no setting eligible; it makes the reason more careful.
-
-What a sweep found, as a table, as plain values and as a config to use.
+Losses within the tolerance of the lowest count as equal. Among them the fewest bytes per token win, since that setting
+suffers least from a slower network. The lowest loss breaks ties. Variance between seeds affects only the explanation.
 """
 
 from __future__ import annotations
@@ -31,14 +28,14 @@ from elastic_train.tools.sweep.grid import SEED, Grid, Point, label, short_names
 from elastic_train.tools.sweep.results import Trial, TrialFigures, figures_of, mean
 
 _AS_FEW_BYTES = 1.1
-"""Headers, retries and returning replicas make so much of a difference between runs that send the same."""
+"""Byte counts within this factor count as equal: headers, retries and joiners cause such differences."""
 _STANDARD_ERRORS = 2.0
 
 _WIDTH = 100
 
 
 @dataclass(frozen=True, kw_only=True)
-class Setting:
+class SweepSetting:
     """One combination of values, run once or with several seeds."""
 
     name: str
@@ -54,12 +51,12 @@ class Setting:
 class Recommendation:
     """The setting to take."""
 
-    setting: Setting
+    setting: SweepSetting
     reason: str
 
 
-def recommend(settings: Sequence[Setting], tolerance: float) -> Recommendation | None:
-    """The setting to take; None if no run ended with a loss.
+def recommend(settings: Sequence[SweepSetting], tolerance: float) -> Recommendation | None:
+    """Return the best setting, or None if no run ended with a loss.
 
     Args:
         tolerance: by what part of the lowest loss another may be higher and still count as equal.
@@ -82,13 +79,13 @@ def recommend(settings: Sequence[Setting], tolerance: float) -> Recommendation |
     return Recommendation(setting=chosen, reason=" ".join(sentences))
 
 
-def least_time(settings: Sequence[Setting]) -> float:
-    """Seconds after which the fastest setting was through."""
+def least_time(settings: Sequence[SweepSetting]) -> float:
+    """Return the duration of the fastest setting."""
     return min(setting.mean.seconds for setting in settings)
 
 
 def loss_after(figures: TrialFigures, time_s: float) -> float:
-    """The loss that a run had so many seconds after its start, taken back from its end.
+    """Extrapolate a run's final loss back to ``time_s`` seconds after its start.
 
     An estimate: the loss falls by about as much with each doubling of the tokens.
     """
@@ -97,7 +94,7 @@ def loss_after(figures: TrialFigures, time_s: float) -> float:
     return figures.loss + max(0.0, figures.gain) * math.log2(figures.seconds / time_s)
 
 
-def seed_std(settings: Sequence[Setting], time_s: float) -> float | None:
+def seed_std(settings: Sequence[SweepSetting], time_s: float) -> float | None:
     """The standard deviation of the loss between runs that differ in their seed alone; None if there are none."""
     squares, free = 0.0, 0
     for setting in settings:
@@ -108,7 +105,7 @@ def seed_std(settings: Sequence[Setting], time_s: float) -> float | None:
     return math.sqrt(squares / free) if free else None
 
 
-def _why(chosen: Setting, best: Setting, losses: Mapping[str, float], tolerance: float) -> str:
+def _why(chosen: SweepSetting, best: SweepSetting, losses: Mapping[str, float], tolerance: float) -> str:
     loss, lowest = losses[chosen.name], losses[best.name]
     if chosen is best:
         return f"{chosen.name} has the lowest loss after the same time, {loss:.4f}."
@@ -124,7 +121,7 @@ def _why(chosen: Setting, best: Setting, losses: Mapping[str, float], tolerance:
     return said
 
 
-def _how_sure(chosen: Setting, known: Sequence[Setting], losses: Mapping[str, float], time_s: float) -> str:
+def _how_sure(chosen: SweepSetting, known: Sequence[SweepSetting], losses: Mapping[str, float], time_s: float) -> str:
     others = [setting for setting in known if setting is not chosen]
     if not others:
         return "There is nothing to compare it with: no other setting has a loss."
@@ -143,8 +140,8 @@ def _how_sure(chosen: Setting, known: Sequence[Setting], losses: Mapping[str, fl
     return f"Its difference to every other setting is more than chance: {runs}."
 
 
-def _at_the_edge(chosen: Setting, known: Sequence[Setting]) -> list[str]:
-    """A value at the end of what was tried may have a better one beyond it."""
+def _at_the_edge(chosen: SweepSetting, known: Sequence[SweepSetting]) -> list[str]:
+    """Warn of chosen values at the edge of the grid. A better one may lie beyond."""
     said = []
     for key, text in chosen.values.items():
         tried = {number for setting in known if (number := _number(setting.values[key])) is not None}
@@ -163,15 +160,15 @@ def _number(text: str) -> float | None:
         return None
 
 
-def settings_of(grid: Grid, trials: Mapping[str, Trial]) -> list[Setting]:
-    """Runs by what was set in them; those that differ in their seed alone are one setting.
+def settings_of(grid: Grid, trials: Mapping[str, Trial]) -> list[SweepSetting]:
+    """Group runs that differ only in their seed into settings.
 
     Args:
         trials: by the name of their point.
     """
     figures = dict(zip(trials, figures_of(list(trials.values())), strict=True))
     return [
-        Setting(name=name, values=setting_values(points[0]), runs=runs)
+        SweepSetting(name=name, values=setting_values(points[0]), runs=runs)
         for name, points in by_setting(grid).items()
         if (runs := tuple(figures[point.name] for point in points if point.name in figures))
     ]
@@ -189,7 +186,7 @@ def setting_values(point: Point) -> dict[str, str]:
     return {key: text for key, text in point.values.items() if key != SEED}
 
 
-def table(settings: Sequence[Setting], recommendation: Recommendation | None, what: str) -> Table:
+def table(settings: Sequence[SweepSetting], recommendation: Recommendation | None, what: str) -> Table:
     """A row for each setting, the recommended one marked.
 
     Args:
@@ -222,8 +219,8 @@ def table(settings: Sequence[Setting], recommendation: Recommendation | None, wh
     return made
 
 
-def as_dict(settings: Sequence[Setting], recommendation: Recommendation | None, **more: Any) -> dict[str, Any]:
-    """The same as plain values; `more` is put beside them."""
+def as_dict(settings: Sequence[SweepSetting], recommendation: Recommendation | None, **more: Any) -> dict[str, Any]:
+    """Return the table as JSON values, merged with `more`."""
     time_s = least_time(settings) if settings else 0.0
     found: dict[str, Any] = plain(
         {
@@ -247,12 +244,12 @@ def as_dict(settings: Sequence[Setting], recommendation: Recommendation | None, 
 
 
 def config_text(config: RunConfig, reason: str) -> str:
-    """A config as a person would write it: what is not as the default has it, under the reason for it."""
+    """Return the non-default keys as TOML, with the reason as a leading comment."""
     comment = textwrap.wrap(reason, _WIDTH, break_on_hyphens=False)
-    return "\n".join([*(f"# {line}" for line in comment), *_told(config)]) + "\n"
+    return "\n".join([*(f"# {line}" for line in comment), *_toml_lines(config)]) + "\n"
 
 
-def _told(config: RunConfig) -> Iterator[str]:
+def _toml_lines(config: RunConfig) -> Iterator[str]:
     values = changed(config)
     for section in sections().values():
         told = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
@@ -260,7 +257,7 @@ def _told(config: RunConfig) -> Iterator[str]:
             yield from ("", f"[{section.path}]", *told)
 
 
-def _caption(settings: Sequence[Setting], what: str) -> str:
+def _caption(settings: Sequence[SweepSetting], what: str) -> str:
     repeated = max((len(setting.runs) for setting in settings), default=1)
     means = f"; means of up to {repeated} runs" if repeated > 1 else ""
-    return f"loss: {what}{means}; in time: what it was when the fastest setting was through"
+    return f"loss: {what}{means}; in time: the loss when the fastest setting finished"

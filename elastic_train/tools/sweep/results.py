@@ -1,15 +1,15 @@
-"""What one run of a sweep came to, read from its folder: what it learned, how fast, and what it sent for that.
+"""The folder of a sweep, and the figures read from its runs: loss, speed and traffic.
 
 Time counts from the first inner step to the last outer step. Starting processes takes as long in a trial of minutes
 as in a training of weeks, and would drown everything else here.
 
-Where a sweep keeps its runs, so that it can go on where it was broken off.
+An interrupted sweep resumes from this layout:
 
-sweep.json                      which sweep this is
+sweep.json                      identifies the sweep
 <point>/<point>.toml            the whole config of a point
 <point>/run-<n>/                its n-th run, a run folder like any other
-<point>/run-<n>.log             what that run printed
-sweep.png, recommended.toml     what it found
+<point>/run-<n>.log             that run's console output
+sweep.png, recommended.toml     the results
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ LEAST_WINDOW = 0.1
 
 @dataclass(frozen=True, kw_only=True)
 class IntervalFigures:
-    """What came into the global model by one outer step."""
+    """The training that one outer step committed."""
 
     tokens: int
     """Of all replicas and all outer steps up to this one."""
     loss: float
-    """Mean over what was trained for this outer step; NaN where nobody knows it."""
+    """Mean training loss of this outer step; NaN if unknown."""
     seconds: float
     """From the first inner step of the run."""
 
@@ -61,11 +61,11 @@ class Trial:
     """Of the replicas' time, by bucket."""
     failures: int
     wall_s: float
-    """With start and end."""
+    """Including startup and shutdown."""
 
     @property
     def tokens(self) -> int:
-        """That came into the global model."""
+        """Tokens committed to the global model."""
         return self.intervals[-1].tokens
 
     @property
@@ -74,12 +74,12 @@ class Trial:
 
     @property
     def longest_interval(self) -> float:
-        """The largest part of all tokens that came in by one outer step."""
+        """The largest fraction of all tokens that one outer step committed."""
         before = [0, *(interval.tokens for interval in self.intervals)]
         return max(after - ahead for ahead, after in pairwise(before)) / self.tokens
 
     def training_loss(self, begin: float, end: float) -> float:
-        """The mean loss while the model went from one part of all tokens to another: `0.9, 1.0` is the last tenth."""
+        """Return the mean loss between two fractions of all tokens: `0.9, 1.0` is the last tenth."""
         first, last = begin * self.tokens, end * self.tokens
         weighted, weight, before = 0.0, 0.0, 0
         for interval in self.intervals:
@@ -93,7 +93,7 @@ class Trial:
 
 @dataclass(frozen=True, kw_only=True)
 class TrialFigures:
-    """What is compared of a run."""
+    """The figures by which runs are compared."""
 
     loss: float
     """At the end."""
@@ -111,17 +111,17 @@ class TrialFigures:
 
     @property
     def tokens_per_s(self) -> float:
-        """Tokens that count: those that came into the global model."""
+        """Committed tokens per second."""
         return self.tokens / self.seconds if self.seconds > 0 else 0.0
 
 
 def read_trial(run_dir: Path) -> Trial | None:
-    """What the folder of a run tells; None if nothing came into its global model."""
+    """Read a run folder. Return None if the run committed no tokens."""
     return trial_of(RunHistory.of(run_dir))
 
 
 def trial_of(history: RunHistory) -> Trial | None:
-    """The same from the history of the run."""
+    """Build a trial from a run's history. Return None if it committed no tokens."""
     commits = history.commits
     if not commits or not sum(commit.tokens for commit in commits):
         return None
@@ -138,7 +138,7 @@ def trial_of(history: RunHistory) -> Trial | None:
 
 
 def figures_of(trials: Sequence[Trial]) -> list[TrialFigures]:
-    """The figures of runs that are to be compared.
+    """Compute comparable figures for the trials.
 
     The training loss of all is averaged over the same part of their tokens, no less than the longest interval of any.
     It falls within an interval and rises after the sync, so parts of intervals could not be compared. The loss on
@@ -181,7 +181,7 @@ def _intervals(history: RunHistory, began: float) -> Iterator[IntervalFigures]:
 
 
 def _logged_loss(history: RunHistory, after: int, upto: int) -> float:
-    """The mean over logged steps, for an engine whose outer steps do not tell it."""
+    """Return the mean logged loss, for an engine whose commits report none."""
     logged = [
         step.loss
         for steps in history.steps.values()
@@ -192,7 +192,7 @@ def _logged_loss(history: RunHistory, after: int, upto: int) -> float:
 
 
 def _shares(history: RunHistory, began: float, ended: float) -> dict[str, float]:
-    """Of the time of all replicas between the two, by bucket."""
+    """Return each bucket's share of all replicas' time from ``began`` to ``ended``."""
     spent = dict.fromkeys(BUCKETS, 0.0)
     for replica in history.run_state.replicas:
         for stretch in history.run_state.stretches(replica):
@@ -227,7 +227,7 @@ class SweepFolder:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Keep other sweeps out.
+        """Lock the folder against other sweeps.
 
         Raises:
             EnvironmentProblem: another one is at work here.
@@ -247,7 +247,7 @@ class SweepFolder:
         return next((run for run in self._runs(point) if _has_succeeded(run)), None)
 
     def next_run(self, point: Point) -> Path:
-        """A folder for its next run, which is not there yet. What an earlier one left stays where it is."""
+        """Return an unused folder path for the point's next run. Earlier runs are kept."""
         return self._of(point) / f"run-{len(self._runs(point)) + 1}"
 
     def _of(self, point: Point) -> Path:

@@ -1,13 +1,7 @@
-"""A sweep from its grid to a result for each point: runs what is missing, and leaves alone what is there.
+"""Run the missing points of a sweep in parallel, share out the accelerators, and show progress.
 
-Runs commands, so many at a time, and ends them in order when a person has had enough.
-
-Each has a process group of its own: Ctrl-C on the terminal reaches the sweep alone, which passes it on. So the second
-and the third one mean to a run what they mean to one that was started by hand.
-
-What a person sees while the points run: a bar for each that lives on a terminal, a line for each end anywhere.
-
-How many runs this machine can carry at a time, and which accelerators each of them gets.
+Each run has its own process group, so Ctrl-C reaches only the sweep, which forwards it. A second and third Ctrl-C
+therefore act as on a run started by hand.
 """
 
 from __future__ import annotations
@@ -39,13 +33,43 @@ from elastic_train.tools.sweep.results import SweepFolder
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _PR_SET_PDEATHSIG = 1
 # Exit codes of a run.
-WRONG = 2
-"""It could not begin: what is wrong is most likely wrong for the others too."""
+CANNOT_START = 2
+"""The run could not start. The other runs most likely have the same problem."""
 INTERRUPTED = 130
 
-_LOOKS_EVERY_S = 1.0
+_POLL_S = 1.0
 
 _HERE = ("local", "process")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SweepResult:
+    """How far a sweep has come."""
+
+    runs: Mapping[str, Path]
+    """The run that succeeded, by the name of its point."""
+    interrupted: bool
+
+
+def command(config: Path, run_dir: Path) -> tuple[str, ...]:
+    """Return the command that runs one point."""
+    return (sys.executable, "-P", "-m", "elastic_train", "run", str(config), "--run_dir", str(run_dir))
+
+
+def run_missing(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console) -> SweepResult:
+    """Run all points that have not succeeded yet.
+
+    Args:
+        places: as for :class:`~elastic_train.tools.sweep.runner.Launcher`.
+
+    Raises:
+        EnvironmentProblem: another sweep is at work in the folder, or this machine cannot run the config.
+    """
+    with folder.held():
+        missing = [point for point in grid.points if folder.succeeded(point) is None]
+        interrupted = asyncio.run(_run(missing, len(grid.points), folder, places, console)) if missing else False
+        runs = {point.name: run for point in grid.points if (run := folder.succeeded(point)) is not None}
+    return SweepResult(runs=runs, interrupted=interrupted)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,16 +79,16 @@ class Launch:
     name: str
     command: tuple[str, ...]
     console: Path
-    """File that takes what it prints."""
+    """File for its console output."""
 
     def last_line(self) -> str:
-        """Where a command says why it failed."""
+        """Return the last output line, which holds a failed command's error."""
         lines = self.console.read_text(errors="replace").strip().splitlines()
         return lines[-1] if lines else ""
 
 
 class Listener(Protocol):
-    """Who is told how it goes."""
+    """Receives the launcher's progress."""
 
     def began(self, launch: Launch) -> None: ...
 
@@ -75,13 +99,13 @@ class Listener(Protocol):
         """
 
     def interrupted(self, living: int) -> None:
-        """So many commands were told to end."""
+        """Report that ``living`` commands were interrupted."""
 
 
 class Launcher:
-    """Who runs them. One that has been interrupted, or has met a command that could not begin, starts no more."""
+    """Runs commands in parallel. It starts no more after an interrupt, or after a command could not start."""
 
-    def __init__(self, places: Sequence[Mapping[str, str]], audience: Listener) -> None:
+    def __init__(self, places: Sequence[Mapping[str, str]], listener: Listener) -> None:
         """
         Args:
             places: one for each command that runs at the same time, with the variables that it gets there besides those
@@ -89,13 +113,13 @@ class Launcher:
         """
         self.interrupted = False
         self._places = places
-        self._audience = audience
+        self._listener = listener
         self._starts = True
         self._living: set[asyncio.subprocess.Process] = set()
         self._prctl = ctypes.CDLL(None).prctl
 
     async def run(self, launches: Sequence[Launch]) -> dict[str, int]:
-        """Run them in their order; gives the exit codes of those that were started. No process is left afterwards."""
+        """Run the commands in order and return the exit codes of those started. No process is left afterwards."""
         loop = asyncio.get_running_loop()
         for number in _SIGNALS:
             loop.add_signal_handler(number, self.interrupt)
@@ -115,12 +139,12 @@ class Launcher:
         return codes
 
     def interrupt(self) -> None:
-        """Start no more, and tell those that run to end."""
+        """Start no more commands, and send SIGINT to the running ones."""
         self.interrupted = True
         self._starts = False
         for process in self._living:
-            _tell_to_end(process)
-        self._audience.interrupted(len(self._living))
+            _interrupt(process)
+        self._listener.interrupted(len(self._living))
 
     async def _run(self, launch: Launch, place: Mapping[str, str]) -> int:
         with launch.console.open("wb") as console:
@@ -134,30 +158,30 @@ class Launcher:
                 preexec_fn=self._end_with_parent,
             )
         self._living.add(process)
-        self._audience.began(launch)
+        self._listener.began(launch)
         if self.interrupted:
-            # It came while the process was made.
-            _tell_to_end(process)
+            # The interrupt arrived while the process was starting.
+            _interrupt(process)
         code = await process.wait()
         self._living.discard(process)
-        if code == WRONG:
+        if code == CANNOT_START:
             self._starts = False
-        self._audience.ended(launch, code)
+        self._listener.ended(launch, code)
         return code
 
     def _end_with_parent(self) -> None:
-        """If the sweep is killed, its runs end in order by themselves."""
+        """Shut the run down gracefully if the sweep is killed."""
         self._prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
-def _tell_to_end(process: asyncio.subprocess.Process) -> None:
+def _interrupt(process: asyncio.subprocess.Process) -> None:
     # It may have ended a moment ago.
     with contextlib.suppress(ProcessLookupError):
         process.send_signal(signal.SIGINT)
 
 
 class _Followed:
-    """A living run, as its log tells."""
+    """A running run, followed through its log."""
 
     def __init__(self, run_dir: Path, task: TaskID) -> None:
         self.task = task
@@ -166,7 +190,7 @@ class _Followed:
 
 
 class SweepProgress:
-    """Shows the runs of a sweep."""
+    """Prints a line when a run starts or ends, and shows progress bars on a terminal."""
 
     def __init__(self, total: int, done: int, console: Console) -> None:
         """
@@ -188,7 +212,7 @@ class SweepProgress:
 
     @contextmanager
     def shown(self) -> Iterator[None]:
-        """On the screen from here on; within a running loop."""
+        """Show the bars within the context. Needs a running event loop."""
         following = asyncio.get_running_loop().create_task(self._follow())
         try:
             with self._bars:
@@ -197,7 +221,7 @@ class SweepProgress:
             following.cancel()
 
     def began(self, name: str, run_dir: Path, steps: int) -> None:
-        self.say(f"{name}: {run_dir}")
+        self.show_line(f"{name}: {run_dir}")
         self._runs[name] = _Followed(run_dir, self._bars.add_task(name, total=steps, unit="steps"))
 
     def ended(self, name: str, problem: str) -> None:
@@ -208,9 +232,9 @@ class SweepProgress:
         self._bars.remove_task(self._runs.pop(name).task)
         if not problem:
             self._bars.advance(self._points)
-        self.say(f"{name}: {problem or 'done'}")
+        self.show_line(f"{name}: {problem or 'done'}")
 
-    def say(self, text: str) -> None:
+    def show_line(self, text: str) -> None:
         self._console.print(Text(text), soft_wrap=True)
 
     async def _follow(self) -> None:
@@ -218,41 +242,11 @@ class SweepProgress:
             for run in self._runs.values():
                 run.log.read()
                 self._bars.update(run.task, completed=run.run_state.inner_step)
-            await asyncio.sleep(_LOOKS_EVERY_S)
+            await asyncio.sleep(_POLL_S)
 
 
-@dataclass(frozen=True, kw_only=True)
-class SweepResult:
-    """How far a sweep has come."""
-
-    runs: Mapping[str, Path]
-    """The run that succeeded, by the name of its point."""
-    interrupted: bool
-
-
-def command(config: Path, run_dir: Path) -> tuple[str, ...]:
-    """What runs one point, as a person would run it."""
-    return (sys.executable, "-P", "-m", "elastic_train", "run", str(config), "--run_dir", str(run_dir))
-
-
-def conduct(grid: Grid, folder: SweepFolder, places: Sequence[Mapping[str, str]], console: Console) -> SweepResult:
-    """Run all points that have not succeeded yet.
-
-    Args:
-        places: as for :class:`~elastic_train.tools.sweep.runner.Launcher`.
-
-    Raises:
-        EnvironmentProblem: another sweep is at work in the folder, or this machine cannot run the config.
-    """
-    with folder.held():
-        missing = [point for point in grid.points if folder.succeeded(point) is None]
-        interrupted = asyncio.run(_run(missing, len(grid.points), folder, places, console)) if missing else False
-        runs = {point.name: run for point in grid.points if (run := folder.succeeded(point)) is not None}
-    return SweepResult(runs=runs, interrupted=interrupted)
-
-
-class _Told:
-    """Tells of the runs on the screen, and keeps what was wrong with those that could not begin."""
+class _ProgressListener:
+    """Forwards progress to the console, and collects startup errors."""
 
     def __init__(self, progress: SweepProgress, steps: Mapping[str, int]) -> None:
         self.wrong: list[str] = []
@@ -263,12 +257,12 @@ class _Told:
         self._progress.began(launch.name, launch.console.with_suffix(""), self._steps[launch.name])
 
     def ended(self, launch: Launch, code: int) -> None:
-        if code == WRONG:
+        if code == CANNOT_START:
             self.wrong.append(launch.last_line())
         self._progress.ended(launch.name, _problem(launch, code))
 
     def interrupted(self, living: int) -> None:
-        self._progress.say(f"interrupted: {living} running, told to end in order; interrupt again to hurry")
+        self._progress.show_line(f"interrupted: {living} running, shutting down; interrupt again to force it")
 
 
 def _problem(launch: Launch, code: int) -> str:
@@ -291,19 +285,19 @@ async def _run(
             )
         )
     progress = SweepProgress(total, total - len(missing), console)
-    told = _Told(progress, {point.name: point.config.training.steps for point in missing})
-    launcher = Launcher(places, told)
+    reporter = _ProgressListener(progress, {point.name: point.config.training.steps for point in missing})
+    launcher = Launcher(places, reporter)
     with progress.shown():
         await launcher.run(launches)
-    if told.wrong:
-        raise EnvironmentProblem(told.wrong[0].removeprefix("elastic-train: "))
+    if reporter.wrong:
+        raise EnvironmentProblem(reporter.wrong[0].removeprefix("elastic-train: "))
     return launcher.interrupted
 
 
 def runs_that_fit(configs: Sequence[RunConfig], found: Accelerators, *, cores: int, memory: int) -> int:
-    """How many of these runs have a core, memory and an accelerator for each rank, whichever of them they are.
+    """Return how many runs fit at once, with a core, memory and an accelerator for each rank.
 
-    At least one, since whether that fits is for the run itself to say. Where hosts come from a scheduler, it is one.
+    At least one, since a run checks its own needs. Where hosts come from a scheduler, it is one.
 
     Args:
         memory: free bytes.
@@ -312,7 +306,7 @@ def runs_that_fit(configs: Sequence[RunConfig], found: Accelerators, *, cores: i
 
 
 def places(configs: Sequence[RunConfig], found: Accelerators, jobs: int) -> list[dict[str, str]]:
-    """The environment of each of so many runs at a time, in which they see accelerators of their own.
+    """Return an environment with separate accelerators for each of ``jobs`` parallel runs.
 
     Raises:
         EnvironmentProblem: there are not enough.

@@ -1,4 +1,4 @@
-"""`elastic-train sweep`: a grid to its runs, its table, its picture and the config to use."""
+"""`elastic-train sweep`: run a grid, then write its table, plot and recommended config."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.sweep import plot
 from elastic_train.tools.sweep import recommendation as report
 from elastic_train.tools.sweep.grid import Grid
-from elastic_train.tools.sweep.recommendation import Recommendation, Setting, recommend
+from elastic_train.tools.sweep.recommendation import Recommendation, SweepSetting, recommend
 from elastic_train.tools.sweep.results import SweepFolder, Trial, read_trial
-from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, conduct, places, runs_that_fit
+from elastic_train.tools.sweep.runner import INTERRUPTED, SweepResult, places, run_missing, runs_that_fit
 
 _LEAST_WIDTH = 120
-"""Of a table that goes to a file."""
+"""Width of a table written to a file."""
 
 
 def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, as_json: bool) -> int:
-    """Run what is missing of the grid, and tell what it found.
+    """Run the missing points and print the results.
 
     Args:
         out: the sweep's folder; None: one of its own below ``job.dump_folder``.
@@ -35,22 +35,22 @@ def sweep(grid: Grid, *, out: Path | None, jobs: int | None, tolerance: float, a
         Exit code: 0 if every point has run, 1 if one failed, 130 if the sweep was interrupted.
 
     Raises:
-        EnvironmentProblem: the folder or this machine is not as it must be.
+        EnvironmentProblem: the folder or this machine is unusable.
     """
     errors = Console(stderr=True)
     folder = SweepFolder(out or _folder_of(grid), grid)
     for note in grid.notes:
         errors.print(Text(f"note: {note}"), soft_wrap=True)
-    conducted = conduct(grid, folder, _places(grid, jobs), errors)
-    trials = {name: trial for name, run in conducted.runs.items() if (trial := read_trial(run)) is not None}
+    sweep_result = run_missing(grid, folder, _places(grid, jobs), errors)
+    trials = {name: trial for name, run in sweep_result.runs.items() if (trial := read_trial(run)) is not None}
     missing = [point.name for point in grid.points if point.name not in trials]
-    _tell(grid, folder, trials, missing, tolerance, as_json)
+    _print_results(grid, folder, trials, missing, tolerance, as_json)
     if missing:
-        errors.print(Text(_how_to_go_on(missing, conducted, folder)), soft_wrap=True)
-    return INTERRUPTED if conducted.interrupted else int(bool(missing))
+        errors.print(Text(_resume_hint(missing, sweep_result, folder)), soft_wrap=True)
+    return INTERRUPTED if sweep_result.interrupted else int(bool(missing))
 
 
-def _tell(
+def _print_results(
     grid: Grid,
     folder: SweepFolder,
     trials: Mapping[str, Trial],
@@ -84,7 +84,7 @@ def _tell(
 def _draw(
     grid: Grid,
     folder: SweepFolder,
-    settings: Sequence[Setting],
+    settings: Sequence[SweepSetting],
     trials: Mapping[str, Trial],
     recommendation: Recommendation | None,
     loss: str,
@@ -113,7 +113,7 @@ def _write_config(grid: Grid, folder: SweepFolder, recommendation: Recommendatio
 
 
 def _folder_of(grid: Grid) -> Path:
-    """The same for the same grid, so that the same command finds what it has left."""
+    """Return a folder that depends only on the grid, so that repeating the command resumes the sweep."""
     return Path(grid.points[0].config.job.dump_folder) / f"sweep-{grid.name}-{grid.digest[:8]}"
 
 
@@ -124,9 +124,9 @@ def _places(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
     return places(configs, found, min(wanted, len(configs)))
 
 
-def _how_to_go_on(missing: Sequence[str], conducted: SweepResult, folder: SweepFolder) -> str:
-    why = "interrupted" if conducted.interrupted else "not complete"
+def _resume_hint(missing: Sequence[str], sweep_result: SweepResult, folder: SweepFolder) -> str:
+    why = "interrupted" if sweep_result.interrupted else "not complete"
     return (
         f"{why}: {len(missing)} points are missing ({', '.join(missing)}); to go on, repeat the command, "
-        f"which finds what is there in {folder.path}"
+        f"which reuses the runs in {folder.path}"
     )

@@ -16,7 +16,7 @@ from elastic_train.tools.doctor import diagnosis, probe
 from elastic_train.tools.doctor.batch_system import ask_hosts
 from elastic_train.tools.doctor.diagnosis import Check, Checked, as_dict, checks_of, lines, run_checks, without_config
 from elastic_train.tools.doctor.finding import Level, error, ok, warning
-from elastic_train.tools.doctor.probe import NoAnswer, Probe, ProbeFailed, ask, look
+from elastic_train.tools.doctor.probe import NoAnswer, Probe, ProbeFailed, run_probe, run_program
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def config(tmp_path):
 @pytest.fixture
 def probed(monkeypatch):
     """No check asks the libraries, which takes seconds."""
-    monkeypatch.setattr(diagnosis, "look", lambda within_s: Probe(failures={}, torch="2.13.0+cpu"))
+    monkeypatch.setattr(diagnosis, "run_probe", lambda within_s: Probe(failures={}, torch="2.13.0+cpu"))
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_an_error_of_the_config_ends_with_1(call, config, probed):
 
 def test_without_a_config_nothing_is_an_error(call, monkeypatch):
     failed = Probe(failures={"torch": "ImportError: no"})
-    monkeypatch.setattr(diagnosis, "look", lambda within_s: failed)
+    monkeypatch.setattr(diagnosis, "run_probe", lambda within_s: failed)
     code, out, _ = call("doctor")
     assert code == 0
     assert "warning  libraries" in out
@@ -108,7 +108,9 @@ def test_a_check_that_hangs_is_an_error_line_of_that_check():
         return []
 
     try:
-        found = run_checks([Check(name="a", examine=hangs), Check(name="b", examine=lambda: [ok("fine")])], bound_s=1.0)
+        found = run_checks(
+            [Check(name="a", examine=hangs), Check(name="b", examine=lambda: [ok("fine")])], timeout_s=1.0
+        )
     finally:
         let_go.set()
     assert [(each.check, each.finding.level) for each in found] == [("a", Level.ERROR), ("b", Level.OK)]
@@ -120,9 +122,9 @@ def test_libraries_that_end_their_process_are_told_once(monkeypatch, tmp_path):
 
     def fails(within_s: float) -> Probe:
         asked.append(within_s)
-        raise ProbeFailed("a process that imports the libraries ended with signal 11: it said nothing")
+        raise ProbeFailed("a process that imports the libraries ended with signal 11: no error output")
 
-    monkeypatch.setattr(diagnosis, "look", fails)
+    monkeypatch.setattr(diagnosis, "run_probe", fails)
     found = run_checks(checks_of(None))
     told = [each for each in found if "signal 11" in each.finding.text]
     assert [each.check for each in told] == ["libraries"]
@@ -149,7 +151,7 @@ def test_findings_are_lines_with_what_to_do_below():
 
 
 def test_the_libraries_of_this_machine_answer():
-    found = look(within_s=120.0)
+    found = run_probe(within_s=120.0)
     assert found.failures == {}
     assert found.torch.startswith(version("torch"))
     assert found.build == "CPU" or found.accelerators
@@ -159,25 +161,25 @@ def test_a_probe_that_hangs_is_ended(monkeypatch):
     def silent(words, within_s: float):
         raise NoAnswer(f"no answer within {within_s:g} s")
 
-    monkeypatch.setattr(probe, "ask", silent)
+    monkeypatch.setattr(probe, "run_program", silent)
     with pytest.raises(ProbeFailed, match="no answer within 7 s"):
-        look(within_s=7.0)
+        run_probe(within_s=7.0)
 
 
 def test_a_program_that_does_not_end_is_ended_with_all_it_has_started():
     # The grandchild holds the output open, and would outlive a program that is ended alone.
     with pytest.raises(NoAnswer, match=r"no answer within 0\.5 s"):
-        ask(["sh", "-c", "sleep 600 & sleep 600"], within_s=0.5)
+        run_program(["sh", "-c", "sleep 600 & sleep 600"], within_s=0.5)
 
 
 def test_a_program_that_is_not_there_gives_no_answer():
     with pytest.raises(NoAnswer, match="cannot be started"):
-        ask(["/no/such/program"], within_s=5.0)
+        run_program(["/no/such/program"], within_s=5.0)
 
 
 def test_a_program_is_told_by_its_last_words():
-    said = ask(["sh", "-c", "echo out; echo first >&2; echo last >&2; exit 3"], within_s=20.0)
-    assert (said.code, said.output, said.end) == (3, "out\n", "code 3: last")
+    reply = run_program(["sh", "-c", "echo out; echo first >&2; echo last >&2; exit 3"], within_s=20.0)
+    assert (reply.code, reply.output, reply.end) == (3, "out\n", "code 3: last")
 
 
 class TestHosts:
@@ -201,7 +203,7 @@ class TestHosts:
         one, two = ask_hosts(config, SystemClock(), within_s=60.0)
         assert (one.host, one.version, one.failure) == ("one", __version__, "")
         assert abs(one.skew_s) < 1.0
-        assert (two.host, two.failure) == ("two", "code 255: it said nothing")
+        assert (two.host, two.failure) == ("two", "code 255: no error output")
 
     def test_one_that_hangs_is_given_up(self, tmp_path: Path) -> None:
         answers = ask_hosts(self.config(tmp_path, "sleep 600"), SystemClock(), within_s=0.5)

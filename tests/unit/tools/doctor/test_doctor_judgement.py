@@ -197,7 +197,7 @@ class TestMachine:
             assert levels(machine.judge_clock(state, make())) == [Level.OK]
 
     def test_the_kernel_is_asked(self) -> None:
-        assert machine.is_clock_kept() in (True, False, None)
+        assert machine.is_clock_synced() in (True, False, None)
         assert machine.limits().open_files > 0
         assert machine.shared_memory_bytes(Path("/no/such/place")) is None
 
@@ -206,13 +206,13 @@ class TestNetwork:
     def test_this_machine_is_reached_at_loopback_by_its_own_replicas(self, make) -> None:
         assert "127.0.0.1 (lo)" in only(machine.judge_addresses(make())).text
 
-    def test_an_address_of_somebody_else_is_a_warning(self, make) -> None:
+    def test_an_address_of_another_machine_is_a_warning(self, make) -> None:
         config = large(make, kind="slurm", orchestrator__advertise_host='"192.0.2.7"')
         found = list(machine.judge_addresses(config))[-1]
         assert found.level is Level.WARNING
         assert "192.0.2.7, which no interface here has" in found.text
 
-    def test_a_name_that_nobody_knows_is_an_error(self, make, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_unknown_name_is_an_error(self, make, monkeypatch: pytest.MonkeyPatch) -> None:
         def unknown(host: str) -> str:
             raise OSError(-2, "Name or service not known")
 
@@ -255,7 +255,7 @@ class TestCluster:
         assert levels(batch_system.judge_scheduler(config, which=lambda name: name)) == [Level.OK]
 
     @pytest.mark.parametrize(
-        ("answer", "said"),
+        ("answer", "reply"),
         [
             (None, [(Level.OK, "a replica's job would be taken")]),
             (JobRefused("Invalid account"), [(Level.ERROR, "SLURM would not take a replica's job: Invalid account")]),
@@ -263,17 +263,17 @@ class TestCluster:
         ],
         ids=["taken", "refused", "unknown"],
     )
-    def test_slurm_is_asked_whether_it_would_take_a_job(self, make, monkeypatch, answer, said) -> None:
+    def test_slurm_is_asked_whether_it_would_take_a_job(self, make, monkeypatch, answer, reply) -> None:
         asked: list[RunConfig] = []
 
-        def rehearse(config: RunConfig) -> None:
+        def dry_run_job(config: RunConfig) -> None:
             asked.append(config)
             if answer is not None:
                 raise answer
 
-        monkeypatch.setattr(batch_system, "rehearse", rehearse)
+        monkeypatch.setattr(batch_system, "dry_run_job", dry_run_job)
         config = large(make, kind="slurm")
-        assert [(found.level, found.text) for found in batch_system.judge_job(config)] == said
+        assert [(found.level, found.text) for found in batch_system.judge_job(config)] == reply
         assert asked == [config]
         assert list(batch_system.judge_job(make())) == []
         assert asked == [config]
@@ -314,19 +314,19 @@ class TestFiles:
         found = only(paths.judge_folder(self.folder(is_writable=False), make()))
         assert (found.level, "/x is not writable" in found.text) == (Level.ERROR, True)
 
-    def test_little_room_for_snapshots_is_a_warning(self, make) -> None:
+    def test_little_room_for_checkpoints_is_a_warning(self, make) -> None:
         found = list(paths.judge_folder(self.folder(free_bytes=10**11), large(make)))
         assert levels(found) == [Level.OK, Level.WARNING]
-        assert "a snapshot takes up to 160.6 GB, and 100.0 GB are free" in found[1].text
+        assert "a checkpoint takes up to 160.6 GB, and 100.0 GB are free" in found[1].text
 
     def test_the_nearest_folder_that_is_there_is_looked_at(self, tmp_path: Path) -> None:
-        found = paths.look_at(tmp_path / "not" / "there")
+        found = paths.folder_facts(tmp_path / "not" / "there")
         assert (found.there, found.is_writable) == (tmp_path, True)
         assert found.free_bytes > 0
 
     def test_a_file_in_the_way_is_no_folder(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_text("")
-        assert not paths.look_at(tmp_path / "file").is_writable
+        assert not paths.folder_facts(tmp_path / "file").is_writable
 
     def test_the_file_system_is_that_of_the_longest_mount_point(self, tmp_path: Path) -> None:
         mounts = tmp_path / "mountinfo"
@@ -350,7 +350,7 @@ class TestFiles:
         assert "validation.dataset" in found[1].text
 
     def test_a_hub_is_not_asked(self, make) -> None:
-        assert "was not asked" in only(paths.judge_data(make(training__dataset='"org/name"'))).text
+        assert "was not contacted" in only(paths.judge_data(make(training__dataset='"org/name"'))).text
 
     def test_what_is_read_of_a_folder_is_told(self, make, tmp_path: Path) -> None:
         folder = tmp_path / "data"
@@ -370,7 +370,7 @@ class TestFiles:
 class TestCapacity:
     def test_a_model_that_fits(self, make) -> None:
         found = only(hardware.judge_device(large(make), accelerated()))
-        assert (found.level, found.text) == (Level.OK, "a rank needs about 42.7 GB of 206.0 GB")
+        assert (found.level, found.text) == (Level.OK, "a rank needs about 42.6 GB of 206.0 GB")
 
     @pytest.mark.parametrize(
         ("memory", "kind", "level"),
@@ -396,8 +396,8 @@ class TestCapacity:
 
     def test_without_accelerators_the_host_holds_the_model_too(self, make) -> None:
         config = make(model__flavor='"8B"', orchestrator__replicas="1", training__local_batch_size="1")
-        # One rank: 32 bytes for each parameter and 40 while it comes back; 16 more for the model itself.
-        without_model = HostMemory(total=600 * 10**9, available=600 * 10**9)
+        # One rank: 32 bytes for each parameter and 8 for a slow peer; 16 more for the model itself.
+        without_model = HostMemory(total=400 * 10**9, available=400 * 10**9)
         assert levels(hardware.judge_host(config, accelerated(1), without_model)) == [Level.OK]
         assert levels(hardware.judge_host(config, CPU_ONLY, without_model)) == [Level.ERROR]
 

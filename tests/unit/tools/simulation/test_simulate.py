@@ -72,11 +72,11 @@ def test_what_is_left_out_is_told(simulate):
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (("--hosts", "4,many"), "4,many are no numbers of hosts"),
+        (("--hosts", "4,many"), "4,many is not a list of host counts"),
         (("--hosts", "0"), "--hosts 0"),
-        (("--hosts", 10**15), "too many to work out"),
-        (("--hours", "nan"), "nan is no finite number"),
-        (("--mtbf_hours", "inf"), "inf is no finite number"),
+        (("--hosts", 10**15), "too many to simulate"),
+        (("--hours", "nan"), "nan is not a finite number"),
+        (("--mtbf_hours", "inf"), "inf is not a finite number"),
         (("--host_share", 0.5, "--device_share", 0.6), "together at most 1"),
         (("--restart_s", "soon"), "--restart_s soon: give seconds"),
         (("--faults.every_s", 20, "--faults.kinds", '["nan"]'), '"nan" cannot be simulated'),

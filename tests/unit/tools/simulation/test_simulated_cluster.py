@@ -53,14 +53,14 @@ def test_a_sync_in_which_one_dies_is_made_again_and_nothing_is_lost():
 
 
 def test_a_step_in_which_one_dies_is_lost_for_all_in_lockstep():
-    run = simulated([SimulatedFailure(t=10.5, replica=1, kind="kill")], rhythm=LOCKSTEP, steps=20)
+    run = simulated([SimulatedFailure(t=10.5, replica=1, kind="kill")], schedule=LOCKSTEP, steps=20)
     assert run.seconds == pytest.approx(10 + 20 + 1 + 4.5, abs=0.2)
     assert run.spent["train"] - run.useful_s == pytest.approx(3 + 0.5)
 
 
 def test_in_lockstep_all_wait_for_the_state_of_one_that_is_back():
     strike = [SimulatedFailure(t=10.5, replica=1, kind="kill")]
-    quick, slow = (simulated(strike, rhythm=LOCKSTEP, steps=60, transfer_s=seconds) for seconds in (0.0, 9.0))
+    quick, slow = (simulated(strike, schedule=LOCKSTEP, steps=60, transfer_s=seconds) for seconds in (0.0, 9.0))
     assert slow.seconds - quick.seconds == pytest.approx(9 - 1)
     assert (slow.fewest, slow.participants[-1][1]) == (3, 4)
 
@@ -82,7 +82,7 @@ def test_a_crash_loop_is_given_up_by_the_policy():
     strikes = [SimulatedFailure(t=t, replica=1, kind="kill") for t in range(30, 2000, 15)]
     run = simulated(strikes, of=config(recovery=recovery), hours=1, allocate_s=1.0)
     assert run.retired == 1
-    # Its first failure, and as many as the budget allows; then there is nobody left to strike.
+    # Its first failure, and as many as the budget allows; then there is no replica left to strike.
     assert run.failures == 4
     assert run.participants[-1][1] == 3
     assert run.end == ""
@@ -102,16 +102,16 @@ def test_a_lost_host_is_replaced():
     assert lost.spent["down"] - killed.spent["down"] == pytest.approx((10 + 25 + 50 + 20) - (1 + 2))
 
 
-def test_all_at_once_end_a_run_without_snapshots():
+def test_all_at_once_end_a_run_without_checkpoints():
     strikes = [SimulatedFailure(t=45 + slot / 10, replica=slot, kind="kill") for slot in range(4)]
     run = simulated(strikes, hours=1)
-    assert "there is no durable snapshot" in run.end
+    assert "there is no checkpoint" in run.end
     assert run.steps == 40
     assert run.shares["down"] > 0.95
     assert sum(run.spent.values()) == pytest.approx(4 * 3600)
 
 
-def test_all_at_once_go_back_to_the_last_snapshot():
+def test_all_at_once_go_back_to_the_last_checkpoint():
     strikes = [SimulatedFailure(t=65 + slot / 10, replica=slot, kind="kill") for slot in range(4)]
     of = config(checkpoint=CheckpointConfig(enable=True, interval=40))
     run = simulated(strikes, of=of, steps=100)
@@ -140,11 +140,11 @@ def random_strikes(seed: int) -> list[SimulatedFailure]:
     return strikes
 
 
-@pytest.mark.parametrize("rhythm", [DILOCO, LOCKSTEP], ids=["diloco", "lockstep"])
+@pytest.mark.parametrize("schedule", [DILOCO, LOCKSTEP], ids=["diloco", "lockstep"])
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_fails_every_second_is_accounted_for_once(rhythm, seed):
+def test_whatever_fails_every_second_is_accounted_for_once(schedule, seed):
     of = config(replicas=6, checkpoint=CheckpointConfig(enable=True, interval=40))
-    run = simulated(random_strikes(seed), of=of, rhythm=rhythm, hours=3, seed=seed, sync_s=1.5, wait_s=0.5)
+    run = simulated(random_strikes(seed), of=of, schedule=schedule, hours=3, seed=seed, sync_s=1.5, wait_s=0.5)
     assert sum(run.spent.values()) == pytest.approx(6 * 3 * 3600)
     assert min(run.spent.values()) >= 0
     assert 0 < run.useful_s <= run.spent["train"] + 6 * run.failures
@@ -160,4 +160,4 @@ def test_a_seed_decides_everything():
 def test_a_run_that_does_not_get_on_is_not_waited_for():
     of = config(replicas=2, lighthouse=LighthouseConfig(min_replicas=2))
     run = simulated([SimulatedFailure(t=45, replica=1, kind="host")], of=of, steps=60, allocate_s=1e9)
-    assert run.end == "it was not waited for any longer, at step 40 of 60"
+    assert run.end == "time limit reached at step 40 of 60"

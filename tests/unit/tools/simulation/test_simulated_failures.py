@@ -20,8 +20,8 @@ WEAR = FailureRates(mtbf_hours=100, host_share=0.2, device_share=0.6)
 CALM = FailureRates(mtbf_hours=0, host_share=0.2, device_share=0.6)
 
 
-def first(count: int, of=None, wear: FailureRates = WEAR, seed: int = 0) -> list[SimulatedFailure]:
-    return list(itertools.islice(strikes(of or config(replicas=50), wear, seed), count))
+def first(count: int, of=None, rates: FailureRates = WEAR, seed: int = 0) -> list[SimulatedFailure]:
+    return list(itertools.islice(strikes(of or config(replicas=50), rates, seed), count))
 
 
 def test_the_mean_time_between_failures_is_that_of_one_host():
@@ -62,7 +62,7 @@ def test_both_come_in_the_order_of_their_time():
 
 
 def test_nothing_fails_where_nothing_is_to_fail():
-    assert first(1, wear=CALM) == []
+    assert first(1, rates=CALM) == []
     assert mean_gap_s(config(), CALM) == math.inf
 
 

@@ -4,7 +4,8 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config
-from elastic_train.tools.simulation.inputs import MEANING, Duration, Inputs, assumed, given
+from elastic_train.tools.simulation.flags import MEANING
+from elastic_train.tools.simulation.inputs import Duration, Inputs, assumed, given
 from elastic_train.tools.simulation.measured import measured
 from tests.support import walkthrough
 from tests.support.simulated import inputs

@@ -42,7 +42,7 @@ def test_a_lost_host_must_be_replaced_first():
     assert run.spent["down"] == pytest.approx(4 * (10 + 10 + 50 + 20 + 5))
 
 
-def test_a_failure_on_the_way_back_begins_it_anew_but_an_injected_one_finds_nobody():
+def test_a_failure_on_the_way_back_begins_it_anew_but_an_injected_one_misses():
     first = SimulatedFailure(t=250, replica=2, kind="kill")
     worn, injected = (SimulatedFailure(t=260, replica=0, kind="kill", on_purpose=purpose) for purpose in (False, True))
     assert job(first, worn).spent["down"] == pytest.approx(4 * (10 + 10 + 26))

@@ -1,7 +1,7 @@
 import pytest
 
 from elastic_train.config import LighthouseConfig
-from elastic_train.tools.simulation.replicas import Assembly, is_complete
+from elastic_train.tools.simulation.replicas import QuorumView, is_complete
 
 LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_timeout_ms=5000)
 
@@ -9,7 +9,7 @@ LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_
 @pytest.mark.parametrize(
     ("asked", "beating", "missing", "waited_s", "complete"),
     [
-        pytest.param(4, 5, 0, 0.0, True, id="all of the last quorum have asked: nobody else is waited for"),
+        pytest.param(4, 5, 0, 0.0, True, id="all of the last quorum have asked: no other replica is waited for"),
         pytest.param(1, 1, 0, 0.0, True, id="which holds for fewer than min_replicas as well"),
         pytest.param(3, 4, 1, 0.0, False, id="one that has just died still counts as living"),
         pytest.param(3, 3, 1, 0.0, True, id="it is known as dead"),
@@ -23,5 +23,5 @@ LIGHTHOUSE = LighthouseConfig(min_replicas=2, join_timeout_ms=60_000, heartbeat_
     ],
 )
 def test_the_rules_of_the_lighthouse(asked, beating, missing, waited_s, complete):
-    assembly = Assembly(asked=asked, beating=beating, missing=missing, waited_s=waited_s)
-    assert is_complete(assembly, LIGHTHOUSE) is complete
+    quorum_view = QuorumView(asked=asked, beating=beating, missing=missing, waited_s=waited_s)
+    assert is_complete(quorum_view, LIGHTHOUSE) is complete

@@ -49,10 +49,10 @@ def test_shares_are_of_the_time_between_first_step_and_last_sync():
     found = trial_of(told())
     assert found is not None
     assert sum(found.shares.values()) == pytest.approx(1.0)
-    everybody_s = 3 * 7.8
-    assert found.shares["sync"] == pytest.approx(8 * 0.1 / everybody_s, abs=0.005)
+    total_s = 3 * 7.8
+    assert found.shares["sync"] == pytest.approx(8 * 0.1 / total_s, abs=0.005)
     # Replica 0 is away from its death to its trainers' being built; nothing of the start of the run is in it.
-    assert found.shares["down"] == pytest.approx(3.0 / everybody_s, abs=0.005)
+    assert found.shares["down"] == pytest.approx(3.0 / total_s, abs=0.005)
 
 
 def test_where_outer_steps_tell_no_loss_the_logged_steps_do():
@@ -110,5 +110,5 @@ def test_figures_are_per_token_and_per_second():
     assert (figures.waiting, figures.efficiency) == (0.2, 0.7)
 
 
-def test_a_loss_that_nobody_knows_stays_unknown():
+def test_an_unreported_loss_stays_unknown():
     assert math.isnan(figures_of([trial((400, math.nan, 4.0))])[0].loss)

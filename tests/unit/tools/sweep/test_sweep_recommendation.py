@@ -1,6 +1,6 @@
 import math
 
-from elastic_train.tools.sweep.recommendation import Setting, loss_after, recommend
+from elastic_train.tools.sweep.recommendation import SweepSetting, loss_after, recommend
 from elastic_train.tools.sweep.results import TrialFigures
 
 TOLERANCE = 0.01
@@ -22,7 +22,7 @@ def figures(loss, *, gain=0.5, seconds=100.0, sent=10.0):
 
 def setting(every, *losses, **more):
     runs = tuple(figures(loss, **more) for loss in losses)
-    return Setting(name=f"sync_every {every}", values={"diloco.sync_every": str(every)}, runs=runs)
+    return SweepSetting(name=f"sync_every {every}", values={"diloco.sync_every": str(every)}, runs=runs)
 
 
 def choice(*settings, tolerance=TOLERANCE):

@@ -89,27 +89,27 @@ def test_a_point_is_run_by_the_real_command_line_with_its_own_config(grid, folde
 
 def test_what_failed_runs_again_and_what_succeeded_does_not(grid, folder, console, monkeypatch):
     first = StandIn(monkeypatch, {"02": 1})
-    done = conducting.conduct(grid, folder, ONE, console)
+    done = conducting.run_missing(grid, folder, ONE, console)
     assert [name[:2] for name in first.started] == ["01", "02", "03"]
     assert [name[:2] for name in done.runs] == ["01", "03"]
     folder.next_run(grid.points[1]).mkdir()  # what the run that failed has left
 
     again = StandIn(monkeypatch, {})
-    done = conducting.conduct(grid, SweepFolder(folder.path, grid), ONE * 2, console)
+    done = conducting.run_missing(grid, SweepFolder(folder.path, grid), ONE * 2, console)
     assert [name[:2] for name in again.started] == ["02"]
     assert [run.name for run in done.runs.values()] == ["run-1", "run-2", "run-1"]
     assert not done.interrupted
     assert all(read_all(run / "events.jsonl") for run in done.runs.values())
 
     idle = StandIn(monkeypatch, {})
-    assert conducting.conduct(grid, folder, ONE, console).runs == done.runs
+    assert conducting.run_missing(grid, folder, ONE, console).runs == done.runs
     assert idle.started == []
 
 
 def test_what_is_wrong_for_one_point_is_not_tried_for_all(grid, folder, console, monkeypatch):
     StandIn(monkeypatch, {"01": 2, "02": 2, "03": 2})
     with pytest.raises(EnvironmentProblem, match=r"^no$"):
-        conducting.conduct(grid, folder, ONE, console)
+        conducting.run_missing(grid, folder, ONE, console)
     assert len(list(folder.path.glob("*/run-1.log"))) == 1
 
 
@@ -125,7 +125,7 @@ def test_a_folder_takes_no_other_sweep(tmp_path, grid, folder):
 
 def test_one_sweep_at_a_time_works_in_a_folder(grid, folder, console):
     with folder.held(), pytest.raises(EnvironmentProblem, match="another elastic-train sweep is at work"):
-        conducting.conduct(grid, folder, ONE, console)
+        conducting.run_missing(grid, folder, ONE, console)
 
 
 def test_an_interrupt_ends_what_runs_and_starts_nothing_more(tmp_path):
