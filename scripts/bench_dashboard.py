@@ -1,8 +1,8 @@
-"""How long the page of the dashboard takes for an update of a long run, in the Chromium of this machine.
+"""Measure the dashboard's update time for a long run, in this machine's Chromium.
 
-It writes the log of a run that never was, opens the page, and lets the run go on while it looks. An update is all from
-the message of the server to the drawn canvases. Its time grows with what else the machine does; what the page's thread
-computes for an update, the browser's own work included, does not.
+The script opens the page on a synthetic log and keeps appending to it. An update lasts from the server's message to the
+drawn canvases. Its wall time grows with the machine's load. The CPU time of the page's thread, browser work included,
+does not.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _COUNT = click.IntRange(min=1)
 @click.command(context_settings=CONTEXT)
 @click.option("--replicas", default=64, show_default=True, type=_COUNT, metavar="N")
 @click.option(
-    "--events", default=100_000, show_default=True, type=_COUNT, metavar="N", help="In the log when the page is opened."
+    "--events", default=100_000, show_default=True, type=_COUNT, metavar="N", help="Events in the initial log."
 )
 @click.option(
     "--updates",
@@ -39,7 +39,7 @@ _COUNT = click.IntRange(min=1)
     show_default=True,
     type=_COUNT,
     metavar="N",
-    help="How often the run goes on, by an outer step each.",
+    help="Number of updates, one outer step each.",
 )
 @JSON
 def bench(replicas: int, events: int, updates: int, as_json: bool) -> int:
@@ -54,7 +54,7 @@ def bench(replicas: int, events: int, updates: int, as_json: bool) -> int:
 
 
 def measure(run_dir: Path, replicas: int, events: int, updates: int) -> dict[str, Any]:
-    """Milliseconds in the browser; what the server needs beside it, in seconds."""
+    """Return browser times in milliseconds and server times in seconds."""
     log = written(run_dir, replicas=replicas, events=events, start=time.time(), spare=updates)
     began = time.monotonic()
     with dashboard(run_dir) as address, chromium() as browser:
@@ -91,7 +91,7 @@ def _wait_for_updates(page: Page, count: int) -> None:
 
 
 def _computed_s(browsing: CDPSession) -> float:
-    """What the page's thread has computed."""
+    """Return the CPU time of the page's thread."""
     metrics = browsing.send("Performance.getMetrics")["metrics"]
     return float(next(each["value"] for each in metrics if each["name"] == "TaskDuration"))
 

@@ -1,4 +1,4 @@
-"""How time and memory grow with the data: converting it before a run starts, and opening it again at each recovery.
+"""Measure how time and memory grow with the data, for converting it at startup and reopening it in a recovery.
 
 Each kind of data is made in two sizes, the second ten times the first, and read in processes of their own. A ratio of
 10 is the least that converting can have; opening should not grow at all.
@@ -85,7 +85,7 @@ KINDS: dict[str, tuple[Callable[[Path, int], None], str, int]] = {
 
 @click.command(context_settings=CONTEXT)
 @click.option(
-    "--scale", default=1.0, show_default=True, type=click.FloatRange(min=0.001), metavar="PART", help="Of the sizes."
+    "--scale", default=1.0, show_default=True, type=click.FloatRange(min=0.001), metavar="PART", help="Size factor."
 )
 @JSON
 def bench(scale: float, as_json: bool) -> int:

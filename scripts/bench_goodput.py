@@ -1,4 +1,4 @@
-"""How much training gets done while processes are killed: ours, stock torchft's, and restarts from checkpoints."""
+"""Compare goodput under SIGKILLs: the elastic engine, the torchft engine, and restarts from checkpoints."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ RUN_IN_S = 10.0
 
 _START_S = 300.0
 _POLL_S = 0.02
-# The log of a run is put together from its processes' own, a little later.
+# The processes' logs are merged into the run's log with a delay.
 _LATE_S = 3.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Spans:
-    """When what is measured begins and ends, seconds after the end of the first inner step."""
+    """Limits of the measured periods, in seconds after the first inner step."""
 
     calm: float
     struck: float
@@ -51,32 +51,32 @@ class Spans:
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
-    """What one arm did."""
+    """The result of one arm."""
 
     tokens_a_minute: float = 0.0
     """Under faults."""
     calm_tokens_a_minute: float = 0.0
     kills: int = 0
-    """That found their process."""
+    """Kills that hit a process."""
     resumed: int = 0
-    """Lives that came after a death and trained."""
+    """Restarted incarnations that trained."""
     started_s: float | None = None
     """From its start to the end of its first inner step; not part of any figure."""
     failed: Sequence[str] = ()
 
     @property
     def efficiency(self) -> float | None:
-        """Of what it does without faults, the share that it does with them."""
+        """Goodput with faults divided by goodput without."""
         return _ratio(self.tokens_a_minute, self.calm_tokens_a_minute)
 
 
 @click.command(context_settings=CONTEXT)
 @CONFIG
 @click.option(
-    "--minutes", default=5.0, show_default=True, type=click.FloatRange(min=0.1), help="With faults, for each arm."
+    "--minutes", default=5.0, show_default=True, type=click.FloatRange(min=0.1), help="Minutes with faults, per arm."
 )
 @click.option(
-    "--calm_minutes", default=2.0, show_default=True, type=click.FloatRange(min=0.1), help="Without, before them."
+    "--calm_minutes", default=2.0, show_default=True, type=click.FloatRange(min=0.1), help="Fault-free minutes first."
 )
 @click.option(
     "--every_s",
@@ -86,7 +86,7 @@ class Measured:
     help="Seconds from one SIGKILL to the next.",
 )
 @click.option("--seed", default=0, show_default=True, help="Decides which ranks are killed; also debug.seed.")
-@click.option("--arms", default=",".join(ARMS), show_default=True, metavar="A,B,...", help="In this order.")
+@click.option("--arms", default=",".join(ARMS), show_default=True, metavar="A,B,...", help="Arms to run, in order.")
 @click.option(
     "--run_dir", type=click.Path(path_type=Path), help="Folder of the runs. [default: outputs/bench_goodput-...]"
 )
@@ -103,7 +103,7 @@ def bench_goodput(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Trains the same model three times, one after the other, and kills the same ranks with SIGKILL at the same times,
+    """Train the same model three times, one after the other, and kill the same ranks with SIGKILL at the same times,
     by pid and from outside:
 
     \b
@@ -113,10 +113,9 @@ def bench_goodput(
                          (waited for; in memory, where there is /dev/shm) and torchrun, which restarts all ranks
 
     All have as many processes, as many tokens for a rank and a step, and the same debug.min_step_s, the sleep that
-    stands for an accelerator. Time runs from the end of an arm's first inner step, so no start counts: 10 s to run in,
-    --calm_minutes without faults, --minutes with a SIGKILL at their beginning and every --every_s. A kill strikes the
-    process that has the drawn place then, also one that is just coming back; where there is none at the moment, the
-    next one.
+    stands for an accelerator. Time runs from the end of an arm's first inner step, so no start counts: 10 s of warm-up,
+    --calm_minutes without faults, --minutes with a SIGKILL at their beginning and every --every_s. A kill hits the
+    current process of the drawn rank, even during a recovery. If there is none, it hits the next one.
 
     Tokens that count are those in the global model that were not lost: with DiLoCo those of committed outer steps, with
     checkpoints those of the steps that the model contains, or, while the ranks are restarted, of its last checkpoint.
@@ -126,8 +125,8 @@ def bench_goodput(
     calm                                          for each arm the same without faults
     efficiency                                    for each arm the first by the second
     ratios                                        elastic_to_stock_torchft, elastic_to_torchrun_checkpoint, with faults
-    arms                                          for each arm also: kills (that were dealt), resumed (lives that came
-                                                  after a death and trained), started_s (not part of any figure)
+    arms                                          for each arm also: kills (delivered), resumed (restarted
+                                                  incarnations that trained), started_s (not part of any figure)
 
     FLAGS are further flags of `elastic-train run`, for all arms alike. The script itself decides training.steps,
     debug.seed, faults, checkpoint.enable and recovery.restarts_in_place: no arm may run out of restarts. Nothing else
@@ -176,7 +175,7 @@ def bench_goodput(
 
 
 def measure(training: Arm, spans: Spans, kills: Sequence[Kill]) -> Measured:
-    """Let a training go on for both spans, kill its processes, and end it."""
+    """Run one arm through both periods, kill its processes on schedule, and stop it."""
     launched = time.time()
     with contextlib.suppress(TimeoutError):
         training.process.wait_until(lambda: _ended(training) or training.first_step() is not None, _START_S)
@@ -240,7 +239,7 @@ def _target(config: str, arm: str, kills: int, seed: int, flags: Sequence[str]) 
 
 
 def _deal(training: Arm, kill: Kill, until: float) -> list[float]:
-    """When the process was killed, unix seconds; none if there was no such process by then."""
+    """Kill the process and return the Unix time in a list, which is empty if no process appeared in time."""
     while not _ended(training) and time.time() < until:
         holder = training.holder(kill.replica, kill.rank)
         if holder is not None:
@@ -253,7 +252,7 @@ def _deal(training: Arm, kill: Kill, until: float) -> list[float]:
 
 
 def _wait(training: Arm, until: float) -> None:
-    """Until then, or until the training has ended."""
+    """Wait until the deadline or the end of the training."""
     while not _ended(training) and (left := until - time.time()) > 0:
         time.sleep(min(left, _POLL_S))
 
@@ -263,7 +262,7 @@ def _ended(training: Arm) -> bool:
 
 
 def _ratio(one: float | None, other: float | None) -> float | None:
-    """None if the other did nothing, or lost more than it did."""
+    """Return the ratio, or None if the divisor is not positive."""
     return round(one / other, 4) if one is not None and other is not None and other > 0 else None
 
 

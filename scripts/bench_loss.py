@@ -1,4 +1,4 @@
-"""What compression, overlap and failures do to the loss: the same run again and again, each time with one of them."""
+"""Measure the effect of compression, overlap and failures on the loss, with one run for each."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ _SHOWN = ("held_out", "held_out_change_pct", "loss", "change_pct", "bytes", "fai
     default="none,int8,int4,overlap,kills",
     show_default=True,
     metavar="A,B,...",
-    help=f"Of {', '.join(ARMS)}; {PLAIN} is always among them.",
+    help=f"Any of {', '.join(ARMS)}; {PLAIN} is always included.",
 )
 @click.option("--kill_every", default=60, show_default=True, type=click.IntRange(min=1), metavar="N", help="Steps.")
 @click.option(
     "--last", default=40, show_default=True, type=click.IntRange(min=1), metavar="N", help="Steps that count as final."
 )
-@click.option("--seed", default=0, show_default=True, help="Of the parameters and the data.")
+@click.option("--seed", default=0, show_default=True, help="Seed of the parameters and the data.")
 @click.option(
     "--run_dir", type=click.Path(path_type=Path), help="Folder of the runs. [default: outputs/bench_loss-...]"
 )
@@ -71,10 +71,9 @@ def bench_loss(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Runs the same training once for each arm, and compares the final loss: that of the last state on data that no run
-    has seen, the same for all, and the training loss, which is the mean over all replicas and the last steps. Training
-    losses are of each replica's own parameters on its own data: with overlap a replica keeps part of what it learned by
-    itself, and one that has just returned begins from the average.
+    """Run the same training once per arm and compare the final losses. The held-out loss evaluates the last state on
+    the same unseen data. The training loss is the mean over all replicas and the last steps. It uses each replica's own
+    parameters and data: with overlap a replica keeps some local progress, and a joiner starts from the average.
 
     In the arm "kills" a rank of the replicas in turn is killed with SIGKILL every --kill_every steps.
 
@@ -143,7 +142,7 @@ def compare(results: Mapping[str, dict[str, Any]]) -> None:
 
 
 def kills(replicas: int, ranks: int, steps: int, every: int) -> tuple[FaultSpec, ...]:
-    """One rank of the replicas in turn, every so many steps; none so late that its replica could not come back."""
+    """Plan a kill every ``every`` steps, of each replica in turn. The last one leaves time to recover."""
     return tuple(
         FaultSpec(replica=number % replicas, rank=number % ranks, step=step, kind="kill")
         for number, step in enumerate(range(every, steps - every // 2, every))

@@ -1,4 +1,4 @@
-"""What coordination costs a run in which nothing fails: ours and stock DiLoCo's, beside the same trainers without."""
+"""Measure the overhead of both engines in a run without failures, against trainers that never sync."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Round:
     elastic: float
     stock: float
     elastic_sync: float = 0.0
-    """Of what came after the last inner step without the wait for the slower: sync, and taking it in."""
+    """Time to sync and apply the result, without the wait for the slower replica."""
     stock_sync: float = 0.0
 
     @property
@@ -56,7 +56,7 @@ class Round:
 @FLAGS
 def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_json: bool, flags: tuple[str, ...]) -> int:
     """Two replicas, each a process on a core of its own, train stretches of --sync_every inner steps. Each stretch ends
-    in nothing (plain), in our own outer sync (elastic), or in stock DiLoCo's (stock); the order changes from round to
+    in nothing (plain), in our own outer sync (elastic), or in torchft's DiLoCo (stock); the order changes from round to
     round. A stretch begins at the same moment on both, and a coordinated one includes the wait for the slower.
 
     \b
@@ -87,7 +87,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
             *flags,
         ],
     )
-    # torchft tells of every heartbeat otherwise.
+    # Otherwise torchft logs every heartbeat.
     os.environ.setdefault("RUST_LOG", "error")
     places = Places()
     measured: list[Round] = []
@@ -141,7 +141,7 @@ def summarize(rounds: Sequence[Round], sync_every: int) -> dict[str, Any]:
 
 
 def order(number: int) -> tuple[str, ...]:
-    """Every arm once, each time another one first, and in either direction."""
+    """Return the order of arms for a round. The first arm and the direction vary."""
     shift = number % len(ARMS)
     turned = ARMS[shift:] + ARMS[:shift]
     return turned if number % 2 else turned[::-1]

@@ -1,4 +1,4 @@
-"""Whether the groups of the outer sync can be set up anew without an end: memory and descriptors must stay flat."""
+"""Check that reconfiguring the outer sync's process group leaks neither memory nor descriptors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _NUMEL = 1 << 16
 
 @dataclass(frozen=True, kw_only=True)
 class Held:
-    """What a process held after a reconfiguration."""
+    """A process's resources after a reconfiguration."""
 
     rss: int
     """Bytes."""
@@ -42,7 +42,7 @@ class Held:
 @click.option("--replicas", default=3, show_default=True, type=click.IntRange(min=2), metavar="N")
 @JSON
 def bench_reconfigure(times: int, replicas: int, as_json: bool) -> int:
-    """Sets up the process group of the outer sync again and again, as after every change of the quorum, and reduces a
+    """Set up the process group of the outer sync again and again, as after every change of the quorum, and reduce a
     tensor of 64 Ki numbers in each.
 
     \b
@@ -76,7 +76,7 @@ def bench_reconfigure(times: int, replicas: int, as_json: bool) -> int:
 
 def _hear(pipe: Connection) -> Any:
     if not pipe.poll(_ANSWER_S):
-        raise TimeoutError(f"a member said nothing for {_ANSWER_S:.0f} s")
+        raise TimeoutError(f"a member did not answer in {_ANSWER_S:.0f} s")
     return pipe.recv()
 
 
@@ -130,7 +130,7 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
             warm = _held(process)
     assert warm is not None
     pipe.send((warm, _held(process), statistics.median(took)))
-    # The store goes with rank 0, which the others may still need for their last words.
+    # Rank 0 hosts the store, which the others may need until they exit.
     pipe.recv()
 
 

@@ -1,4 +1,4 @@
-"""How long a replica that was killed is away, phase by phase, and how long the others wait because of it."""
+"""Measure a killed replica's recovery by phase, and the survivors' wait."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from scripts.testbed.namespaces import NoNamespaces, enter, loopback
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="Least inner steps from one to the next; a replica must be able to come back in that time.",
+    help="Minimum inner steps between kills; must be enough for a recovery.",
 )
 @click.option(
     "--first_step",
@@ -42,15 +42,14 @@ from scripts.testbed.namespaces import NoNamespaces, enter, loopback
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="Least inner steps before the first kill: more, if all standbys are to be ready by then.",
+    help="Minimum inner steps before the first kill. Raise it to let all standbys get ready.",
 )
 @click.option("--seed", default=0, show_default=True, help="Decides which replicas are killed, and at which steps.")
 @click.option(
     "--mbit",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Let all processes of the run together send each other at most so many 10^6 bits a second, in a network "
-    "namespace of their own (root only). [default: as fast as the loopback is]",
+    help="Limit the run's total traffic to this many Mbit/s, in a network namespace (root only). [default: no limit]",
 )
 @click.option(
     "--run_dir",
@@ -70,7 +69,7 @@ def bench_recovery(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Measures recoveries in one run: ranks of different replicas are killed with SIGKILL, one after the other, and
+    """Measure recoveries in one run: ranks of different replicas are killed with SIGKILL, one after the other, and
     come back with the state of a peer. Everything is read from events.jsonl and metrics.jsonl of the run.
 
     \b
@@ -112,7 +111,7 @@ def bench_recovery(
     """
     target = make_target(config, flags)
     if target.replicas < 2:
-        raise click.UsageError("with a single replica nobody has a peer to come back from: set orchestrator.replicas")
+        raise click.UsageError("a single replica has no peer to recover from: set orchestrator.replicas")
     if run_dir is not None and run_dir.exists():
         raise click.UsageError(f"{run_dir} exists already: choose another --run_dir")
     plan = draw_plan(
@@ -128,7 +127,7 @@ def bench_recovery(
     with contextlib.ExitStack() as stack:
         if mbit is not None:
             try:
-                # This process goes there with all that it starts, and stays.
+                # This process and its children stay in the namespace.
                 enter(stack.enter_context(loopback(mbit)))
             except NoNamespaces as error:
                 raise click.UsageError(f"--mbit: {error}") from error
@@ -179,7 +178,7 @@ def _show(figures: Mapping[str, Any]) -> None:
     during = "too short for a step" if ratio is None else f"{ratio:.2f} times as long as before"
     click.echo(f"inner steps of the others during a transfer: {during}")
     if (touched := figures["survivor_touched_step_ratio"]) is not None:
-        click.echo(f"those that a transfer lies in, or has a part of: {touched:.2f} times as long as before")
+        click.echo(f"steps that overlap a transfer: {touched:.2f} times as long as before")
     for reason in figures["failed"]:
         click.echo(f"not to be trusted: {reason}")
     click.echo(f"run: {figures['run_dir']}")

@@ -1,6 +1,6 @@
-"""How long a reader takes for its first sample when it returns to a position early or late in its data.
+"""Measure a reader's time to its first sample when it resumes early or late in the data.
 
-It returns to one in a stream of many compressed files, and to one in a single long document.
+The two cases are a stream of many compressed files, and a single long document.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _COUNT = click.IntRange(min=2)
 
 
 @click.command(context_settings=CONTEXT)
-@click.option("--files", default=100, show_default=True, type=_COUNT, metavar="N", help="Of 10,000 documents each.")
-@click.option("--megabytes", default=50, show_default=True, type=_COUNT, metavar="N", help="Of the long document.")
+@click.option("--files", default=100, show_default=True, type=_COUNT, metavar="N", help="Files of 10,000 documents.")
+@click.option("--megabytes", default=50, show_default=True, type=_COUNT, metavar="N", help="Size of the long document.")
 @JSON
 def bench(files: int, megabytes: int, as_json: bool) -> int:
     """Measure the return to positions early and late in the data."""

@@ -1,4 +1,4 @@
-"""What a recovery and an overlapped sync cost when a rank's state has its real size."""
+"""Measure a recovery and an overlapped sync with a rank's state at realistic size."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _LOOK_S = 0.1
 @click.option("--rounds", default=3, show_default=True, type=click.IntRange(min=1), help="Recoveries and syncs.")
 @JSON
 def bench_scale(state_gb: float, step_s: float, overlap_steps: int, rounds: int, as_json: bool) -> int:
-    """Runs two replicas of one rank with the real engine, and kills one of them after each return. A sleep stands for
+    """Run two replicas of one rank with the real engine, and kill one of them after each recovery. A sleep stands for
     the inner steps, 20 of which make an interval. It takes five times the state in memory.
 
     \b

@@ -1,4 +1,4 @@
-"""How soon ranks train after a start and after kills, and the memory of a host; beside another checkout, if given."""
+"""Measure startup time, recovery time and host memory, optionally against another checkout."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Launch = Callable[..., AbstractContextManager[LaunchedRun]]
 @click.option("--starts", default=3, show_default=True, type=click.IntRange(min=1), help="Starts of each checkout.")
 @click.option("--pairs", default=6, show_default=True, type=click.IntRange(min=1), help="Pairs of kills in each.")
 def bench_start(baseline: Path | None, starts: int, pairs: int) -> int:
-    """Prints one JSON object with these figures for this checkout, for the baseline, and their ratios.
+    """Print one JSON object with these figures for this checkout, for the baseline, and their ratios.
 
     \b
     start_s            from `elastic-train run configs/llama3_debug.toml` to the first step, the median

@@ -1,4 +1,4 @@
-"""What an outer sync costs, in seconds and bytes, by the size of the model, the compression and the replicas."""
+"""Measure an outer sync's seconds and bytes by model size, compression and replica count."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _MARGIN_BYTES = 1 << 30
     show_default=True,
     type=click.FloatRange(min=0.001),
     metavar="N",
-    help="Million parameters; once for every size.",
+    help="Million parameters; repeat for several sizes.",
 )
 @click.option(
     "--replicas",
@@ -46,7 +46,7 @@ _MARGIN_BYTES = 1 << 30
     show_default=True,
     type=click.IntRange(min=2),
     metavar="N",
-    help="Replicas; once for every number.",
+    help="Replica count; repeat for several counts.",
 )
 @click.option(
     "--rounds", default=3, show_default=True, type=click.IntRange(min=1), metavar="N", help="Measured syncs of each."
@@ -60,7 +60,7 @@ _MARGIN_BYTES = 1 << 30
     metavar="N",
     help=f"Syncs over which memory must not grow, of a small model; more than {_LONG_FIRST}, or 0 for none.",
 )
-@click.option("--only_long", is_flag=True, help="Only that.")
+@click.option("--only_long", is_flag=True, help="Run only the memory check of --long_syncs.")
 @JSON
 def bench_sync(
     millions: tuple[float, ...],
@@ -71,9 +71,9 @@ def bench_sync(
     only_long: bool,
     as_json: bool,
 ) -> int:
-    """Measures the data part of outer syncs: pseudo-gradient, exchange, outer step, hash, new parameters. Each replica
+    """Measure the data part of outer syncs: pseudo-gradient, exchange, outer step, hash, new parameters. Each replica
     is one process with one thread; they exchange over gloo on the loopback device. Within a case the compressions
-    take turns sync by sync, so that what else happens on the machine happens to all of them.
+    take turns sync by sync, so that background load affects all alike.
 
     \b
     seconds         median over the rounds of the slowest replica
@@ -83,8 +83,8 @@ def bench_sync(
     rates           nanoseconds a parameter of each stage by itself, at the middle size: what the dry run estimates with
     estimate_ratio  that estimate, with these rates, divided by seconds
     relative_error  of the mean of all pseudo-gradients (normal noise, tokens as weights), against float64, in a first
-                    sync, where no error of an earlier one is made good
-    growth_mib      how much the most memory that a process ever held grew after a round of warm-up; the long
+                    sync, where no error of an earlier one is fed back
+    growth_mib      how much a process's peak memory grew after a round of warm-up; the long
                     case: how much the memory held grew from sync 200 to the last. Up to a bucket, it is what
                     glibc keeps of gloo's buffers; MALLOC_MMAP_THRESHOLD_=131072 in the environment forbids that,
                     at some cost in time
@@ -148,7 +148,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
 
     Raises:
         ReplicaFailed: a replica failed.
-        MemoryError: the machine has not enough left.
+        MemoryError: not enough free memory.
     """
     from scripts.benchmarks.sync_replica import METHODS
 
@@ -185,7 +185,7 @@ def measure_rates(numel: int, rounds: int, bucket_bytes: int) -> Rates:
 
 
 def predict(cases: Sequence[Mapping[str, Any]], rates: Rates, cores: int) -> None:
-    """Add to each method what the dry run's estimate gives with those rates, divided by what was measured."""
+    """Add to each method the ratio of the dry run's estimate to the measured time."""
     for case in cases:
         numel, count = round(case["millions"] * 1e6), case["replicas"]
         for method, row in case["methods"].items():
@@ -212,7 +212,7 @@ def endure(count: int, syncs: int) -> dict[str, Any]:
 
     Raises:
         ReplicaFailed: a replica failed.
-        MemoryError: the machine has not enough left.
+        MemoryError: not enough free memory.
     """
     from scripts.benchmarks.sync_replica import METHODS
 
@@ -226,13 +226,13 @@ def endure(count: int, syncs: int) -> dict[str, Any]:
 
 
 def in_turn(methods: Sequence[str], turn: int) -> list[str]:
-    """The methods in the order of one round: everyone is first sometimes."""
+    """Return the methods in one round's order. The first one rotates."""
     first = turn % len(methods)
     return [*methods[first:], *methods[:first]]
 
 
 def method_figures(rounds: Sequence[Sequence[TimedSync]], error: float) -> dict[str, Any]:
-    """Figures of one compression from its rounds, each with what every replica measured."""
+    """Compute one compression's figures from every replica's timings in each round."""
     return {
         "seconds": round(statistics.median(max(sync.seconds for sync in one) for one in rounds), 4),
         "bytes": max(sync.bytes for one in rounds for sync in one),
@@ -254,7 +254,7 @@ def compare(methods: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any
 
 
 def growth(memory: Sequence[Sequence[int]], *, since: int) -> float:
-    """MiB by which that process grew most that grew most.
+    """Return the largest memory growth of any process, in MiB.
 
     Args:
         memory: bytes of every process, moment by moment.
@@ -266,9 +266,9 @@ def growth(memory: Sequence[Sequence[int]], *, since: int) -> float:
 
 
 def grown(name: str, growth_mib: float, bucket_bytes: int) -> list[str]:
-    """Why memory that grew by that much is not flat; empty if it is.
+    """Return an error message if memory grew too much.
 
-    What gloo allocates and frees in an exchange is about as large as a bucket, and not always given back at once.
+    Gloo allocates about one bucket per exchange, and does not always release it at once.
     """
     if growth_mib <= _FLAT_MIB + bucket_bytes / MIB:
         return []

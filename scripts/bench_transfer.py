@@ -1,4 +1,4 @@
-"""How fast a joiner gets its state from its donors, beside plain sockets and torchft's transport."""
+"""Measure the speed of state transfers, against plain sockets and torchft's transport."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 MIB = 1 << 20
 
 COLD = ("raw", "ours", "process_group", "http")
-"""What is compared, into memory that is new to the joiner."""
+"""Methods that receive into newly allocated memory."""
 WARM = ("warm_raw", "warm_ours")
 """The same, into memory that it has used before."""
 ONE_DONOR, TWO_DONORS = "1 donor", "2 donors"
@@ -53,7 +53,7 @@ _MARGIN_BYTES = 1 << 30
     type=click.IntRange(min=0),
     metavar="N",
     help="Size of the state that comes over slow links, from one donor and from two; 0: not measured. Two can share "
-    "it only if it is many times as large as a part, 32 MiB.",
+    "it only if it is many times as large as a chunk, 32 MiB.",
 )
 @click.option(
     "--link_mbit",
@@ -61,13 +61,13 @@ _MARGIN_BYTES = 1 << 30
     show_default=True,
     type=click.IntRange(1, 100_000),
     metavar="N",
-    help="What each donor's link carries, in 10^6 bits a second.",
+    help="Speed of each donor's link in Mbit/s.",
 )
 @JSON
 def bench_transfer(mib: int, rounds: int, streams: int, link_mib: int, link_mbit: int, as_json: bool) -> int:
-    """Measures transfers of a rank's state, half of it outer and half inner, over the loopback device. Donors and
-    joiner are processes of their own. The ways take turns round by round, so that what else happens on the machine
-    happens to all of them. What arrived is compared with what was sent, outside the time.
+    """Measure transfers of a rank's state, half of it outer and half inner, over the loopback device. Donors and
+    joiner are processes of their own. The methods take turns round by round, so that background load affects all
+    alike. The received state is verified outside the timing.
 
     \b
     gb_s            PeerServer and PeerClient, checksums made and checked in each transfer (10^9 bytes a second, from
@@ -128,14 +128,14 @@ def measure_wires(size: int, rounds: int, streams: int) -> dict[str, list[TimedT
 
     Raises:
         PeerFailed: one failed.
-        MemoryError: the machine has not enough left.
+        MemoryError: not enough free memory.
     """
     from scripts.benchmarks.transfer_peers import Peers, Place, Way
 
     ways = {name: Way(wire=name.removeprefix("warm_"), warm=name in WARM) for name in (*COLD, *WARM)}
     _need(size, 1)
     with Peers(size, [Place()], streams=streams) as peers:
-        # Once before it counts: what is loaded and opened at first use is not what is measured.
+        # Warm up, to exclude imports and connection setup.
         for way in ways.values():
             peers.transfer(way)
         transfers: dict[str, list[TimedTransfer]] = {name: [] for name in ways}
@@ -151,7 +151,7 @@ def measure_donors(size: int, rounds: int, streams: int, mbit: int) -> dict[str,
     Raises:
         NoNamespaces: the links cannot be made.
         PeerFailed: a transfer failed.
-        MemoryError: the machine has not enough left.
+        MemoryError: not enough free memory.
     """
     from scripts.benchmarks.transfer_peers import OURS, Peers, Place, Way
     from scripts.testbed.namespaces import star
@@ -170,7 +170,7 @@ def measure_donors(size: int, rounds: int, streams: int, mbit: int) -> dict[str,
 
 
 def in_turn(names: Sequence[str], turn: int) -> list[str]:
-    """The names in the order of one round: everyone is first sometimes."""
+    """Return the names in one round's order. The first one rotates."""
     first = turn % len(names)
     return [*names[first:], *names[:first]]
 
@@ -184,12 +184,12 @@ def speed(transfers: Sequence[TimedTransfer]) -> float | None:
 
 
 def ratio(speed: float | None, base: float | None) -> float | None:
-    """The one speed in terms of the other, if there are both."""
+    """Return the ratio of the speeds, or None if one is missing."""
     return None if not speed or not base else round(speed / base, _DIGITS)
 
 
 def wire_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, Any]:
-    """What the transfers over loopback say, by way; None for what was not measured."""
+    """Return the loopback figures by method; None where unmeasured."""
     speeds = {name: speed(transfers.get(name, ())) for name in (*COLD, *WARM)}
     return {
         "gb_s": speeds["ours"],
@@ -206,7 +206,7 @@ def wire_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, 
 
 
 def donor_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, Any]:
-    """What the transfers over slow links say, by donors; None for what was not measured."""
+    """Return the slow-link figures by donor count; None where unmeasured."""
     if not transfers:
         return {"donors_gb_s": None, "donors_ratio": None, "donors_shares": None}
     one, two = speed(transfers[ONE_DONOR]), speed(transfers[TWO_DONORS])
@@ -219,7 +219,7 @@ def donor_figures(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str,
 
 
 def durations(transfers: Mapping[str, Sequence[TimedTransfer]]) -> dict[str, dict[str, float | None]]:
-    """What the transfers took, by way."""
+    """Return the transfer times by method."""
     return {name: asdict(spread(transfer.seconds for transfer in those)) for name, those in transfers.items()}
 
 

@@ -1,4 +1,4 @@
-"""The first hour on an accelerator in one command. One is enough; without any, the same checks run on the CPU.
+"""Test elastic_train on an accelerator. One is enough; without any, the same checks run on the CPU.
 
 The parts of a sync and of a recovery are compared with what the CPU computes. Then a real run loses a replica.
 """
@@ -35,10 +35,10 @@ CHECKS = ("codecs", "reduce_gloo", "reduce_nccl", "publication", "transfer", "ch
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="Size of what is transferred.",
+    help="Size of the transferred state.",
 )
 @click.option(
-    "--only", multiple=True, type=click.Choice(CHECKS), help="Only that check; once for each. All, if left out."
+    "--only", multiple=True, type=click.Choice(CHECKS), help="Run only this check; repeatable. [default: all]"
 )
 @click.option(
     "--hold_s",
@@ -48,7 +48,7 @@ CHECKS = ("codecs", "reduce_gloo", "reduce_nccl", "publication", "transfer", "ch
 )
 @JSON
 def check_device(mib: int, only: tuple[str, ...], hold_s: float | None, as_json: bool) -> int:
-    """Checks the parts of elastic_train that touch an accelerator's tensors, on the first one of this machine, or on
+    """Check the parts of elastic_train that touch an accelerator's tensors, on the first one of this machine, or on
     its CPU. Only the last check needs Monarch and torchtitan.
 
     \b
@@ -57,14 +57,14 @@ def check_device(mib: int, only: tuple[str, ...], hold_s: float | None, as_json:
     reduce_gloo  two ranks with their parameters on the accelerator average them through the host: both get the same
                  anchor to the last bit, it is the mean of both, and the same as with parameters on the CPU
     reduce_nccl  the operations of a sync in an NCCL (or RCCL) group of one rank
-    publication  what a rank shows is what its stream had computed when it was shown, copied beside what the stream
+    publication  a snapshot holds the stream's results at the time of publishing, copied beside what the stream
                  computes next, into page-locked memory
     transfer     a snapshot of the accelerator's tensors, fetched by a peer and taken over by its tensors, has the
                  same hash
     channel      a state of the accelerator that is fetched by process groups arrives as it was: by NCCL's (or RCCL's)
                  if there are two accelerators, by gloo's through the host if there is one; library says which
     survival     three replicas train on the one device, over NCCL or RCCL if torch allows it. One is killed inside a
-                 reduction, at a quorum and between syncs, and the others must keep their processes. It tells the
+                 reduction, at a quorum and between syncs, and the others must keep their processes. It reports the
                  medians of a sync and of a recovery, by stage. The run's folder stays if it fails
 
     With --json the last line has: device, kind (cpu, cuda, rocm), torch, mib, checks (name -> ok, seconds, and figures
@@ -129,7 +129,7 @@ def run_check(check: Callable[[], Mapping[str, Any]], device: torch.device) -> d
     try:
         figures = dict(check())
         if device.type == "cuda":
-            # What went wrong on the accelerator shows no earlier.
+            # Accelerator errors surface only here.
             torch.cuda.synchronize(device)
     except Exception as error:
         figures = {"error": f"{type(error).__name__}: {error}"}

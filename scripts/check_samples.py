@@ -1,4 +1,4 @@
-"""Whether a run has trained on every sample exactly once, from what it left in its folder."""
+"""Check from a run's folder that it trained on every sample exactly once."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ Part = tuple[int, int]
 
 @dataclass(frozen=True, kw_only=True)
 class SampledRun:
-    """What a run left that says what it has trained on."""
+    """A run's record of the samples it trained on."""
 
     seq_len: int
     outer_step: int
-    """Of the last snapshot."""
+    """Of the last checkpoint."""
     first: Sequence[int]
-    """Of each shard the samples that lay behind when the run began: not 0 in one that went on from another."""
+    """Samples already consumed per shard at the start; nonzero in a resumed run."""
     committed: Sequence[int]
-    """Of each shard the samples that are in the last snapshot."""
+    """Of each shard the samples that are in the last checkpoint."""
     draws: Sequence[Record]
     """The lines of its readers (``replica.data.sample_log``)."""
     events: Sequence[Record]
 
     @property
     def samples(self) -> int:
-        """How many it has added to what is in the snapshot."""
+        """Samples that this run added to the checkpoint."""
         return sum(self.committed) - sum(self.first)
 
     @cached_property
@@ -59,36 +59,36 @@ class SampledRun:
 
 @dataclass(frozen=True, kw_only=True)
 class Tokens:
-    """What the events of a run say has come into its last snapshot."""
+    """Tokens in the last checkpoint, according to the events."""
 
     told: Mapping[Part, int]
-    """By the commits, and by the catch-ups with peers that had already taken in what the replica gave."""
+    """From commits, and from catch-ups with peers that had committed the replica's contribution."""
     untold: frozenset[Part]
-    """Parts of replicas that ended before they could say how much it was."""
+    """Contributions of replicas that died before logging their size."""
 
 
 @click.command(context_settings=CONTEXT)
 @click.argument("run_dir", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @click.argument("other_run_dir", type=click.Path(path_type=Path, exists=True, file_okay=False), required=False)
 def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
-    """Checks that the model of a run has been trained on every sample of its data exactly once.
+    """Check that the model of a run has been trained on every sample of its data exactly once.
 
     \b
-    The run must have been told to leave what is needed:
+    The run needs these flags:
       --training.dataloader.log_samples true
       --checkpoint.last_save_model_only false
 
-    Of the data that is in its last snapshot, every sample was drawn, each time with the same tokens; the
+    Of the data that is in its last checkpoint, every sample was drawn, each time with the same tokens; the
     samples are as many as the tokens of all commits and catch-ups; and a replica that trained to the end has trained
     on what it drew, no less and no more.
 
     Given the folder of another run with the same data (one without kills, say), both are checked, and each sample must
     be the same in both.
 
-    Prints one JSON object: runs (of each: run_dir, outer_step, samples and tokens that are in its last snapshot, draws,
-    drawn_again, untold: outer steps and slots of replicas that ended before they could say how many tokens they gave),
-    compared (samples that both runs drew; null for one run), failed (what is wrong, one sentence each; empty if nothing
-    is).
+    Prints one JSON object: runs (of each: run_dir, outer_step, samples and tokens that are in its last checkpoint,
+    draws, drawn_again, untold: outer steps and slots of replicas that ended before they could log how many tokens they
+    gave), compared (samples that both runs drew; null for one run), failed (what is wrong, one sentence each; empty if
+    nothing is).
 
     Exit code 0: nothing is wrong; 1: something is; 2: wrong use; 130: interrupted.
     """
@@ -107,19 +107,19 @@ def check_samples(run_dir: Path, other_run_dir: Path | None) -> int:
 
 
 def faults(run: SampledRun) -> list[str]:
-    """What is wrong with one run, a sentence each."""
+    """Return one run's problems, a sentence each."""
     return [*_of_the_hashes(run), *_of_the_committed(run), *_of_the_tokens(run), *_of_the_finished(run)]
 
 
 def differences(one: SampledRun, other: SampledRun) -> list[str]:
-    """What two runs read differently, as far as both have come, a sentence each."""
+    """Return the differences in the samples that both runs reached, a sentence each."""
     if (one.seq_len, len(one.committed)) != (other.seq_len, len(other.committed)):
         return ["the runs cut their data differently: compare runs with the same seq_len and virtual_shards"]
     return [*_of_the_same_samples(one, other), *_of_the_same_multiset(one, other)]
 
 
 def figures(run: SampledRun) -> dict[str, Any]:
-    """What a run has come to."""
+    """Return a run's sample and token counts."""
     return {
         "outer_step": run.outer_step,
         "samples": run.samples,
@@ -131,7 +131,7 @@ def figures(run: SampledRun) -> dict[str, Any]:
 
 
 def tokens_of(events: Iterable[Record], last: int) -> Tokens:
-    """What the commits up to outer step ``last`` took in, since the run began or was restored."""
+    """Count the tokens committed up to outer step ``last``, since the run began or was restored."""
     members: dict[int, set[int]] = {}
     told: dict[Part, int] = {}
     caught_up: dict[Part, int] = {}
@@ -145,21 +145,21 @@ def tokens_of(events: Iterable[Record], last: int) -> Tokens:
                 members.setdefault(event["outer_step"], set()).update(event["participants"])
                 told[event["outer_step"], event["replica"]] = event["tokens"]
             case "caught_up" if event["tokens"]:
-                # It had a part in the sync after the one that it had come to.
+                # The replica contributed to the sync after its last logged one.
                 caught_up[reached.get(event["replica"], began) + 1, event["replica"]] = event["tokens"]
         if event["event"] in ("sync_committed", "caught_up", "heal_finished"):
             reached[event["replica"]] = event["outer_step"]
     untold = {(step, slot) for step, slots in members.items() for slot in slots}.difference(told)
-    # Of what a replica brought in any other catch-up, nothing is in the model: the run was at its end.
+    # Other catch-ups added nothing to the model, because the run had ended.
     told |= {part: tokens for part, tokens in caught_up.items() if part in untold}
     return Tokens(told=told, untold=frozenset(untold.difference(told)))
 
 
 def read_run(run_dir: Path) -> SampledRun:
-    """Read what a run left.
+    """Read a run folder.
 
     Raises:
-        ConfigError: it was not told to leave what is needed, or what is there cannot be read.
+        ConfigError: the required files are missing or unreadable.
     """
     from elastic_train.replica.checkpoint.storage import newest_sound
 
@@ -172,7 +172,7 @@ def read_run(run_dir: Path) -> SampledRun:
     if snapshot is None:
         why = f" ({'; '.join(passed)})" if passed else ""
         raise ConfigError(
-            f"{run_dir} has no snapshot with positions in the data{why}: run to the end with "
+            f"{run_dir} has no checkpoint with positions in the data{why}: run to the end with "
             "--checkpoint.last_save_model_only false, or with --checkpoint.enable true"
         )
     events = read_all(run_dir / "events.jsonl")
@@ -188,7 +188,7 @@ def read_run(run_dir: Path) -> SampledRun:
 
 
 def read_draws(path: Path, shards: int) -> list[Record]:
-    """The lines of one reader. What a killed process left of its last line is passed over.
+    """Read one reader's log, skipping a last line that a kill truncated.
 
     Raises:
         ConfigError: it is no log of samples.
@@ -202,7 +202,7 @@ def read_draws(path: Path, shards: int) -> list[Record]:
 
 
 def samples_in(snapshot: Path, shards: int) -> list[int]:
-    """Of each virtual shard the samples that are in a durable snapshot.
+    """Of each virtual shard the samples that are in a checkpoint.
 
     Raises:
         ConfigError: it has none, or of another number of shards.
@@ -214,13 +214,13 @@ def samples_in(snapshot: Path, shards: int) -> list[int]:
     positions = torch.zeros(shards, 4, dtype=torch.int64)
     try:
         with warnings.catch_warnings():
-            # It warns that it takes this process to be alone, which is meant.
+            # torch warns that it assumes a single process, which is intended.
             warnings.simplefilter("ignore")
             reader = dcp.FileSystemReader(snapshot)
             dcp.load({"dataloader": {"positions": positions}}, storage_reader=reader, no_dist=True)
     except (CheckpointException, OSError) as error:
         raise ConfigError(
-            f"the snapshot {snapshot} has no positions of {shards} virtual shards that can be read: "
+            f"the checkpoint {snapshot} has no positions of {shards} virtual shards that can be read: "
             "put back what the run wrote or began with"
         ) from error
     return [int(count) for count in positions[:, 3]]
@@ -236,7 +236,7 @@ def _of_the_hashes(run: SampledRun) -> Iterator[str]:
 
 
 def _of_the_committed(run: SampledRun) -> Iterator[str]:
-    """What is in the model was drawn."""
+    """Check that every committed sample was drawn."""
     drawn = run.hashes
     missing = {
         shard: {index for index in range(first, stop) if (shard, index) not in drawn}
@@ -246,17 +246,17 @@ def _of_the_committed(run: SampledRun) -> Iterator[str]:
 
 
 def _of_the_tokens(run: SampledRun) -> Iterator[str]:
-    """What is in the model was brought there by a commit, once."""
+    """Check that every token in the model was committed exactly once."""
     tokens, held = tokens_of(run.events, run.outer_step), run.samples * run.seq_len
     told = sum(tokens.told.values())
-    # A replica that ended in a commit may have given all that it drew and had not told of.
+    # A replica that died in a commit may have contributed all its unreported samples.
     slots = {slot for _, slot in tokens.untold}
     drawn = sum(draw["replica"] in slots for draw in run.draws) * run.seq_len
     most = drawn - sum(given for (_, slot), given in tokens.told.items() if slot in slots)
     if not 0 <= held - told <= most:
         at_most = f" and at most {most} of which nothing is told" if slots else ""
         yield (
-            f"the snapshot of outer step {run.outer_step} holds {held} tokens, and the commits up to it took in "
+            f"the checkpoint of outer step {run.outer_step} holds {held} tokens, and the commits up to it took in "
             f"{told}{at_most}"
         )
 

@@ -1,4 +1,4 @@
-"""Compares the SkyPilot that the tests use in place of the real one with the real one, which is not installed with us.
+"""Compare the tests' fake SkyPilot with the real one, which must be installed separately.
 
     python -m venv /tmp/sky && /tmp/sky/bin/pip install skypilot
     /tmp/sky/bin/python scripts/check_skypilot.py

@@ -1,4 +1,4 @@
-"""Whether a run whose processes are killed over and over trains on the same samples as one that nothing happens to."""
+"""Check that a run with repeated kills trains on the same samples as a run without faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from scripts.faults.results import OtherSettings, Result, Results
 from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, INTERRUPTED, JSON, PASSED, main
 
 STRUCK, CALM = "struck", "calm"
-# What the check needs a run to leave.
+# Flags that the check needs.
 _OURS = ("--training.dataloader.log_samples", "true", "--checkpoint.last_save_model_only", "false")
 # No replica waits there, so nothing needs to stand for an accelerator, and the samples are the same.
 _HASTE = ("--debug.min_step_s", "0")
@@ -48,13 +48,13 @@ class Overlap:
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="Least inner steps from one to the next; a replica must be able to come back in that time.",
+    help="Minimum inner steps between kills; must be enough for a recovery.",
 )
 @click.option("--seed", default=0, show_default=True, help="Decides which replicas are killed, and at which steps.")
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for the two runs. One that has a run already is gone on with. "
+    help="Folder for the two runs. Finished runs in it are reused. "
     "[default: a new one, outputs/compare_samples-<time>]",
 )
 @JSON
@@ -62,23 +62,22 @@ class Overlap:
 def compare_samples(
     kills: int, config: str, gap_steps: int, seed: int, out: Path | None, as_json: bool, flags: tuple[str, ...]
 ) -> int:
-    """Makes two runs of the same config and seed with as many steps: in one, ranks of different replicas are killed
-    with SIGKILL one after the other, in the other nothing happens. Then it checks each with what scripts.check_samples
-    checks (every sample that is in the model was drawn, and came in once), and that of each virtual shard both have
-    trained on the same samples, up to where the one that has not come so far ends.
+    """Run the same config and seed twice: once with SIGKILLs of different replicas in turn, once without. Check both
+    with scripts.check_samples: every sample in the model was drawn, and committed once. Then check that both runs
+    trained on the same samples of each virtual shard, as far as both got.
 
     FLAGS are further flags of `elastic-train run`. The script itself decides training.steps, debug.seed, faults.at,
     training.dataloader.log_samples and checkpoint.last_save_model_only, and debug.min_step_s of the run without kills.
 
     With --json the last line has: kills, recovered, samples (committed ones: in_both, in_struck_alone, in_calm_alone),
-    runs (what scripts.check_samples tells of each), note, failed (what is wrong, one sentence each; empty if nothing
+    runs (the output of scripts.check_samples), note, failed (what is wrong, one sentence each; empty if nothing
     is), interrupted, folder.
 
     Exit code 0: nothing is wrong; 1: something is; 2: wrong use; 130: interrupted.
     """
     target = make_target(config, [*flags, *_OURS])
     if target.replicas < 2:
-        raise click.UsageError("a single replica has no peer to come back from: set orchestrator.replicas")
+        raise click.UsageError("a single replica has no peer to recover from: set orchestrator.replicas")
     chance = random.Random(seed)
     plan = draw_plan(chance, ["kill"] * kills, replicas=target.replicas, ranks=target.ranks, gap_steps=gap_steps)
     click.echo(f"{plan.steps} steps with {kills} kills: {' '.join(map(str, plan.faults))}", err=True)

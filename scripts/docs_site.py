@@ -1,4 +1,4 @@
-"""The documentation as a site, built from docs/ by Zensical; what a reader would not find is an error."""
+"""Build the documentation site from docs/ with Zensical. Broken links and unlisted pages are errors."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _leaves(nav: Any) -> Iterator[str]:
 
 
 def serve_mermaid(site: Path, library: Path) -> None:
-    """Lets the pages take what draws their diagrams from the site itself.
+    """Make the pages load mermaid from the site itself.
 
     Raises ClickException if the theme does not load it as expected.
     """
@@ -73,11 +73,9 @@ def _mermaid(cache: Path) -> Path | None:
 
 
 @click.command(context_settings=CONTEXT)
-@click.option(
-    "--check", is_flag=True, help="Only say what is wrong with pages, links and navigation: needs no network."
-)
+@click.option("--check", is_flag=True, help="Only check pages, links and navigation. Needs no network.")
 def docs_site(check: bool) -> int:
-    """Builds the documentation as a site into build/site, which a browser or any web server shows."""
+    """Build the documentation as a static site in build/site."""
     if missing := missing_pages(SETTINGS):
         click.echo(f"not in the navigation, add it in {SETTINGS.name}: {', '.join(missing)}", err=True)
         return FAILED
@@ -91,7 +89,7 @@ def docs_site(check: bool) -> int:
     if not check:
         site = ROOT / "build" / "site"
         if (library := _mermaid(ROOT / "build")) is None:
-            click.echo("There is no npm: whoever looks at a diagram will load mermaid from unpkg.com.", err=True)
+            click.echo("npm not found: browsers will load mermaid from unpkg.com.", err=True)
         else:
             serve_mermaid(site, library)
         click.echo(f"{site}/index.html; python -m http.server --directory {site} shows it with its search")

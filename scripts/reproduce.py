@@ -1,4 +1,4 @@
-"""The published figure in small: replicas under a steady rate of failing collectives, beside a run without any."""
+"""Reproduce the published figure at small scale: a run with failing collectives against a run without."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _LAST_STEPS = 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Told:
-    """How a run ended, and what its folder tells."""
+class RunRecord:
+    """A run's exit status and recorded results."""
 
     exit_code: int
     run: Run
@@ -74,12 +74,12 @@ def reproduce(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Trains twice with the same data: once under failing collectives (the fault `comms`) at a steady rate, once
-    without, and draws what was published of 16 nodes with 8 accelerators each: active replicas over time, and both
+    """Train twice with the same data: once under failing collectives (the fault `comms`) at a steady rate, once
+    without, and draw the plots published for 16 nodes with 8 accelerators each: active replicas over time, and both
     losses.
 
     \b
-    What is smaller here: the model, the replicas (one process each, on one machine), and all times with them.
+    Scaled down here: the model, the replicas (one process each, on one machine), and all times with them.
     debug.min_step_s stands for the accelerators' work.
 
     \b
@@ -114,20 +114,20 @@ def reproduce(
     return FAILED if figures["failed"] else PASSED
 
 
-def _run(target: Target, run_dir: Path) -> Told:
+def _run(target: Target, run_dir: Path) -> RunRecord:
     steps = target.resolved.training.steps
     with LaunchedRun(target.config, run_dir, target.flags) as run:
         exit_code = run.wait(_START_S + steps * max(_PER_STEP_S, 5 * target.resolved.debug.min_step_s))
         leaks = run.end()
     broken = [text for texts in violations(read_all(run_dir / "events.jsonl")).values() for text in texts]
-    return Told(
+    return RunRecord(
         exit_code=exit_code,
         run=Run.read(run_dir, SystemClock()),
         broken=[*broken, *(f"left behind: {process}" for process in leaks)],
     )
 
 
-def _figures(calm: Told, struck: Told) -> dict[str, Any]:
+def _figures(calm: RunRecord, struck: RunRecord) -> dict[str, Any]:
     mine, theirs = struck.run.figures, calm.run.figures
     shares = participation(struck.run.history)
     last, last_calm = _last_loss(struck.run), _last_loss(calm.run)

@@ -1,4 +1,4 @@
-"""Pictures of the dashboard for the docs, of any run folder: on a laptop, in the dark, and on a phone.
+"""Take dashboard screenshots of a run folder for the docs: laptop, dark mode and phone.
 
 python -m scripts.screenshot RUN_DIR --out docs/images
 """
@@ -20,7 +20,7 @@ from scripts.testbed.command_line import CONTEXT, PASSED, main
 
 @dataclass(frozen=True)
 class Picture:
-    """One way to look at the page."""
+    """The settings of one screenshot."""
 
     name: str
     width: int
@@ -53,7 +53,7 @@ def dashboard(run_dir: Path) -> Iterator[str]:
 @click.command(context_settings=CONTEXT)
 @click.argument("run_dir", type=click.Path(path_type=Path, exists=True))
 @click.option("--out", type=click.Path(path_type=Path), default=Path(), help="Folder for the PNG files.")
-@click.option("--width", type=int, help="Of the window, for a single picture of another size.")
+@click.option("--width", type=int, help="Window width, for a single picture of another size.")
 def take(run_dir: Path, out: Path, width: int | None) -> int:
     """Take pictures of the dashboard of the run in RUN_DIR."""
     out.mkdir(parents=True, exist_ok=True)
@@ -66,7 +66,7 @@ def take(run_dir: Path, out: Path, width: int | None) -> int:
                 device_scale_factor=2 if picture.width < 600 else 1,
             )
             page.on("pageerror", lambda error: click.echo(f"the page failed: {error}", err=True))
-            page.on("console", lambda message: click.echo(f"the page says: {message.text}", err=True))
+            page.on("console", lambda message: click.echo(f"browser console: {message.text}", err=True))
             page.goto(address)
             page.locator("#replicas tr").first.wait_for()
             page.locator(".chart canvas").first.wait_for()

@@ -1,4 +1,4 @@
-"""A real run under faults that do not stop: whether it goes on, how much it still gets done, and what it leaves."""
+"""Soak test: run under continuous faults, and check survival, goodput and leaks."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ _FORGIVING = (
     *("--recovery.backoff_max_s", "2"),
     *("--lighthouse.heartbeat_timeout_ms", "2000"),
 )
-"""Faults at this rate would use up any budget that is meant for a cluster, where they come every few hours, and a wait
-for a replica that hangs, a trifle there, would be most of what is lost here."""
+"""Cluster defaults assume a fault every few hours. At this rate the restart budgets would run out, and hang timeouts
+would dominate the lost time.
+"""
 _START_S = 300.0
 _LOOK_S = 0.2
 _END_S = 180.0
@@ -67,7 +68,7 @@ _BUCKET_SLACK_S = 1.0
     default=5.0,
     show_default=True,
     type=click.FloatRange(min=0.1),
-    help="How long the same run goes without faults, to compare with.",
+    help="Duration of the reference run without faults.",
 )
 @click.option("--seed", default=0, show_default=True, help="Decides which faults come, when, and where.")
 @CONFIG
@@ -88,7 +89,7 @@ def soak(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Trains without an end while faults strike, and ends it by SIGTERM. Before, the same run goes without faults.
+    """Train under random faults, then stop the run with SIGTERM. A reference run without faults comes first.
 
     Of the faults 80 % end a process, 10 % stop or hang one, 10 % end a ReplicaActor, the Lighthouse or, with a
     scheduler.kind that has several hosts (`-- --scheduler.kind process`), a host. Every fifth death is a SIGKILL from
@@ -103,7 +104,7 @@ def soak(
     invariants            I1 to I8 of the log (name -> ok), I2 by the log of the samples, I5 by the processes
     leaked                processes, files in /dev/shm and listening sockets that are left
     recovered_s           from a death to the end of the first inner step (median_s, worst_s)
-    full_restarts         how often all replicas went back to a durable snapshot
+    full_restarts         how often all replicas went back to a checkpoint
     retired               replicas that were given up
     controller            file descriptors and resident MiB of the controller, early and at the end
 
@@ -115,7 +116,7 @@ def soak(
         raise click.UsageError(f"{folder} exists already: choose another --out")
     target = make_target(config, [*_OURS, *_FORGIVING, *flags])
     if target.replicas < 2:
-        raise click.UsageError("with a single replica nobody has a peer to come back from: set orchestrator.replicas")
+        raise click.UsageError("a single replica has no peer to recover from: set orchestrator.replicas")
     calm = _calm(target, folder / "calm", 60 * calm_minutes)
     figures = _struck(target, folder / "struck", 60 * minutes, mtbf_s, seed)
     figures |= {
@@ -216,7 +217,7 @@ def _judged(
 
 
 def _samples(run_dir: Path) -> list[str]:
-    """I2: every sample that is in the last snapshot was trained on once."""
+    """I2: every sample that is in the last checkpoint was trained on once."""
     try:
         return sample_faults(read_run(run_dir))
     except ConfigError as error:
@@ -254,7 +255,7 @@ def _files() -> set[str]:
 
 
 def _listening(process: psutil.Process) -> set[Any]:
-    """Where it listens."""
+    """Return the process's listening addresses."""
     try:
         return _places(process.net_connections(kind="tcp"))
     except psutil.Error:

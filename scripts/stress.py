@@ -1,4 +1,4 @@
-"""Kinds of faults over and over, at places that a seed decides: what a run survives once, it must survive always."""
+"""Stress test: repeat each kind of fault at points drawn from a seed. A run must survive every time."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ from scripts.testbed.command_line import (
 
 RESULTS = "results.jsonl"
 ALL = "all"
-"""Every trouble that there is."""
-# A process that hangs is found after this time, and everybody waits for it until then.
+"""Selects every fault."""
+# A hang is detected after this timeout. All replicas wait until then.
 _SOON_SILENT = ("--recovery.silence_timeout_s", "5")
 
 
@@ -59,7 +59,7 @@ class KindList(click.ParamType[tuple[str, ...]]):
 
 
 class NameList(click.ParamType[tuple[str, ...]]):
-    """Some of certain names with commas between them."""
+    """A comma-separated list of known names."""
 
     name = "names"
 
@@ -99,7 +99,7 @@ class NameList(click.ParamType[tuple[str, ...]]):
     default=",".join(kind for kind in CAUSE_OF_KIND if kind != "host"),
     show_default=True,
     metavar="KIND,...",
-    help="The faults of each run; a kind that stands here twice strikes twice.",
+    help="The faults of each run; a kind listed twice is injected twice.",
 )
 @CONFIG
 @click.option(
@@ -111,13 +111,12 @@ class NameList(click.ParamType[tuple[str, ...]]):
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="Least inner steps from one fault to the next; a replica must be able to come back in that time.",
+    help="Minimum inner steps between faults; must be enough for a recovery.",
 )
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for the results and the runs that failed. One that has results already is gone on with: seeds "
-    "that it holds are not run again. [default: a new one, outputs/stress-<time>]",
+    help="Folder for results and failed runs. Seeds already in it are skipped. [default: outputs/stress-<time>]",
 )
 @click.option("--keep", is_flag=True, help="Keep the folders of all runs, not only of those that failed.")
 @click.option(
@@ -125,7 +124,7 @@ class NameList(click.ParamType[tuple[str, ...]]):
     type=NameList("worlds", FAMILIES),
     default=(),
     metavar="FAMILY,...",
-    help="Strike worlds of the outer sync alone instead of runs: plain, fsdp (2 ranks a replica), fragments "
+    help="Test only the outer sync instead of runs: plain, fsdp (2 ranks a replica), fragments "
     "(overlapped), joiner (another replica comes in beside the fault).",
 )
 @click.option("--nccl_like", is_flag=True, help="With --worlds: over a group that fails as NCCL does, instead of gloo.")
@@ -134,15 +133,15 @@ class NameList(click.ParamType[tuple[str, ...]]):
     type=NameList("troubles", (ALL, *TROUBLES)),
     default=(),
     metavar="TROUBLE,...",
-    help=f"Strike transfers of a state alone instead of runs: {', '.join(TROUBLES)}; or {ALL}.",
+    help=f"Test only state transfers instead of runs: {', '.join(TROUBLES)}; or {ALL}.",
 )
 @click.option(
     "--durable",
     type=NameList("troubles", (ALL, *DURABLE_TROUBLES)),
     default=(),
     metavar="TROUBLE,...",
-    help="Strike writers of durable snapshots alone instead of runs, by the part of the write in which they die or by "
-    f"what befalls the newest snapshot afterwards: {', '.join(DURABLE_TROUBLES)}; or {ALL}.",
+    help="Test only checkpoint writers instead of runs, by the write phase in which they die or by "
+    f"the damage to the newest checkpoint afterwards: {', '.join(DURABLE_TROUBLES)}; or {ALL}.",
 )
 @click.option(
     "--repeat",
@@ -151,7 +150,7 @@ class NameList(click.ParamType[tuple[str, ...]]):
     show_default=True,
     type=click.IntRange(min=1),
     metavar="N",
-    help="With --worlds, --transfers or --durable: how many of each family or trouble, one a seed.",
+    help="With --worlds, --transfers or --durable: trials of each kind, one per seed.",
 )
 @JSON
 @FLAGS
@@ -172,12 +171,12 @@ def stress(
     as_json: bool,
     flags: tuple[str, ...],
 ) -> int:
-    """Runs a training once for each seed. Every run takes all the faults, one after the other, in an order and at
+    """Run a training once for each seed. Every run takes all the faults, one after the other, in an order and at
     replicas, ranks and steps that are drawn from the seed.
 
     A run passes if it trains to the last step with exit code 0; if every fault happened, was reported with its
     cause, and its replica trained again; if nothing else failed; if the invariants hold on its log; if its last
-    state was saved; and if it left no process behind. A fault whose replica was still on its way when the others
+    state was saved; and if it left no process behind. A fault whose replica was still recovering when the others
     finished is counted apart.
 
     FLAGS are further flags of `elastic-train run`. The script itself decides training.steps, debug.seed and
@@ -194,18 +193,18 @@ def stress(
     OUT/worlds.jsonl, or with --nccl_like OUT/worlds_nccl_like.jsonl.
 
     With --transfers one to three joiners fetch a state from one to three donors at the same time, all in real
-    processes, and one trouble comes after a number of bytes that is drawn from the seed. A trial passes if every
+    processes, and one fault comes after a number of bytes that is drawn from the seed. A trial passes if every
     joiner ends with exactly the state and header of a donor, or, if none is left that could give it, with a failure
-    that says so; if no joiner gives up a donor that nothing has struck; and if no process and no thread is left
+    that says so; if no joiner gives up a donor that had no fault; and if no process and no thread is left
     behind. Only --first_seed, --repeat, --out and --json apply; results are written to OUT/transfers.jsonl.
 
-    With --durable two ranks write snapshots of a small sharded state, and one of them is killed with SIGKILL at a file
-    operation, or once so much of its tensors is written, as it is drawn from the seed; the other one is ended a moment
-    later, as its supervisor would. The same or another replica writes on in the same folder. A trial passes if after
-    each of these a run that resumes would go on from the newest snapshot that is in its place, exactly as it was
-    written, or from the one before if that was damaged, and nothing half written is left at the end. Only
+    With --durable two ranks write checkpoints of a small sharded state, and one of them is killed with SIGKILL at a
+    file operation, or once so much of its tensors is written, as it is drawn from the seed; the other one is ended a
+    moment later, as its ReplicaActor would. The same or another replica writes on in the same folder. A trial passes if
+    after each of these a run that resumes would go on from the newest checkpoint that is in its place, exactly as it
+    was written, or from the one before if that was damaged, and nothing half written is left at the end. Only
     --first_seed, --repeat, --out, --keep and --json apply; results are written to OUT/durable.jsonl. The last line
-    counts for each trouble also in which part of a write the writers died.
+    counts for each fault also in which part of a write the writers died.
 
     Exit code 0: all passed; 1: one failed; 2: wrong use; 130: interrupted.
     """
@@ -227,7 +226,7 @@ def stress(
     shape = () if replicas is None else ("--orchestrator.replicas", str(replicas))
     target = make_target(config, [*_SOON_SILENT, *shape, *flags])
     if target.replicas < 2:
-        raise click.UsageError("with a single replica nobody has a peer to come back from: use --replicas")
+        raise click.UsageError("a single replica has no peer to recover from: use --replicas")
     settings = {
         "config": Path(config).name,
         "config_digest": digest(target.resolved),
@@ -279,7 +278,7 @@ def _run(seed: int, kinds: Sequence[str], gap_steps: int, target: Target, folder
 def _stress_worlds(
     families: Sequence[str], seeds: Sequence[int], folder: Path, *, keep: bool, nccl_like: bool, as_json: bool
 ) -> int:
-    # They load torch, which nobody needs who asks for help.
+    # These import torch, which --help does not need.
     from scripts.faults.sync import trials as worlds
 
     def make(family: str, seed: int) -> Trial:
@@ -316,7 +315,7 @@ def _tell_trial(trial: Trial) -> None:
 def _conclude(
     trials: Sequence[Trial], groups: str, what: str, folder: Path, *, interrupted: bool, as_json: bool
 ) -> int:
-    """Show what trials gave; their exit code."""
+    """Print the trials' results and return the exit code."""
     summary = sum_up(trials, groups)
     if as_json:
         click.echo(json.dumps(summary | {"interrupted": interrupted, "folder": str(folder)}))

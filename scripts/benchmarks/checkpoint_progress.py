@@ -1,4 +1,4 @@
-"""What a training that goes back to checkpoints tells of its progress, and which of its tokens count."""
+"""The progress log of the checkpoint-and-restart baseline, and the tokens in its model."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from elastic_train.events import Record
 
 RESUMED, TRAINED, SAVED = "resumed", "trained", "saved"
-"""Values of ``kind``: what a life of the processes begins with, an inner step, a checkpoint that is whole. ``tokens``
+"""Values of ``kind``: a start or restart, an inner step, a complete checkpoint. ``tokens``
 is how many the model contains then, over all ranks; ``t`` is in unix seconds."""
 
 

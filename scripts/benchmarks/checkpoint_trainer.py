@@ -1,8 +1,7 @@
-"""The usual way to survive a killed process, to compare with: torchtitan's own trainer, synchronous data parallel over
-all ranks, a checkpoint every so many steps, and torchrun, which restarts every process when one has died.
+"""The baseline: torchtitan's synchronous data parallel trainer with periodic checkpoints.
 
-torchrun starts it as a module. It trains the model of a run's config on the same data, with as many tokens for a rank
-and a step and with the same least time for a step.
+torchrun starts this module, and restarts all ranks when one dies. Model, data, tokens per rank and step, and minimum
+step time match the run's config.
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ class CheckpointTrainer(Trainer):  # type: ignore[misc]
 
 
 def trainer_config(config: RunConfig, *, run_dir: Path, checkpoints: Path, interval: int) -> Trainer.Config:
-    """What torchtitan's trainer is told: one replica's settings, for the ranks of all of them.
+    """Build torchtitan's config from one replica's settings, for the ranks of all replicas.
 
     Args:
         checkpoints: an absolute path.
@@ -130,7 +129,7 @@ def _lasting(seconds: float) -> Iterator[None]:
 @click.option("--interval", required=True, type=click.IntRange(min=1), help="Steps from one checkpoint to the next.")
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
 def checkpoint_trainer(config: str, run_dir: Path, checkpoints: Path, interval: int, flags: tuple[str, ...]) -> None:
-    """Trains CONFIG with its FLAGS as one rank of torchrun's, from the last checkpoint on, until it is ended."""
+    """Train CONFIG with FLAGS as one torchrun rank, from the last checkpoint until stopped."""
     resolved = make_target(config, flags).resolved
     told = trainer_config(resolved, run_dir=run_dir, checkpoints=checkpoints.resolve(), interval=interval)
     progress = LineFile(progress_path(run_dir)) if os.environ["RANK"] == "0" else None

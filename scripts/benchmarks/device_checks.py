@@ -1,4 +1,4 @@
-"""Checks of what replicas do with an accelerator's tensors. On the CPU they compare it with itself."""
+"""Check the replicas' operations on accelerator tensors against the CPU. Without an accelerator both use the CPU."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
 
 
 class CheckFailed(AssertionError):
-    """Something did not come out as it must."""
+    """A check got a wrong result."""
 
 
 def check_codecs(device: torch.device) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def check_reduce_gloo(device: torch.device) -> dict[str, Any]:
 
 
 def check_reduce_nccl(device: torch.device) -> dict[str, Any]:
-    """Every operation of a wire, in a group of one rank whose tensors live on ``device`` (gloo's, if that is the CPU).
+    """Run every operation of a one-rank ``PeerGroup`` on ``device``. The CPU uses gloo.
 
     Raises:
         CheckFailed: what comes back is not what was sent.
@@ -117,7 +117,7 @@ def check_reduce_nccl(device: torch.device) -> dict[str, Any]:
         bucket = numbers.clone()
         Reducer(wire, make_codec("int8")).reduce(bucket, [1.0], feedback=Feedback())
         _same(bucket, numbers, "reduce of a rank that is alone")
-        # Beside the default stream, as a flight under overlap does it.
+        # Use a side stream, as a background attempt does.
         with ThreadPoolExecutor(1) as pool:
             pool.submit(_reduce_beside, wire, total).result(_TIMEOUT_S)
         _same(total, numbers, "all-reduce in a side stream")
@@ -125,10 +125,10 @@ def check_reduce_nccl(device: torch.device) -> dict[str, Any]:
 
 
 def check_publication(device: torch.device) -> dict[str, Any]:
-    """What is shown while the main stream is busy, with anchors on the host and on ``device``.
+    """Check snapshots published while the main stream is busy, with anchors on the host and on ``device``.
 
     Raises:
-        CheckFailed: it shows what was not there yet, or what came after, or its memory is not page-locked.
+        CheckFailed: a snapshot holds earlier or later values, or its memory is not page-locked.
     """
     for outer_device in dict.fromkeys((_CPU, device)):
         rank = _Rank(device)
@@ -155,7 +155,7 @@ def check_publication(device: torch.device) -> dict[str, Any]:
 
 
 def check_transfer(device: torch.device, size: int) -> dict[str, Any]:
-    """A snapshot of ``size`` bytes of tensors on ``device``: shown, fetched over loopback, taken over on ``device``.
+    """Publish a snapshot of ``size`` bytes from ``device``, fetch it over loopback, and load it on ``device``.
 
     Raises:
         CheckFailed: the joiner has another state than the donor.
@@ -278,7 +278,7 @@ class _Rank:
 
 
 class _Keeping(PeerServer):
-    """Keeps what was published."""
+    """Records the published snapshots."""
 
     def __init__(self) -> None:
         super().__init__(_HOST, _TOKEN, lambda attempt, dead: {})
@@ -302,13 +302,13 @@ def _check_moments(snapshot: Snapshot) -> None:
     turn = snapshot.header["outer_step"]
     for name, tensor in snapshot.sections[INNER].items():
         if not bool((tensor == turn).all()):
-            raise CheckFailed(f"{name} shows {float(tensor.reshape(-1)[0])}, and was {turn} when it was shown")
+            raise CheckFailed(f"{name} shows {float(tensor.reshape(-1)[0])}, and was {turn} when it was published")
 
 
 def _check_outer(snapshot: Snapshot) -> None:
     turn, momentum = snapshot.header["outer_step"], snapshot.sections[OUTER]["0.momentum"]
     if not bool((momentum == turn).all()):
-        raise CheckFailed(f"the momentum shows {float(momentum[0])}, and was {turn} when it was shown")
+        raise CheckFailed(f"the momentum shows {float(momentum[0])}, and was {turn} when it was published")
 
 
 def _check_pinned(snapshot: Snapshot) -> None:
@@ -365,7 +365,7 @@ def _model(device: torch.device) -> nn.ParameterList:
 
 
 def _moves(rank: int) -> list[torch.Tensor]:
-    """What each parameter of a rank loses in one interval."""
+    """Return the decrement of each of a rank's parameters per interval."""
     generator = torch.Generator().manual_seed(100 + rank)
     return [1e-2 * torch.randn(shape, generator=generator) for shape in _SHAPES]
 
@@ -429,7 +429,7 @@ def _reduce_beside(wire: PeerGroup, tensor: torch.Tensor) -> None:
 
 @contextlib.contextmanager
 def _wires(world: int, library: Library | None = None, device: torch.device = _CPU) -> Iterator[list[PeerGroup]]:
-    """``world`` connected wires in this process, until the end of the context."""
+    """Yield ``world`` connected peer groups in this process."""
     store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False, timeout=_bound())
     groups = [Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S, library=library, device=device) for _ in range(world)]
     wires = [PeerGroup(group) for group in groups]

@@ -1,4 +1,4 @@
-"""The tokens of a run that count: those that have come into its global model."""
+"""Count the tokens that a run committed to its global model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from elastic_train.events import Record
 
 @dataclass(frozen=True, kw_only=True)
 class Goodput:
-    """What came into the global model, and in what time."""
+    """Committed tokens and the time they took."""
 
     tokens: int
     seconds: float
@@ -22,10 +22,9 @@ class Goodput:
 
 
 def goodput(events: Sequence[Record], seconds: float) -> Goodput:
-    """From the first inner step of any replica, for so many seconds.
+    """Count the tokens committed within ``seconds`` of the run's first inner step.
 
-    What a replica gave before it ended without a word of it is not counted, and what a restored run goes back behind is
-    taken away again.
+    Tokens that a replica died before logging are not counted. Tokens that a restore rolled back are subtracted.
     """
     began = next((event["t"] for event in events if event["event"] == "first_step"), None)
     if began is None:

@@ -1,4 +1,4 @@
-"""The same training under three ways to survive a killed process, each as somebody outside of it sees it."""
+"""Start and observe the same training under three fault tolerance methods."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ FLAGS: Mapping[str, Sequence[str]] = {
     ),
     TORCHRUN_CHECKPOINT: (),
 }
-"""What sets an arm apart, as flags of ``elastic-train run``."""
+"""Each arm's flags for ``elastic-train run``."""
 
 CHECKPOINT_STEPS = 20
 
 _END_S = 60.0
 _SHARED_MEMORY = Path("/dev/shm")
 _SAME_PROCESS_S = 1.0
-"""The log's word for when a process was made is that of another reader of the kernel's."""
+"""Tolerance for a process's creation time. The log's value comes from a separate reading."""
 
 
 class Arm(ABC):
@@ -73,7 +73,7 @@ class Arm(ABC):
 
     @abstractmethod
     def stop(self) -> list[str]:
-        """End it as its user would; what was wrong with that."""
+        """Stop the training as a user would, and return any problems."""
 
 
 class RunArm(Arm):
@@ -119,7 +119,7 @@ class CheckpointArm(Arm):
         """
         Args:
             progress: file, see ``scripts.benchmarks.checkpoint_progress``.
-            ranks: of what stands for a replica.
+            ranks: ranks that correspond to one replica.
         """
         self.process = process
         self._progress = progress
@@ -151,7 +151,7 @@ class CheckpointArm(Arm):
 
 @contextmanager
 def started(name: str, target: Target, run_dir: Path, *, max_restarts: int) -> Iterator[Arm]:
-    """An arm that starts; nothing of it is left afterwards but its folder.
+    """Start an arm. Only its folder remains after the context.
 
     Args:
         target: with the arm's flags.

@@ -1,4 +1,4 @@
-"""The loss of a state that a run has left, on data that is the same for all runs that are compared."""
+"""Evaluate a run's checkpoint on held-out data that is the same for all compared runs."""
 
 from __future__ import annotations
 

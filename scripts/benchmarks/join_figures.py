@@ -1,4 +1,4 @@
-"""What a join costs the joiner and those that it joins, read from the events and the metrics of a run."""
+"""Compute a join's cost to joiner and survivors from a run's events and metrics."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Life = tuple[int, int]
 """A replica and its incarnation."""
 
 STEPS_BEFORE = 50
-"""As many steps of a survivor tell how fast it was before the transfer."""
+"""Steps that give a survivor's speed before the transfer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,8 +33,9 @@ class Join:
     intervals_skipped: int
     """Outer steps that others agreed upon after it had its state, and committed before it committed any."""
     wait_beyond_step_s: float | None
-    """The longest that a survivor waited in the sync in which it came in, once it had its state, less its median inner
-    step; below 0 if the wait was shorter than that. Before, survivors wait for a replica that is away."""
+    """Longest survivor wait in the joiner's first sync, minus the joiner's median inner step; may be negative. It
+    counts from the arrival of the state, because earlier waiting belongs to the outage.
+    """
     step_ratios: tuple[float, ...] = ()
     """For each survivor that made a whole step during the transfer: its median step then, to that before."""
     touched_step_ratios: tuple[float, ...] = ()
@@ -108,7 +109,7 @@ def join_figures(found: Sequence[Join]) -> dict[str, Any]:
 
 
 def _heal(own: Sequence[Record]) -> Record | None:
-    """The state that a life began with, if it was a peer's."""
+    """Return the heal event with which an incarnation began, if any."""
     heal, commit = _first(own, "heal_finished"), _first(own, "sync_committed")
     return heal if heal and (commit is None or heal["t"] < commit["t"]) else None
 
@@ -119,8 +120,9 @@ def _givers(heal: Record) -> int:
 
 
 def _steps(entry: Record | None, paces: Iterable[Pace]) -> int | None:
-    """A commit moves the nominal step on, so only the tokens tell how many steps there were. All replicas of a run
-    train the same number of them in a step."""
+    """Derive the step count from the tokens, because a commit advances the nominal step. All replicas train the same
+    tokens per step.
+    """
     of_a_step = [pace.step_tokens for pace in paces]
     return round(float(entry["tokens"]) / statistics.median(of_a_step)) if entry and of_a_step else None
 
@@ -136,7 +138,7 @@ def _skipped(heal: Record, entry: Record | None, commits: Sequence[Record], *, u
 
 
 def _survivors(entry: Record | None, commits: Iterable[Record], entries: Mapping[Life, Record]) -> list[Record]:
-    """The parts in the sync in which a joiner came in of those that did not come in with it."""
+    """Return the survivors' commits of the joiner's first sync."""
     if entry is None:
         return []
     same_sync = [commit for commit in commits if commit["outer_step"] == entry["outer_step"]]
@@ -151,7 +153,7 @@ def _beyond_step(survivors: Sequence[Record], own: Sequence[Pace], healed: float
 
 
 def _wait_since(t: float, commit: Record) -> float:
-    """What is left of a wait for a quorum from then on."""
+    """Return the part of the quorum wait after ``t``."""
     quorum = float(commit["t"]) - float(commit["reduce_s"])
     return max(0.0, min(float(commit["wait_s"]), quorum - t))
 
@@ -170,7 +172,7 @@ def _step_ratios(paces: Sequence[Pace], began: float, ended: float) -> tuple[flo
 
 
 def _paces(records: Sequence[Record]) -> list[Pace]:
-    """How long the steps of one life took, as far as two of the same interval were logged one after the other."""
+    """Return an incarnation's step times, from consecutive records within an interval."""
     return [
         Pace(
             began=one["t"],

@@ -1,4 +1,4 @@
-"""When processes of a training are killed, and which: the same for every training that is to be compared."""
+"""A kill schedule that all compared trainings share."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def by_kind(strikes: Sequence[Strike]) -> dict[str, dict[str, Any]]:
 
 
 def recovery_figures(strikes: Sequence[Strike]) -> dict[str, Any]:
-    """What the recoveries took, and what they cost the replicas that lived on."""
+    """Return the recovery times and the survivors' waits."""
     at_return = spread(strike.survivor_wait_s for strike in strikes)
     in_outage = spread(strike.outage_wait_s for strike in strikes)
     return {

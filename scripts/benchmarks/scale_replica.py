@@ -34,13 +34,13 @@ from scripts.faults.sync.spec import HOST, Place, WorldSpec
 
 LOG = "events.jsonl"
 _PARAMETER_NUMEL = 5_000_000
-_BOUND_S = 60.0
+_TIMEOUT_S = 60.0
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scale:
-    """What both replicas share."""
+    """Settings of both replicas."""
 
     spec: WorldSpec
     numel: int
@@ -85,7 +85,7 @@ class ScaleHooks:
 
 
 def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
-    """Train until the process is killed. Its events ``built`` and ``interval`` tell what took how long."""
+    """Train until the process is killed. Its events ``built`` and ``interval`` hold the timings."""
     redirect_output(scale.folder / f"replica_{place.slot}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     log, took = LineFile(scale.folder / LOG), dict[str, float]()
@@ -124,9 +124,9 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
 
 
 def _engine(scale: Scale, place: Place, hooks: ScaleHooks, memory_path: str) -> ElasticEngine:
-    store = open_store(HOST, timedelta(seconds=_BOUND_S))
+    store = open_store(HOST, timedelta(seconds=_TIMEOUT_S))
     dist.init_process_group("gloo", store=dist.PrefixStore("replica", store), rank=0, world_size=1)
-    control, group = ReplicaGroup(_BOUND_S), Group(connect_s=_BOUND_S, timeout_s=_BOUND_S)
+    control, group = ReplicaGroup(_TIMEOUT_S), Group(connect_s=_TIMEOUT_S, timeout_s=_TIMEOUT_S)
     memory = SharedMemory(memory_path)
     events = EventWriter(scale.folder / LOG, SystemClock(), replica=place.slot, incarnation=place.incarnation)
     return ElasticEngine(
@@ -137,7 +137,7 @@ def _engine(scale: Scale, place: Place, hooks: ScaleHooks, memory_path: str) -> 
             registry=place.registry,
             token=place.token,
             config_digest=0,
-            watchdog_s=_BOUND_S,
+            watchdog_s=_TIMEOUT_S,
             snapshots=1,
         ),
         config=scale.spec.diloco,

@@ -1,4 +1,4 @@
-"""Replicas in processes of their own that do nothing but the data part of outer syncs: what benchmarks of it measure.
+"""Benchmark replicas: processes that run only the data path of outer syncs.
 
 No Lighthouse, no vote and no training: the quorum is always the same, and the parameters move by numbers that are
 known beforehand, so that the mean of all pseudo-gradients is known exactly.
@@ -55,7 +55,7 @@ _OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
 
 
 class ReplicaFailed(RuntimeError):
-    """A replica failed, or is gone: nothing more is to be had from any of them."""
+    """A replica failed or died, so the whole group is unusable."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,11 +67,11 @@ class TimedSync:
     bytes: int
     """Sent by this replica."""
     candidate: int
-    """Hash of what it computed."""
+    """Hash of the candidate."""
     rss: int
     """Bytes that the process holds in memory afterwards."""
     peak_rss: int
-    """The most that it ever held, in bytes."""
+    """Peak resident bytes."""
 
 
 class Replicas:
@@ -120,7 +120,7 @@ class Replicas:
         """Average the pseudo-gradients of the first interval, without committing that.
 
         Returns:
-            The relative error of the mean: the norm of what it is off by, divided by the norm of the mean in float64.
+            The relative error of the mean: the norm of the error, divided by the norm of the mean in float64.
 
         Raises:
             ReplicaFailed: see there.
@@ -129,7 +129,7 @@ class Replicas:
         return max(errors)
 
     def sync(self, method: str) -> list[TimedSync]:
-        """Train, then sync; what every replica measured, in rank order.
+        """Train, sync, and return each replica's timing in rank order.
 
         Raises:
             ReplicaFailed: see there; or they did not all compute the same.
@@ -150,7 +150,7 @@ class Replicas:
         return self._ask("stages")
 
     def end(self) -> None:
-        """End all processes, whatever they do."""
+        """Kill all processes."""
         children.end(self.processes, self._ends)
 
     def _ask(self, *order: str) -> list[Any]:
@@ -187,7 +187,7 @@ def needed_bytes(numel: int, world: int, bucket_bytes: int) -> int:
 
 
 def moves_of(rank: int, numel: int) -> torch.Tensor:
-    """What each of a replica's parameters loses in one interval, float32 ``[numel]``: noise that the rank decides."""
+    """Return each parameter's decrement per interval: float32 ``[numel]`` noise, seeded by the rank."""
     return torch.randn(numel, generator=torch.Generator().manual_seed(rank)).mul_(_MOVE)
 
 
@@ -211,8 +211,8 @@ def relative_error(mean: torch.Tensor, moves: Sequence[torch.Tensor], weights: S
     return math.sqrt(off / norm)
 
 
-class _Standing(QuorumRequest):
-    """A quorum that needs nobody to find it."""
+class _FixedQuorum(QuorumRequest):
+    """A fixed quorum that needs no Lighthouse."""
 
     def __init__(self, formed: Quorum) -> None:
         self._formed = formed
@@ -222,13 +222,13 @@ class _Standing(QuorumRequest):
 
 
 class _Replica:
-    """The other end: parameters, outer state and a pilot for each compression."""
+    """The child process: parameters, outer state and an attempt runner per compression."""
 
     def __init__(self, address: str, rank: int, world: int, numel: int, bucket_bytes: int) -> None:
         group = Group(connect_s=_CONNECT_S, timeout_s=_OPERATION_S)
         group.configure(address, str(rank), rank, world)
         sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
-        # From zero, the first pseudo-gradient is what they lose, to the last bit.
+        # Starting from zero makes the first pseudo-gradient equal the decrement exactly.
         self._parameters = nn.ParameterList(torch.zeros(size) for size in sizes)
         memory = SharedMemory(*MemoryFiles().paths(1))
         self._fragment = FlatFragment(self._parameters, device=_CPU, pin_memory=False, allocate=memory.allocate)
@@ -246,7 +246,7 @@ class _Replica:
         )
         self._runners = {
             method: AttemptRunner(
-                quorum=_Standing(formed),
+                quorum=_FixedQuorum(formed),
                 count=QuorumNumbering(),
                 wire=self._wire,
                 reducer=Reducer(self._wire, make_codec(method)),
@@ -365,11 +365,11 @@ def _row(rank: int, tokens: int) -> MemberReport:
 
 
 def _serve(connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int) -> None:
-    # Ctrl-C reaches every process of a terminal; who started this one ends it.
+    # Ctrl-C reaches every process of a terminal. The parent ends this one.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
-    # The other end is gone, or this replica has said why it can go on no longer: in either case nobody listens.
+    # The parent is gone, or has already received this process's error.
     with contextlib.suppress(EOFError, OSError):
         try:
             replica = _Replica(address, rank, world, numel, bucket_bytes)

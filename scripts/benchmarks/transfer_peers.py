@@ -1,8 +1,7 @@
-"""Donors and a joiner in processes of their own that do nothing but transfer a state: what benchmarks of it measure.
+"""Benchmark donors and a joiner: processes that only transfer a state.
 
-The state is that of a rank, half of it outer (anchors and momenta) and half inner (moments), of random numbers. A
-joiner is a new process for every transfer, as it is in a run: the memory that it receives into is new to it too, and
-what it takes to get that is part of what every wire costs. A warm one has been given its memory beforehand.
+The state is one rank's, filled with random numbers: half outer (anchors, momenta), half inner (moments). Each transfer
+has a new joiner process, as in a run, so its time includes allocating memory. A warm joiner allocates beforehand.
 """
 
 from __future__ import annotations
@@ -87,18 +86,18 @@ class TimedTransfer:
     """One transfer as the joiner saw it."""
 
     seconds: float
-    """From the first word to a donor until all bytes were there."""
+    """From the first request to the last byte."""
     bytes: int
     """Of tensors."""
     hash: int
-    """Of what arrived."""
+    """Hash of the received state."""
     shares: tuple[int, ...] = ()
     """Bytes that each donor gave, if they were counted."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Offer:
-    """What a donor has ready."""
+    """A donor's state, ready for transfer."""
 
     address: str
     hash: int
@@ -147,7 +146,7 @@ class Peers:
         """Let a new joiner have the state from the first ``donors`` donors; only OURS takes it from more than one.
 
         Raises:
-            PeerFailed: somebody failed, or what arrived is not what was sent.
+            PeerFailed: a process failed, or the received state differs.
         """
         if donors > 1 and way.wire != OURS:
             raise ValueError(f"{way.wire} takes a state from one donor")
@@ -168,7 +167,7 @@ class Peers:
         return timed
 
     def end(self) -> None:
-        """End all processes, whatever they do."""
+        """Kill all processes."""
         children.end(self.processes, self._ends)
 
     def _start(self, target: Callable[..., None], *arguments: Any) -> Connection:
@@ -200,14 +199,14 @@ def peer_context(module: str) -> ForkServerContext:
     return context
 
 
-def answer_of(end: Connection, who: str, within_s: float = _ANSWER_S) -> Any:
-    """What a process in :func:`telling` says next. Raises PeerFailed, also if that is what it says."""
+def answer_of(end: Connection, label: str, within_s: float = _ANSWER_S) -> Any:
+    """Return the next message of a process in :func:`child_setup`. Raise PeerFailed if it failed."""
     if not end.poll(within_s):
-        raise PeerFailed(f"{who} did not answer in {within_s:.0f} s")
+        raise PeerFailed(f"{label} did not answer in {within_s:.0f} s")
     try:
         answer = end.recv()
     except (EOFError, OSError) as error:
-        raise PeerFailed(f"{who} is gone") from error
+        raise PeerFailed(f"{label} is gone") from error
     if isinstance(answer, PeerFailed):
         raise answer
     return answer
@@ -249,7 +248,7 @@ def receive_raw(address: str, tensors: Sequence[torch.Tensor], streams: int) -> 
     """Fill ``tensors`` from a :class:`RawServer` with the same number of streams and tensors of the same sizes.
 
     Raises:
-        OSError: it ended before, or says nothing.
+        OSError: the server closed early or timed out.
     """
     host, _, port = address.rpartition(":")
 
@@ -286,8 +285,8 @@ def _listed(state: Mapping[str, Mapping[str, torch.Tensor]]) -> list[torch.Tenso
     return [tensor for section in _KINDS for tensor in state[section].values()]
 
 
-class _Giver:
-    """A donor: the state, and the wires that it can be had by."""
+class _Donor:
+    """A donor: the state and its transports."""
 
     def __init__(self, host: str, token: str, numel: int, streams: int) -> None:
         self._host = host
@@ -342,7 +341,7 @@ def _fetch(way: Way, token: str, numel: int, streams: int, turn: int, offers: Se
         receive_raw(addresses[0], _listed(state), streams)
     elif way.wire == HTTP:
         transport = _http_end(_LOOPBACK)
-        # torch does not like the read-only bytes that torchft hands it, and nobody writes them here.
+        # torch warns of torchft's read-only bytes, which are never written here.
         warnings.simplefilter("ignore", UserWarning)
         began = time.perf_counter()
         state = transport.recv_checkpoint(0, addresses[0], turn, timedelta(seconds=_ANSWER_S))
@@ -384,37 +383,37 @@ def _take(
     turn: int,
     offers: Sequence[Offer],
 ) -> None:
-    with telling(connection, namespace, "the joiner"):
+    with child_setup(connection, namespace, "the joiner"):
         connection.send(_fetch(way, token, numel, streams, turn, offers))
 
 
 def _give(connection: Connection, place: Place, token: str, numel: int, streams: int) -> None:
-    with telling(connection, place.namespace, "a donor"):
-        giver = _Giver(place.host, token, numel, streams)
+    with child_setup(connection, place.namespace, "a donor"):
+        giver = _Donor(place.host, token, numel, streams)
         connection.send(None)
         while True:
             connection.send(giver.obey(*connection.recv()))
 
 
 @contextlib.contextmanager
-def telling(connection: Connection, namespace: str, who: str) -> Iterator[None]:
-    """What such processes do around their work: they go where they belong, and tell what goes wrong.
+def child_setup(connection: Connection, namespace: str, label: str) -> Iterator[None]:
+    """Set up a child process: enter its namespace, and send its errors to the parent.
 
     Args:
         connection: to the process that has started this one.
         namespace: network namespace; empty: that of this process.
     """
-    # Ctrl-C reaches every process of a terminal; who started this one ends it.
+    # Ctrl-C reaches every process of a terminal. The parent ends this one.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # The other end is gone, or this one has said why it can go on no longer: in either case nobody listens.
+    # The parent is gone, or has already received this process's error.
     with contextlib.suppress(EOFError, OSError):
         try:
-            # Before any thread is started, for only this one goes there, and what it starts.
+            # Enter before starting threads: only this thread and its descendants move.
             if namespace:
                 enter(namespace)
             torch.set_num_threads(1)
-            # The server that this was forked from has left objects to look through for garbage, which writes to all of
-            # them and so copies their memory: not in the middle of whatever is being measured.
+            # Collect now, outside the timing. The first collection copies the memory of all objects inherited from the
+            # fork server.
             gc.collect()
             gc.freeze()
             # Gloo talks over loopback; only what needs no namespace uses it.
@@ -423,4 +422,4 @@ def telling(connection: Connection, namespace: str, who: str) -> Iterator[None]:
         except (EOFError, BrokenPipeError):
             raise
         except Exception as error:
-            connection.send(PeerFailed(f"{who}: {str(error) or type(error).__name__}"))
+            connection.send(PeerFailed(f"{label}: {str(error) or type(error).__name__}"))

@@ -1,4 +1,4 @@
-"""What a run made of the faults that struck it, judged on its log alone."""
+"""Check from a run's log that it handled each injected fault."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ BORNE_AS: Mapping[str, str] = {"nan": "non_finite", "bitflip": "diverged"}
 """Why a replica must be kept out of the average, by the kind of a fault that it gets over without a restart."""
 
 HARMLESS = frozenset({"slow", "lighthouse"})
-"""Kinds of faults that nothing may come of for a replica."""
+"""Fault kinds that must not affect a replica."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Strike:
-    """One fault and the way back from it. Durations are seconds; phases count from the fault."""
+    """One fault and its recovery. Durations are seconds; phases count from the fault."""
 
     fault: str
     kind: str
@@ -53,7 +53,7 @@ class Strike:
 
 @dataclass(frozen=True, kw_only=True)
 class Verdict:
-    """What became of the plan, and everything that was not as it must be."""
+    """The outcome of each planned fault, and all violations."""
 
     strikes: tuple[Strike, ...]
     unfinished: tuple[str, ...]
@@ -61,7 +61,7 @@ class Verdict:
     reasons: tuple[str, ...]
     """Why the run failed, one sentence each; empty if it passed."""
     saved: str
-    """The folder of the last state, as the log tells it; empty if none was saved."""
+    """The folder of the last state, according to the log; empty if none was saved."""
 
 
 def judge(plan: FaultPlan, events: Sequence[Record]) -> Verdict:
@@ -139,7 +139,7 @@ def _borne(planned: Mapping[str, FaultSpec], run_state: RunState, events: Sequen
 
 
 def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], run_state: RunState) -> tuple[str, ...]:
-    """Only the last fault can have come too late; who was struck earlier had the time of the next ones as well."""
+    """Return the unfinished recoveries. Only the last fault may be one: earlier faults left enough time."""
     last = str(plan.faults[-1]) if plan.faults else ""
     if run_state.status == "succeeded" and last in borne and borne[last].recovered_s is None:
         return (last,)
@@ -155,7 +155,9 @@ def _unfinished(plan: FaultPlan, struck: Struck, borne: Mapping[str, Strike], ru
 def _of_the_end(plan: FaultPlan, run_state: RunState) -> Iterator[str]:
     if run_state.status != "succeeded":
         because = f" ({run_state.cause})" if run_state.cause else ""
-        yield f"the run is not succeeded but {run_state.status}{because}, at step {run_state.inner_step} of {plan.steps}"
+        yield (
+            f"the run is not succeeded but {run_state.status}{because}, at step {run_state.inner_step} of {plan.steps}"
+        )
     elif run_state.inner_step != plan.steps:
         yield f"the run says that it succeeded at step {run_state.inner_step} of {plan.steps}"
     elif run_state.checkpoint is None or run_state.checkpoint.outer_step != run_state.outer_step:

@@ -1,4 +1,4 @@
-"""Which faults strike a run, where and when: drawn by chance, and the same again for the same seed."""
+"""Draw a run's faults, with their replicas and steps, from a seed."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def draw_plan(
         first_step: least steps before the first one.
 
     Raises:
-        ValueError: a run of fewer than two replicas cannot heal anybody.
+        ValueError: a run of fewer than two replicas has no donor.
     """
     if replicas < 2:
         raise ValueError("a replica that is struck needs a peer to get its state from: take 2 replicas or more")
@@ -59,5 +59,5 @@ def draw_plan(
         struck[last] += 1
         faults.append(FaultSpec(replica=last, rank=chance.randrange(ranks), step=step, kind=kind))
         step += gap_steps + chance.randint(0, spread)
-    # Nobody can come back once the others have finished, so the last one gets more time than any other.
+    # A replica cannot rejoin after the others finish, so the last fault gets extra time.
     return FaultPlan(faults=tuple(faults), steps=step + spread)

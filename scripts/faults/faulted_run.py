@@ -1,4 +1,4 @@
-"""One run under a plan of faults, from its start to the verdict on it."""
+"""Run a training under a fault plan and judge the result."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scripts.faults.check_run import Strike, judge
 from scripts.faults.fault_plan import FaultPlan
 from scripts.testbed.launched_run import LaunchedRun, config_path
 
-# A bound for a run that gets nowhere, far above what one takes that does.
+# Timeout for a stuck run, far above the normal duration.
 _START_S = 180.0
 _PER_FAULT_S = 60.0
 _PER_STEP_S = 2.0
@@ -24,7 +24,7 @@ _SLOWER_THAN_LEAST = 3.0
 
 @dataclass(frozen=True, kw_only=True)
 class Target:
-    """What is run: a config file with further flags, and what they come to."""
+    """A config file, extra flags, and the resulting config."""
 
     config: str
     flags: tuple[str, ...]
@@ -46,7 +46,7 @@ class Target:
 
     @property
     def note(self) -> str:
-        """What has to be said beside every figure that is measured with it."""
+        """The conditions to print beside every measured figure."""
         shape = f"{self.replicas} replicas x {self.ranks} processes on {os.cpu_count()} cores"
         pause_s = self.resolved.debug.min_step_s
         return f"{shape}; debug.min_step_s = {pause_s:g} stands for an accelerator" if pause_s else shape
@@ -67,7 +67,7 @@ class Outcome:
 
 
 def make_target(config: str, flags: Sequence[str]) -> Target:
-    """Check what is to be run, as the run itself will.
+    """Load and validate the config, as the run will.
 
     Raises:
         ConfigError: the config or a flag is wrong.

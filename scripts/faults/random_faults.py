@@ -1,4 +1,4 @@
-"""Faults that come by chance at a steady rate, whatever the run is doing: what they are, and how they are dealt."""
+"""Draw and inject random faults at a steady rate, regardless of the run's state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from elastic_train.orchestrator.control_socket import send_request
 from scripts.testbed.launched_run import process_of_rank
 
 OUTSIDE = "sigkill"
-"""SIGKILL from outside, which strikes a replica also on its way back. All other kinds are dealt by the run itself."""
+"""SIGKILL from outside, which also hits a recovering replica. The run itself injects all other kinds."""
 
 DEATHS = (OUTSIDE, "kill", "exit", "segfault", "exception")
 HANGS = ("hang", "stop")
@@ -26,7 +26,7 @@ HOSTS = ("host",)
 """Where a replica has a host of its own, which may be lost."""
 
 _SHARES = (0.8, 0.1, 0.1)
-"""Of all faults: deaths, hangs, and what is around the processes."""
+"""Shares of deaths, hangs and infrastructure faults."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +61,7 @@ def draw_faults(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: b
 
 
 def inject_fault(fault_event: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:
-    """Let a fault strike the run; None if it did, else why it did not."""
+    """Inject a fault. Return None, or the reason why it missed."""
     if fault_event.kind == OUTSIDE:
         return _kill(fault_event, events)
     request = {

@@ -1,4 +1,4 @@
-"""What a stress test has found: one line a seed, in a file that a later call goes on with."""
+"""Stress test results: one line per seed, in a file from which a later call resumes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from scripts.faults.faulted_run import Outcome
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """What the run of one seed gave."""
+    """The result of one seed's run."""
 
     seed: int
     faults: tuple[str, ...]
@@ -38,8 +38,8 @@ class Results:
     def __init__(self, path: Path, settings: Mapping[str, Any]) -> None:
         """
         Args:
-            path: the file; one that exists is gone on with.
-            settings: what all its results have in common, as JSON can hold it.
+            path: the file; an existing one is resumed.
+            settings: JSON values that all its results share.
 
         Raises:
             OtherSettings: the file has results of other settings.
@@ -70,7 +70,7 @@ class Results:
 
 
 def summarize(results: Sequence[Result]) -> dict[str, Any]:
-    """All results together, as JSON can hold it."""
+    """Return a JSON summary of the results."""
     return {
         "runs": len(results),
         "passed": sum(result.passed for result in results),

@@ -1,4 +1,4 @@
-"""Trials under fire, one after the other, and what came of them: written down, gone on with, summed up."""
+"""Run fault trials in sequence, record them for resuming, and summarize them."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from elastic_train.events import LineFile, Record, read_all
 
 @dataclass(frozen=True, kw_only=True)
 class Trial:
-    """What one trial gave."""
+    """The result of one trial."""
 
     kind: str
     seed: int
     fault: str
-    """What befell it, in words."""
+    """Description of the fault."""
     wall_s: float
     counts: Mapping[str, int]
-    """What is of interest in a trial of that kind; summed up over all of them."""
+    """Counters of this kind of trial, summed in the summary."""
     reasons: tuple[str, ...]
     """Why it failed; empty if it passed."""
 
@@ -31,7 +31,7 @@ class Trial:
 
 
 class Trials:
-    """Those that were made, one a line, in a file that a later call goes on with."""
+    """Finished trials, one per line, in a file from which a later call resumes."""
 
     def __init__(self, path: Path) -> None:
         self._trials = {(trial.kind, trial.seed): trial for trial in map(_from_record, read_all(path))}
@@ -41,7 +41,7 @@ class Trials:
         return self._trials.get((kind, seed))
 
     def add(self, trial: Trial) -> None:
-        """Write it down."""
+        """Append a trial to the file."""
         self._trials[trial.kind, trial.seed] = trial
         self._file.append(dataclasses.asdict(trial))
 
@@ -61,7 +61,7 @@ def repeat(
 
     Args:
         make: makes the trial of a kind and a seed.
-        tell: told of each.
+        tell: called with each trial.
     """
     trials, made = Trials(path), []
     try:
@@ -81,7 +81,7 @@ def repeat(
 
 
 def sum_up(trials: Sequence[Trial], kinds: str) -> dict[str, Any]:
-    """All trials together, as JSON can hold it; under ``kinds`` those of each kind."""
+    """Return a JSON summary, with the figures of each kind under ``kinds``."""
     by_kind: dict[str, list[Trial]] = {}
     for trial in trials:
         by_kind.setdefault(trial.kind, []).append(trial)

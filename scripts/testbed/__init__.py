@@ -1,1 +1,1 @@
-"""What tests and scripts share: launching runs, network namespaces, SLURM, a fault proxy."""
+"""Shared by tests and scripts: launching runs, network namespaces, SLURM, a fault proxy."""

@@ -10,7 +10,7 @@ _LEAVE_S = 10.0
 
 
 def end(processes: Sequence[BaseProcess], connections: Sequence[Connection]) -> None:
-    """End all processes, whatever they do, and close the connections."""
+    """Kill all processes, and close the connections."""
     for process in processes:
         process.kill()
     for process in processes:

@@ -1,4 +1,4 @@
-"""The Chromium that this machine has, for what looks at pages: tests, measurements and pictures.
+"""Start the installed Chromium for tests, benchmarks and screenshots.
 
 None is downloaded. Debian's package is `chromium`.
 """
@@ -26,7 +26,7 @@ def chromium() -> Iterator[Browser]:
     if program is None:
         raise NoChromium("no chromium on PATH: apt-get install chromium")
     with sync_playwright() as playwright:
-        # As root it has no sandbox to give.
+        # Chromium's sandbox does not work as root.
         browser = playwright.chromium.launch(executable_path=program, chromium_sandbox=os.geteuid() != 0)
         try:
             yield browser

@@ -1,4 +1,4 @@
-"""What the scripts' command lines have in common: how they read words, and how they end."""
+"""Options, output and exit handling that the scripts share."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What stands between a server and whoever asks it, and does what networks do: cuts, stalls and flips bits.
+"""A TCP proxy that injects network faults: cuts, stalls and bit flips.
 
-It strikes by bytes and not by time, so that the same thing happens at the same place however fast the machine is.
+A byte count triggers the fault, so it happens at the same place on fast and slow machines.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 _TIMEOUT_S = 30.0
 _PIECE = 64 << 10
-# What a server has sent and nobody has passed on yet must be little, or it would have sent everything beforehand. The
-# kernel makes the sender's buffer in proportion to the segments that are agreed on.
+# Keep buffers small, or the server would send everything before the fault. The kernel sizes the sender's buffer by the
+# negotiated segment size.
 _BUFFER = 32 << 10
 _SEGMENT = 1400
 _LARGE = 4096
@@ -24,7 +24,7 @@ _MANIFEST = b"GET /manifest"
 
 
 class NetworkFault(Enum):
-    """What happens once so many bytes were passed on."""
+    """The fault to inject when the byte count is reached."""
 
     CUT = "every connection ends, and no new one is taken"
     STALL = "nothing is passed on any more, but no connection ends"
@@ -33,7 +33,7 @@ class NetworkFault(Enum):
 
 
 class TcpProxy(ABC):
-    """Takes connections at some addresses, and what it does with them in threads of its own, until it is closed."""
+    """Accepts connections at several addresses and handles them in threads, until closed."""
 
     def __init__(self, count: int = 1) -> None:
         """
@@ -63,7 +63,7 @@ class TcpProxy(ABC):
 
     @abstractmethod
     def take(self, near: socket.socket, index: int) -> None:
-        """Somebody has connected to an address: called in a thread for this connection."""
+        """Handle a new connection, in its own thread."""
 
     def _listen(self, index: int, listener: socket.socket) -> None:
         while True:
@@ -89,7 +89,7 @@ class TcpProxy(ABC):
 
 
 class FaultProxy(TcpProxy):
-    """Passes on what servers send, over any number of connections, until it acts, once for all of them together."""
+    """Forwards the servers' bytes over any number of connections, and injects one fault for all of them."""
 
     def __init__(self, targets: Sequence[str], act: NetworkFault, after: int) -> None:
         """
@@ -117,7 +117,7 @@ class FaultProxy(TcpProxy):
 
     def take(self, near: socket.socket, index: int) -> None:
         try:
-            # Strangers may crowd the server: it is asked in the moment in which it is connected to.
+            # Other clients may crowd the server, so have the request ready before connecting.
             asked = near.recv(_PIECE)
             far = self._connect(index)
         except OSError:
@@ -161,7 +161,7 @@ class FaultProxy(TcpProxy):
         shut(near)
 
     def _split(self, data: bytes, of_manifest: bool) -> tuple[bytes, bytes]:
-        """What is passed on at once, and what the act comes before."""
+        """Split the data into the bytes before and after the fault."""
         with self._guard:
             if self._act is None or (self._act is NetworkFault.MISLEAD and not of_manifest):
                 return data, b""

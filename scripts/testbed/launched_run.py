@@ -1,7 +1,4 @@
-"""Start a run as a person would, look at it while it lives, and read what it left: for scripts and process tests.
-
-Which process is a rank, as the event log has it.
-"""
+"""Start a run from the command line, read its logs and find its ranks, for scripts and process tests."""
 
 from __future__ import annotations
 
@@ -88,7 +85,7 @@ def process_of_rank(events: Iterable[Record], replica: int, rank: int) -> tuple[
     for event in events:
         if event["event"] != "procs_started" or event["replica"] != replica:
             continue
-        # Each of the replica's hosts tells of its own ranks.
+        # Each of the replica's hosts reports its own ranks.
         place = rank - (event.get("first_rank") or 0)
         if 0 <= place < len(event["pids"]):
             found = (event["pids"][place], event["created"][place])

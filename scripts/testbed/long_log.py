@@ -1,6 +1,6 @@
-"""The log of a long run that never was: for measuring and looking at what draws runs, at any size.
+"""Generate a synthetic run log of any size, to measure and inspect the views.
 
-Replicas train, come together every interval, are killed now and then and come back with the state of another.
+Replicas train, sync every interval, are sometimes killed, and heal from a donor.
 """
 
 from __future__ import annotations
@@ -185,13 +185,13 @@ class LongLog:
             self._add(t, "replica_state", slot, **{"from": before, "to": after})
 
     def _add(self, t: float, name: str, slot: int, **fields: object) -> None:
-        # What tells of a failure is of the incarnation that failed, and what follows of the next one.
+        # Failure events belong to the failed incarnation, later events to the next one.
         number = self._all[slot].incarnation
         self.events.append({"t": round(t, 4), "event": name, "replica": slot, "incarnation": number, **fields})
 
 
 def written(run_dir: Path, *, replicas: int, events: int, start: float, fails: float = 0.02, spare: int = 0) -> LongLog:
-    """A run folder with about so many events; the run may go on for `spare` intervals more."""
+    """A run folder with about `events` events; the run may go on for `spare` intervals more."""
     log = LongLog(replicas=replicas, intervals=max(1, events // replicas) + spare, start=start, fails=fails)
     for number in _intervals(log, events):
         log.interval(number)

@@ -1,4 +1,4 @@
-"""Network namespaces with links of a given speed between them: on one machine, machines that stand apart.
+"""Emulate separate hosts on one machine: network namespaces joined by rate-limited links.
 
 Linux only, by the commands ``ip`` and ``tc``, which need root. A namespace goes when its star ends; what a script that
 was killed has left shows in ``ip netns list``, with :data:`PREFIX` before its name.
@@ -21,7 +21,7 @@ _NAMES = Path("/run/netns")
 _DEVICE_LIMIT = 15
 _COMMAND_S = 20.0
 _CLONE_NEWNET = 0x40000000
-# What a link may send at once: above what leaves within a tick of the kernel's slowest clock (100 a second).
+# A link's burst, longer than the kernel's slowest tick (100 Hz).
 _BURST_S = 0.012
 _QUEUE = "100ms"
 _MIDDLE = "10.77.255.1"
@@ -32,7 +32,7 @@ _DROP_ALL = "1,6 0 0 2"
 
 
 class NoNamespaces(RuntimeError):
-    """They cannot be made here; the text says why."""
+    """Network namespaces cannot be created here."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +83,7 @@ class HostNetwork:
     hosts: tuple[Node, ...]
 
     def cut(self, index: int) -> None:
-        """Let nothing through to a host or from it, without a word to anybody."""
+        """Silently drop all packets to and from a host."""
         self._filter(index, _DROP_ALL)
 
     def mend(self, index: int) -> None:
@@ -97,7 +97,7 @@ class HostNetwork:
         self._filter(index, _DROP_SOME.format(random=_RANDOM, bound=bound))
 
     def slow_down(self, index: int, mbit: float) -> None:
-        """Let a host send and get no more than so many 10^6 bits a second."""
+        """Limit a host to ``mbit`` Mbit/s in each direction."""
         for name in self._ends(index):
             _shape(name, _device(index), mbit)
 
@@ -219,7 +219,7 @@ def _join(middle: str, host: str, end: Node, device: str) -> None:
 
 
 def _shape(name: str, device: str, mbit: float) -> None:
-    """Bound what a device of a namespace sends."""
+    """Limit the send rate of a namespace's device."""
     burst = max(round(mbit * 1e6 / 8 * _BURST_S), 128 << 10)
     shape = ("tbf", "rate", f"{mbit}mbit", "burst", str(burst), "latency", _QUEUE)
     _command("tc", "-n", name, "qdisc", "replace", "dev", device, "root", *shape)

@@ -1,7 +1,7 @@
 """A backend for tests on a CPU that fails as NCCL does. A hidden gloo group moves the numbers.
 
-- An operation returns at once, and so does its ``wait``. Only ``is_completed`` tells of its end.
-- A missing member is not reported: the set-up blocks, and an operation never ends. An abort tells no peer.
+- An operation returns at once, and so does its ``wait``. Only ``is_completed`` reports its end.
+- A missing member is not reported: the set-up blocks, and an operation never ends. An abort notifies no peer.
 - Only the watchdog reports an error, after the timeout.
 - An abort ends pending operations without an error and with garbage in their tensors. Later ones raise.
 - Unless the backend is reconfigurable, the watchdog ends the process by SIGABRT, also after an abort.

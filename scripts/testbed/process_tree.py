@@ -1,4 +1,4 @@
-"""A command in a process of its own, and all the processes that come of it: found and ended by their ids."""
+"""Run a command, and find and end all its descendants by pid."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _POLL_S = 0.05
 _LEAVE_S = 10.0
 _KILL_ROUNDS = 3
 _GONE_S = 10.0
-# Every process that comes of it inherits the mark, also one whose parent died and that is nobody's child any more.
+# Every descendant inherits this variable, so orphans can be found too.
 _MARK = "ELASTIC_TRAIN_LAUNCHED_RUN"
 
 
@@ -61,7 +61,7 @@ class MarkedProcess:
         return self.process.wait()
 
     def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Wait for a condition, looking often.
+        """Poll until the condition is true.
 
         Raises:
             TimeoutError: it has not become true in time.
@@ -73,11 +73,11 @@ class MarkedProcess:
             time.sleep(_POLL_S)
 
     def tail(self, lines: int = 25) -> str:
-        """The end of what it printed."""
+        """Return the last lines of the console output."""
         return "\n".join(self.console.read_text(errors="replace").splitlines()[-lines:])
 
     def processes(self) -> list[psutil.Process]:
-        """Every process of it that lives, whoever its parent is; zombies aside."""
+        """Return all its live processes, including orphans but not zombies."""
         return [process for process in psutil.process_iter(["name"]) if self._is_mine(process)]
 
     def end(self) -> list[psutil.Process]:
@@ -88,7 +88,7 @@ class MarkedProcess:
         """
         leaks: list[psutil.Process] = []
         if self.process.poll() is not None:
-            # What dies with it may take a moment to be gone.
+            # Its children may take a moment to exit.
             _, leaks = psutil.wait_procs(self.processes(), timeout=_LEAVE_S)
         self.process.kill()
         self.process.wait()

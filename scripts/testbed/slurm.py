@@ -76,7 +76,7 @@ _NODE = "NodeName={name} NodeHostname={name} NodeAddr={host} Port=6818 CPUs=2 Re
 
 
 class TestbedFailed(RuntimeError):
-    """It cannot be started here; the text says why."""
+    """The testbed cannot start here."""
 
     __test__ = False
 
@@ -95,7 +95,7 @@ class SlurmTestbed:
 
     @property
     def environment(self) -> dict[str, str]:
-        """By which SLURM's commands find it."""
+        """Variables that point SLURM's commands at this testbed."""
         return {"SLURM_CONF": str(self.conf)}
 
     @property
@@ -171,7 +171,7 @@ class SlurmTestbed:
         return [int(pid) for pid in listed.split() if _state(int(pid)) not in ("Z", "")]
 
     def slurm(self, *words: str) -> str:
-        """What one of SLURM's commands prints."""
+        """Run a SLURM command and return its output."""
         return _run(*words, environment=self.environment)
 
     def node_state(self, node: str) -> str:
@@ -290,7 +290,7 @@ def install() -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Do what the command line says."""
+    """Run ``up`` or ``down``."""
     match arguments:
         case [("up" | "down") as what, directory]:
             testbed = SlurmTestbed(Path(directory))
@@ -332,7 +332,7 @@ def _link(number: int, node: str) -> str:
 
 
 def _make_bridge() -> int:
-    """Make the bridge of a number that nobody has; that it can be made only once decides between two who try."""
+    """Create a bridge with an unused number. Creation is atomic, so concurrent callers get different numbers."""
     for number in _numbers():
         try:
             _run("ip", "link", "add", _bridge(number), "type", "bridge")
@@ -390,7 +390,7 @@ def _kill(pid: int, number: signal.Signals) -> None:
 def _run(
     *words: str, environment: Mapping[str, str] | None = None, timeout_s: float = _COMMAND_S, check: bool = True
 ) -> str:
-    """What a command prints.
+    """Run a command and return its output.
 
     Raises:
         TestbedFailed: it is not there, fails, or takes too long.

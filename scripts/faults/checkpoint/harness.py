@@ -1,7 +1,4 @@
-"""Writers of durable snapshots that die as a plan says, in processes of their own; and what a run would go on from.
-
-Trials of durable snapshots whose writers die.
-"""
+"""Run checkpoint writers in subprocesses, kill them as planned, and check where a run would resume."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ from elastic_train.process_setup import redirect_output
 from elastic_train.replica.checkpoint.content import OUTER_MOMENTUM, what_failed
 from elastic_train.replica.checkpoint.storage import MANIFEST, Checkpoint, CheckpointInfo, training_identity
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
-from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, peer_context, telling
+from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.checkpoint.scenario import (
     INTERVAL,
     RANKS,
@@ -65,8 +62,8 @@ _SHARDS = 8
 _LAYERS = 4
 _ROWS, _COLUMNS = 63, 1024
 """Of each tensor; the rows do not divide evenly among the ranks."""
-_BOUND_S = 60.0
-"""For each thing that is waited for; far above what it takes if all goes well."""
+_TIMEOUT_S = 60.0
+"""Timeout of each wait, far above the normal duration."""
 _LEAVE_S = 10.0
 
 State = dict[str, Any]
@@ -76,7 +73,7 @@ RESULTS = "durable.jsonl"
 
 @dataclass(frozen=True, kw_only=True)
 class Account:
-    """What came of a plan."""
+    """The result of a trial."""
 
     looks: tuple[Look, ...]
     wall_s: float
@@ -90,7 +87,7 @@ class Scene:
     def __init__(self, plan: Plan, run_dir: Path) -> None:
         """
         Args:
-            run_dir: a folder that is not there yet; the snapshots go below it, where those of a run go.
+            run_dir: a folder that is not there yet; the checkpoints go below it, where those of a run go.
         """
         self._plan = plan
         self._run_dir = run_dir
@@ -101,7 +98,7 @@ class Scene:
         self._illegible = 0
 
     def run(self) -> Account:
-        """From the first process to the last one's end."""
+        """Run the trial until all its processes have ended."""
         began = time.monotonic()
         (self._run_dir / _BESIDE).mkdir(parents=True)
         reasons: list[str] = []
@@ -120,7 +117,7 @@ class Scene:
         )
 
     def _live(self, life: Life) -> Phase | None:
-        """Let the life pass, and tell where it died; None if it ended well."""
+        """Run one incarnation. Return the phase in which it died, or None."""
         processes: list[BaseProcess] = []
         ends: list[Connection] = []
         try:
@@ -133,20 +130,22 @@ class Scene:
                 processes.append(process)
                 ends.append(ours)
             for step in life.whole:
-                answer_of(ends[0], str(life), _BOUND_S)
+                answer_of(ends[0], str(life), _TIMEOUT_S)
                 self._told.append(step)
             if life.death is None:
-                answer_of(ends[0], str(life), _BOUND_S)
+                answer_of(ends[0], str(life), _TIMEOUT_S)
                 for process in processes:
                     process.join(_LEAVE_S)
                 return None
-            return self._bury(life.death, str(life), processes, ends)
+            return self._handle_death(life.death, str(life), processes, ends)
         finally:
             children.end(processes, ends)
 
-    def _bury(self, death: Moment, who: str, processes: Sequence[BaseProcess], ends: Sequence[Connection]) -> Phase:
-        """Wait for the death of one rank, and leave the other one the time until its supervisor would end it."""
-        died: Phase = answer_of(ends[death.rank], who, _BOUND_S)
+    def _handle_death(
+        self, death: Moment, label: str, processes: Sequence[BaseProcess], ends: Sequence[Connection]
+    ) -> Phase:
+        """Wait for one rank's death, then let the other run as long as its ReplicaActor would."""
+        died: Phase = answer_of(ends[death.rank], label, _TIMEOUT_S)
         processes[death.rank].join(_LEAVE_S)
         time.sleep(death.orphaned_s)
         return died
@@ -169,13 +168,13 @@ class Scene:
 
     def _find(self) -> Found:
         try:
-            snapshot, passed = find_snapshot(config(), self._run_dir)
+            checkpoint, passed = find_snapshot(config(), self._run_dir)
         except EnvironmentProblem as error:
             return Found(step=0, passed=(str(error),))
-        return Found(step=snapshot.facts.step, wrong=tuple(differences(snapshot)), passed=tuple(passed))
+        return Found(step=checkpoint.facts.step, wrong=tuple(differences(checkpoint)), passed=tuple(passed))
 
     def _harm(self, damage: Damage) -> str:
-        """Damage the newest snapshot; the file that was struck."""
+        """Damage the newest checkpoint and return the damaged file."""
         newest = max(self._folder.glob("step-*"), key=lambda path: int(path.name.removeprefix("step-")))
         files = sorted(newest.iterdir())
         file = files[int(damage.file * len(files))]
@@ -192,7 +191,7 @@ class Scene:
 
 
 def config() -> RunConfig:
-    """That of the run whose snapshots these are."""
+    """Return the config that the checkpoints belong to."""
     return RunConfig(
         checkpoint=CheckpointConfig(folder=_CHECKPOINT),
         training=TrainingConfig(steps=1000 * INTERVAL),
@@ -201,7 +200,7 @@ def config() -> RunConfig:
 
 
 def facts_of(step: int) -> CheckpointInfo:
-    """What the snapshot of a step says of itself."""
+    """Return the metadata of a step's checkpoint."""
     return CheckpointInfo(
         step=step,
         outer_step=step // INTERVAL,
@@ -228,7 +227,7 @@ def positions_of(step: int) -> torch.Tensor:
 
 
 def state_of(step: int, tensors: Mapping[str, Mapping[str, Any]]) -> State:
-    """What is written for a step, of tensors in whatever form."""
+    """Build a step's state from whole or sharded tensors."""
     sections = {section: dict(those) for section, those in tensors.items() if section}
     return {
         **tensors[""],
@@ -238,19 +237,19 @@ def state_of(step: int, tensors: Mapping[str, Mapping[str, Any]]) -> State:
     }
 
 
-def differences(snapshot: Checkpoint) -> list[str]:
-    """What is in a snapshot that was not written for its step, one sentence each."""
-    step = snapshot.facts.step
+def differences(checkpoint: Checkpoint) -> list[str]:
+    """Return the checkpoint's differences from the written state, a sentence each."""
+    step = checkpoint.facts.step
     wanted = tensors_of(step)
     read = {section: {name: torch.zeros_like(t) for name, t in those.items()} for section, those in wanted.items()}
     state = state_of(0, read)
     try:
         with warnings.catch_warnings():
-            # It warns that it takes this process to be alone, which is meant.
+            # torch warns that it assumes a single process, which is intended.
             warnings.simplefilter("ignore")
-            dcp.load(state, storage_reader=dcp.FileSystemReader(snapshot.path), no_dist=True)
+            dcp.load(state, storage_reader=dcp.FileSystemReader(checkpoint.path), no_dist=True)
     except (Exception, CheckpointException) as error:
-        return [f"the snapshot of step {step} cannot be loaded: {what_failed(error)}"]
+        return [f"the checkpoint of step {step} cannot be loaded: {what_failed(error)}"]
     found = [
         f"{section}.{name} of step {step} is not what was written".removeprefix(".")
         for section, those in wanted.items()
@@ -259,8 +258,8 @@ def differences(snapshot: Checkpoint) -> list[str]:
     ]
     if not torch.equal(state[DATALOADER]["positions"], positions_of(step)):
         found.append(f"the positions of step {step} are not what was written")
-    if state[TRAIN_STATE] != state_of(step, wanted)[TRAIN_STATE] or snapshot.facts != facts_of(step):
-        found.append(f"the snapshot of step {step} says that it is {state[TRAIN_STATE]}, {snapshot.facts}")
+    if state[TRAIN_STATE] != state_of(step, wanted)[TRAIN_STATE] or checkpoint.facts != facts_of(step):
+        found.append(f"the checkpoint of step {step} says that it is {state[TRAIN_STATE]}, {checkpoint.facts}")
     return found
 
 
@@ -268,7 +267,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
     beside, folder = run_dir / _BESIDE / f"{life.slot}.{life.incarnation}", run_dir / _CHECKPOINT
     redirect_output(beside.with_name(f"{beside.name}.{rank}.log"))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    with telling(connection, "", str(life)):
+    with child_setup(connection, "", str(life)):
         store = dist.FileStore(str(beside.with_name(f"{beside.name}.store")), RANKS)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS)
         dies = life.death is not None and life.death.rank == rank
@@ -276,7 +275,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
         if watch is not None and life.death is not None and life.death.phase is Phase.LEFTOVERS:
             watch.arm()
             watch = None
-        control = ReplicaGroup(_BOUND_S)
+        control = ReplicaGroup(_TIMEOUT_S)
         writer = CheckpointWriter(
             folder,
             slot=life.slot,
@@ -284,7 +283,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
             keep=keep,
             device=torch.device("cpu"),
             control=control,
-            on_saved=lambda snapshot, duration_s: None,
+            on_saved=lambda checkpoint, duration_s: None,
             on_failed=lambda text: None,
         )
         for step in life.whole:
@@ -301,7 +300,7 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
             watch.arm()
         writer.start(state, facts_of(life.doomed))
         writer.join()
-        # The other one is dead, and whoever has started this one ends it.
+        # The other rank is dead. The parent ends this one.
         connection.recv()
 
 
@@ -320,7 +319,7 @@ def _write(writer: CheckpointWriter, step: int) -> None:
 
 
 def sharded(step: int) -> State:
-    """What this rank writes for a step: its shards along the rows of all tensors, as FSDP has them."""
+    """Return this rank's state for a step, sharded by rows as in FSDP."""
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
 
     def mine(whole: torch.Tensor) -> DTensor:
@@ -336,7 +335,7 @@ def sharded(step: int) -> State:
 def make(trouble: str, seed: int, folder: Path, *, keep: bool) -> Trial:
     """Make the trial of that seed, in a folder of its own, which stays if it fails.
 
-    It counts snapshots that were found and loaded (``loaded``), those that were passed over (``passed_over``), and
+    It counts checkpoints that were found and loaded (``loaded``), those that were passed over (``passed_over``), and
     deaths by phase (``died_in_<phase>``).
     """
     here = folder / f"{trouble}_{seed}"

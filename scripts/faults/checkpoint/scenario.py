@@ -1,6 +1,4 @@
-"""What a trial of durable snapshots is: who writes them, at what moment each writer dies and what befalls the newest
-snapshot, all drawn from a seed; and what may come of it.
-"""
+"""Draw a checkpoint trial from a seed (writers, kill points, file damage), and judge its result."""
 
 from __future__ import annotations
 
@@ -28,21 +26,21 @@ _DEATHS: Mapping[str, str] = {
     "metadata": "it dies while torch lists what the tensors are",
     "checksums": "it dies while the files are read for their checksums",
     "manifest": "it dies while the manifest is written",
-    "rename": "it dies right before or after the snapshot is put in its place",
-    "old": "it dies while old snapshots are removed",
+    "rename": "it dies right before or after the checkpoint is put in its place",
+    "old": "it dies while old checkpoints are removed",
 }
 TRUNCATE, FLIP = "truncate", "flip"
 TROUBLES: Mapping[str, str] = {
     **_DEATHS,
-    TRUNCATE: "a writer dies, and the newest snapshot is cut short",
-    FLIP: "a writer dies, and one bit of the newest snapshot is flipped",
+    TRUNCATE: "a writer dies, and the newest checkpoint is cut short",
+    FLIP: "a writer dies, and one bit of the newest checkpoint is flipped",
 }
 """By name."""
 
 RANKS = 2
 """Of the replica that writes."""
 INTERVAL = 10
-"""Inner steps from one snapshot to the next."""
+"""Inner steps from one checkpoint to the next."""
 
 _MOST_KEPT = 3
 _OPERATIONS: Mapping[Phase, int] = {
@@ -53,8 +51,9 @@ _OPERATIONS: Mapping[Phase, int] = {
     Phase.RENAME: 2,
     Phase.OLD: 9,
 }
-"""File operations of each phase; who is to die at one that does not come dies when the next phase begins. Of the last
-phase as many as there are at least."""
+"""File operations per phase; the minimum for the last phase. A kill planned for an operation that never comes happens
+when the next phase begins.
+"""
 _LONGEST_LAG_S = 0.004
 _LONGEST_ORPHANAGE_S = 0.15
 
@@ -87,9 +86,9 @@ class Life:
     slot: int
     incarnation: int
     whole: tuple[int, ...] = ()
-    """Steps whose snapshots it writes to the end, one after the other."""
+    """Steps whose checkpoints it writes to the end, one after the other."""
     doomed: int = 0
-    """Step of the snapshot in whose writing it dies."""
+    """Step of the checkpoint in whose writing it dies."""
     death: Moment | None = None
     """None: it ends well."""
 
@@ -100,7 +99,7 @@ class Life:
 
 @dataclass(frozen=True, kw_only=True)
 class Damage:
-    """What befalls one file of the newest snapshot."""
+    """Damage to one file of the newest checkpoint."""
 
     file: float
     """Which of its files, in the order of their names: a share of their number."""
@@ -132,30 +131,30 @@ class Plan:
 
 @dataclass(frozen=True, kw_only=True)
 class Found:
-    """What a run that resumes would go on from."""
+    """The checkpoint from which a run would resume."""
 
     step: int
     """0: there is nothing."""
     wrong: tuple[str, ...] = ()
-    """What differs from what was written for that step."""
+    """Differences from the state written for that step."""
     passed: tuple[str, ...] = ()
     """Why newer ones were passed over."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Look:
-    """The folder of the snapshots, after a life or a damage."""
+    """The folder of the checkpoints, after a life or a damage."""
 
     after: Life
     listed: tuple[int, ...]
-    """Steps of the snapshots that are there, whole or not."""
+    """Steps of the checkpoints that are there, whole or not."""
     told: tuple[int, ...]
-    """Steps that writers have told of as written, over all lives so far, the oldest first."""
+    """Steps that any writer has reported as written, oldest first."""
     found: Found
     stagings: tuple[int, ...]
     """Slots of the half written ones."""
     died: Phase | None = None
-    """Where the life came to its death."""
+    """Phase in which the writer died."""
     damaged: str = ""
     """The file of the newest one that was damaged just now."""
     illegible: int = 0
@@ -169,10 +168,10 @@ def draw(trouble: str, seed: int) -> Plan:
     keep = chance.randint(2 if damaging else 1, _MOST_KEPT)
     phase = chance.choice([each for each in Phase if each is not Phase.LEFTOVERS]) if damaging else Phase(trouble)
     writers = _Writers(chance)
-    # Two at least, or nothing sound is left once the newest is damaged; for something old to be there, all that stay.
+    # Damage needs two checkpoints, so that a valid one remains. Removing an old one needs ``keep``.
     before = keep if phase is Phase.OLD else chance.randint(2 if damaging else 0, keep)
     if phase is Phase.LEFTOVERS:
-        # Who has begun a file leaves something.
+        # A writer that has begun a file leaves it behind.
         writers.die(0, before, chance.choice((Phase.METADATA, Phase.CHECKSUMS, Phase.MANIFEST)))
         before = 0
     writers.die(0, before, phase)
@@ -197,7 +196,7 @@ class _Writers:
         self.lives: list[Life] = []
 
     def die(self, slot: int, whole: int, phase: Phase) -> None:
-        """One more life, which dies after so many whole snapshots."""
+        """One more life, which dies after so many whole checkpoints."""
         chance, by_size = self._chance, phase is Phase.TENSORS
         moment = Moment(
             phase=phase,
@@ -210,7 +209,7 @@ class _Writers:
         self._add(slot, [self._next() for _ in range(whole)], moment)
 
     def write(self, slot: int) -> None:
-        """One more life, which writes a snapshot and ends well."""
+        """One more life, which writes a checkpoint and ends well."""
         self._add(slot, [self._next()], None)
 
     def _add(self, slot: int, whole: Sequence[int], death: Moment | None) -> None:
@@ -225,7 +224,7 @@ class _Writers:
 
 
 def judge(plan: Plan, looks: Sequence[Look]) -> list[str]:
-    """Everything that is wrong, one sentence each. The looks are in the order of the lives."""
+    """Return all violations, one sentence each. The looks are in the order of the lives."""
     found: list[str] = []
     for look in looks:
         found += [f"after {look.after}: {complaint}" for complaint in _complaints(look)]
@@ -233,15 +232,15 @@ def judge(plan: Plan, looks: Sequence[Look]) -> list[str]:
         # Both slots have written once more since the last death.
         last = looks[-1]
         if last.stagings:
-            found.append(f"half written snapshots of slots {', '.join(map(str, last.stagings))} are left")
+            found.append(f"half written checkpoints of slots {', '.join(map(str, last.stagings))} are left")
         left = _left({step for look in looks for step in look.listed}, plan.keep, last.illegible)
         if last.listed != left:
-            found.append(f"the snapshots of steps {left} should have stayed, and there are {last.listed}")
+            found.append(f"the checkpoints of steps {left} should have stayed, and there are {last.listed}")
     return found
 
 
 def _left(steps: Set[int], keep: int, illegible: int) -> tuple[int, ...]:
-    """What should be there once everything old is removed: one whose manifest cannot be read does not count as kept."""
+    """Return the steps that should remain after cleanup. An unreadable manifest does not count as kept."""
     left: list[int] = []
     for step in sorted(steps, reverse=True):
         if keep <= 0:
@@ -259,13 +258,13 @@ def _complaints(look: Look) -> list[str]:
         names = f"step {found.step}" if found.step else "nothing"
         complaints.append(f"{names} was found and not step {newest}; passed over: {'; '.join(found.passed) or '-'}")
     if look.damaged and not any(look.damaged in text for text in found.passed):
-        complaints.append(f"nobody named the damaged file {look.damaged}")
+        complaints.append(f"no error named the damaged file {look.damaged}")
     if there and not look.damaged and found.step == newest and found.passed:
-        complaints.append(f"a sound snapshot was passed over: {'; '.join(found.passed)}")
+        complaints.append(f"a sound checkpoint was passed over: {'; '.join(found.passed)}")
     if look.told and look.told[-1] > max(look.listed, default=0):
-        complaints.append(f"the snapshot of step {look.told[-1]} was written and is gone")
+        complaints.append(f"the checkpoint of step {look.told[-1]} was written and is gone")
     if look.died is Phase.OLD and life.doomed not in look.listed:
-        complaints.append(f"old snapshots were removed before that of step {life.doomed} was in its place")
+        complaints.append(f"old checkpoints were removed before that of step {life.doomed} was in its place")
     if life.death is not None and look.died is None:
         complaints.append("it did not die")
     if life.death is None and life.slot in look.stagings:

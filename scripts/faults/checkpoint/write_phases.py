@@ -1,4 +1,4 @@
-"""Where a write of a durable snapshot is, by the file operations that Python reports, and a death at a given moment.
+"""Track the phase of a checkpoint write by its file operations, and kill the writer at a given moment.
 
 Nothing of the writer is replaced: an audit hook sees each operation right before it happens.
 """
@@ -73,7 +73,7 @@ class Watch:
         """
         Args:
             size: bytes of the tensors that this rank writes.
-            tell: told of the phase in which it dies, right before it does.
+            tell: called with the phase in which it dies, right before it does.
         """
         self._folder = str(folder)
         self._moment = moment
@@ -86,7 +86,7 @@ class Watch:
 
     def arm(self) -> None:
         """From here on operations count."""
-        # The one who looks how far a file has come must get its turn while it is written.
+        # The thread that polls the file's size must run during the write.
         sys.setswitchinterval(_SWITCH_S)
         sys.addaudithook(self._see)
 

@@ -1,4 +1,4 @@
-"""The outer sync of many replicas, in real processes over real groups but without Monarch and torchtitan.
+"""Test worlds: replicas that run the outer sync in real processes and groups, without Monarch or torchtitan.
 
-Quick to start, to strike and to check.
+A world is quick to start, to inject faults into, and to check.
 """

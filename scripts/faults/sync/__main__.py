@@ -1,4 +1,4 @@
-"""Make one world and say what is wrong with it."""
+"""Run one world and print its violations."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 @click.option("--merge_alpha", default=0.0, show_default=True, type=float, metavar="A")
 @click.option("--compression", default="none", show_default=True, metavar="NAME")
 @click.option("--fault", "faults", multiple=True, metavar="SLOT.RANK@OUTER_STEP/POINT:KIND")
-@click.option("--lag_s", default=0.0, show_default=True, type=float, metavar="S", help="From its point to a kill.")
-@click.option("--late", multiple=True, metavar="SLOT@OUTER_STEP", help="A slot that joins when the others are there.")
+@click.option("--lag_s", default=0.0, show_default=True, type=float, metavar="S", help="Delay of a kill.")
+@click.option("--late", multiple=True, metavar="SLOT@OUTER_STEP", help="A slot that joins at this outer step.")
 @click.option("--lighthouse_ends_at", type=int, metavar="OUTER_STEP")
 @click.option("--folder", type=click.Path(path_type=Path, file_okay=False), help="[default: a temporary one]")
 def world(
@@ -42,7 +42,7 @@ def world(
     lighthouse_ends_at: int | None,
     folder: Path | None,
 ) -> int:
-    """Runs one world of replicas with unequal tokens, and checks it against a computation in float64."""
+    """Run one world of replicas with unequal tokens, and check it against a computation in float64."""
     try:
         spec = WorldSpec(
             replicas=replicas,

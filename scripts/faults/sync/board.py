@@ -1,4 +1,4 @@
-"""A few numbers in memory that all processes of a world share: how far each is, and what the world says to all.
+"""Shared memory of a world's processes: each rank's progress, and the supervisor's signals.
 
 No locks: every number has one writer, and one that is killed cannot leave a lock behind.
 """
@@ -39,11 +39,11 @@ class Board:
         self._set(slot, rank, _STAGE, stage)
 
     def beat(self, slot: int, rank: int) -> None:
-        """It got somewhere."""
+        """Record progress."""
         self._set(slot, rank, _BEAT, time.monotonic())
 
     def wait_for_peers(self, slot: int, rank: int) -> None:
-        """From here to the next beat others decide how long it takes."""
+        """Suspend hang detection until the next heartbeat."""
         self._set(slot, rank, _BEAT, math.inf)
 
     def at(self, slot: int, rank: int, outer_step: int) -> None:
@@ -70,7 +70,7 @@ class Board:
     # -- by the world
 
     def clear(self, slot: int, rank: int) -> None:
-        """A new process takes that place."""
+        """Reset the entry for a new process."""
         self._set(slot, rank, _STAGE, Stage.BUILDING)
         self._set(slot, rank, _BEAT, math.inf)
         self._set(slot, rank, _PORT, 0)
@@ -79,7 +79,7 @@ class Board:
         return Stage(int(self._get(slot, rank, _STAGE)))
 
     def silence_s(self, slot: int, rank: int) -> float:
-        """Seconds since it last got somewhere; below 0 while it waits for others."""
+        """Return the seconds since the last progress; negative while the rank waits for peers."""
         return time.monotonic() - self._get(slot, rank, _BEAT)
 
     @property

@@ -1,4 +1,4 @@
-"""What must hold of a world, whatever struck it. Pure: reads only what the world has left behind."""
+"""Invariants of a world under any fault. Pure: reads only the world's output."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _COMPRESSED = {"none": _EXACT, "bf16": 2e-2, "int8": 5e-2, "int4": 0.5}
 
 
 def faults_of(spec: WorldSpec, account: Account) -> list[str]:
-    """Everything that is wrong, one sentence each."""
+    """Return all violations, one sentence each."""
     found = [account.unfinished] if account.unfinished else []
     found += [f"left behind: {process}" for process in account.left]
-    found += _nobody_else_died(account)
+    found += _no_other_deaths(account)
     found += _same_anchors(account.events)
     found += _nothing_lost(account.events)
     finished = {
@@ -37,8 +37,8 @@ def faults_of(spec: WorldSpec, account: Account) -> list[str]:
     return found
 
 
-def _nobody_else_died(account: Account) -> Iterator[str]:
-    """Only who is struck by a fault that kills may end, and who is refused."""
+def _no_other_deaths(account: Account) -> Iterator[str]:
+    """Check that only killed or refused replicas ended."""
     for end in account.ends:
         mine = [record for record in account.events[end.slot] if record["incarnation"] == end.incarnation]
         if any(
@@ -55,22 +55,22 @@ def _kills(fault: str) -> bool:
 
 
 def _same_anchors(events: dict[int, list[Record]]) -> Iterator[str]:
-    """Whoever is at an outer step has the same anchor and momentum, and names the same participants."""
+    """Check that all replicas at an outer step have the same anchor, momentum and participants."""
     states: dict[int, tuple[str, str]] = {}
     members: dict[int, Sequence[int]] = {}
     for slot, records in events.items():
         for record in records:
             if "anchor_hash" not in record:
                 continue
-            step, who = record["outer_step"], f"replica {slot}.{record['incarnation']}"
-            other, state = states.setdefault(step, (who, record["anchor_hash"]))
+            step, label = record["outer_step"], f"replica {slot}.{record['incarnation']}"
+            other, state = states.setdefault(step, (label, record["anchor_hash"]))
             if state != record["anchor_hash"]:
-                yield f"{who} and {other} have different anchors at outer step {step}"
+                yield f"{label} and {other} have different anchors at outer step {step}"
             if (
                 record["event"] == "sync_committed"
                 and members.setdefault(step, record["participants"]) != (record["participants"])
             ):
-                yield f"{who} says that {record['participants']} committed outer step {step}, not {members[step]}"
+                yield f"{label} says that {record['participants']} committed outer step {step}, not {members[step]}"
 
 
 def _nothing_lost(events: dict[int, list[Record]]) -> Iterator[str]:

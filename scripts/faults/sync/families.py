@@ -1,4 +1,4 @@
-"""One fault in a world: at a point, of a kind, on a rank and at an outer step that a seed decides."""
+"""Draw a world with one fault. The seed decides its point, kind, rank and outer step."""
 
 from __future__ import annotations
 

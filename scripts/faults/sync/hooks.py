@@ -1,4 +1,4 @@
-"""The trainer of one rank as the engine sees it, and what the rank writes down."""
+"""A world's trainer hooks and event log."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _FLIPPED_BIT = 1 << 20
 
 
 class ReplicaLog:
-    """The events of one replica, in a file that all its incarnations write to; rank 0 speaks."""
+    """The events of one replica, in a file that all its incarnations write to; rank 0 logs for the replica."""
 
     def __init__(self, file: LineFile, place: Place) -> None:
         self._file = file
@@ -37,7 +37,7 @@ class ReplicaLog:
             self.tell_for_rank(event, **fields)
 
     def tell_for_rank(self, event: str, **fields: Any) -> None:
-        """What each rank says for itself."""
+        """Log an event from any rank."""
         place = self._place
         self._file.append(
             {"event": event, "replica": place.slot, "incarnation": place.incarnation, "rank": place.rank, **fields}
@@ -92,7 +92,7 @@ class WorldHooks:
     # -- an inner step
 
     def compute(self) -> None:
-        """Forward; with FSDP a conversation between the ranks."""
+        """Run the forward pass, which with FSDP involves collectives."""
         with torch.no_grad():
             self._model(self._inputs)
 
@@ -113,7 +113,7 @@ class WorldHooks:
     def flip_bit_of(self, fragment: FlatFragment) -> None:
         fragment.committed.anchor.view(torch.int32)[0].bitwise_xor_(_FLIPPED_BIT)
 
-    # -- Trainee
+    # -- TrainerHooks
 
     def at_point(self, point: str) -> None:
         self.faults.passing(point, self.outer_step)
@@ -158,7 +158,7 @@ class WorldListener:
         self._replica_log.tell("quorum", number=number, participants=sorted(participants))
 
     def waits(self, what: str, explain: Callable[[], str]) -> None:
-        """A world's commits tell how long it waited."""
+        """Do nothing: commit events already record the wait."""
 
     def wait_ended(self) -> None:
         """As ``waits``."""

@@ -35,7 +35,7 @@ class Lighthouse:
         return f"http://{HOST}:{self._port}"
 
     def kill_and_start(self) -> None:
-        """What it knew is gone."""
+        """Restart the Lighthouse, which loses its state."""
         self._kill()
         self._start()
 

@@ -1,4 +1,4 @@
-"""What is trained in a world: a few layers, moved by numbers that anybody can compute again."""
+"""A world's model: a few layers with reproducible updates."""
 
 from __future__ import annotations
 
@@ -61,12 +61,12 @@ def fragment_names(width: int, fragments: int) -> list[list[str]]:
 
 
 def move(shapes: Mapping[str, tuple[int, ...]], slot: int, incarnation: int, step: int) -> Arrays:
-    """What that inner step of that incarnation adds to each parameter, float32."""
+    """Return an inner step's float32 update of each parameter."""
     chance = np.random.default_rng((slot, incarnation, step))
     return {name: chance.standard_normal(shape, dtype=np.float32) * np.float32(_MOVE) for name, shape in shapes.items()}
 
 
 def shard(whole: np.ndarray, rank: int, ranks: int) -> np.ndarray:
-    """What FSDP gives to a rank: an equal part along the first dimension."""
+    """Return a rank's FSDP shard: an equal part along the first dimension."""
     rows = whole.shape[0] // ranks
     return whole[rank * rows : (rank + 1) * rows]

@@ -1,6 +1,6 @@
-"""What the outer state of a world must be, from what its replicas wrote down: computed again, in float64.
+"""Recompute a world's expected outer state in float64 from its replicas' logs.
 
-Only counts are taken from the log (how many inner steps before which sync, who took part); moves, weights, tokens and
+Only counts are taken from the log (how many inner steps before which sync, participants); moves, weights, tokens and
 data are computed again. So an engine that miscounts what it averages does not agree with it.
 """
 
@@ -17,12 +17,12 @@ from scripts.faults.sync.spec import WorldSpec
 
 
 class Inconsistent(ValueError):
-    """The log says what cannot be."""
+    """The log contradicts itself."""
 
 
 @dataclass(frozen=True)
 class Captured:
-    """What a replica had when it captured its contribution."""
+    """A replica's state when it captured its contribution."""
 
     steps: int
     outer_step: int
@@ -53,7 +53,7 @@ class Life:
         return any(e["event"] == "sync_committed" and e["outer_step"] == outer_step for e in self._events)
 
     def advance(self, outer_step: int) -> None:
-        """Up to what it brought to that outer step."""
+        """Replay the log up to the contribution to that outer step."""
         while self._next < len(self._events):
             record = self._events[self._next]
             if record["event"] != "captured" and record["outer_step"] >= outer_step:
@@ -62,7 +62,7 @@ class Life:
             self._next += 1
 
     def contribution(self, outer_step: int) -> tuple[Captured, int]:
-        """What it brought, and the steps that it weighs by. It counts from here on."""
+        """Return the contribution and its weight in steps, and mark it as counted."""
         captured = self.captured
         if captured is None or captured.outer_step != outer_step - 1:
             raise Inconsistent(f"replica {self.slot}.{self.incarnation} brought nothing to outer step {outer_step}")
@@ -164,7 +164,7 @@ class Oracle:
         }
         for outer_step in range(1, max(participants, default=0) + 1):
             if outer_step not in participants:
-                raise Inconsistent(f"nobody committed outer step {outer_step}, and somebody a later one")
+                raise Inconsistent(f"outer step {outer_step} has no commit, but a later one has")
             self._commit(outer_step, participants[outer_step])
 
     def expected(self, rank: int) -> Arrays:
@@ -184,7 +184,7 @@ class Oracle:
     def _commit(self, outer_step: int, participants: list[int]) -> None:
         brought: list[tuple[Captured, int, int]] = []
         for slot in participants:
-            life = self._who_brought(slot, outer_step)
+            life = self._contributor(slot, outer_step)
             life.advance(outer_step)
             captured, steps = life.contribution(outer_step)
             brought.append((captured, steps, slot))
@@ -208,7 +208,7 @@ class Oracle:
             after[name] = anchor[name] - settings.outer_lr * direction
         self.anchors.append(after)
 
-    def _who_brought(self, slot: int, outer_step: int) -> Life:
+    def _contributor(self, slot: int, outer_step: int) -> Life:
         """The incarnation that committed it; or, if it died in between, the last one that could."""
         lives = [life for life in self._lives if life.slot == slot]
         for life in lives:

@@ -1,4 +1,4 @@
-"""Where a replica of a world is in its data: each slot reads two shards of its own in turn."""
+"""Data positions in a world: each slot alternates between its two shards."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Positions:
         return delta
 
     def commit(self, progress: torch.Tensor) -> None:
-        """All have read so much."""
+        """Commit the progress of all replicas."""
         self.committed = self.committed + progress
 
     def follow(self, rows: list[list[int]]) -> None:

@@ -42,7 +42,7 @@ _RETRIES = 36000
 
 
 def events_of(folder: Path, slot: int) -> Path:
-    """Where a replica writes what happens to it."""
+    """Return the path of a replica's event log."""
     return folder / f"replica_{slot}.jsonl"
 
 
@@ -52,7 +52,7 @@ def state_of(folder: Path, slot: int, rank: int) -> Path:
 
 
 def run_rank(spec: WorldSpec, place: Place, board: Board, folder: Path) -> None:
-    """Live one life. Never returns: the process ends with DONE, FAILED or REFUSED."""
+    """Run one incarnation. Never returns: the process ends with DONE, FAILED or REFUSED."""
     redirect_output(folder / f"replica_{place.slot}.{place.rank}.log")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
@@ -206,7 +206,7 @@ class WorldRank:
 
 
 def make_quorum_request(spec: WorldSpec, place: Place, store: dist.TCPStore, group: Group) -> QuorumRequest:
-    """A Manager that never heals anybody; from here on the replica heartbeats."""
+    """Create a Manager that never heals, and start the replica's heartbeats."""
     connect = timedelta(seconds=spec.diloco.connect_timeout_s)
     manager = Manager(
         pg=group,
@@ -229,7 +229,7 @@ def make_quorum_request(spec: WorldSpec, place: Place, store: dist.TCPStore, gro
         quorum_retries=_RETRIES,
     )
     if place.rank == 0:
-        # Before the release, so that nobody's first quorum forms without this replica.
+        # Before the release, so that the first quorum includes this replica.
         client = LighthouseClient(place.lighthouse, connect_timeout=connect)
         client.heartbeat(store.get(REPLICA_ID_KEY).decode(), connect)
     ended = partial(ended_among, RegistryClient(place.registry, place.token))

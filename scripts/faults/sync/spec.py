@@ -1,4 +1,4 @@
-"""What a world is made of: a value that says everything, so that the same world can be made again."""
+"""The complete specification of a world, from which it can be reproduced."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HOST = "127.0.0.1"
 
 
 def brisk(**settings: object) -> DilocoConfig:
-    """An outer sync of short intervals and short bounds; ``settings`` are keys of ``[diloco]``."""
+    """An outer sync of short intervals and short timeouts; ``settings`` are keys of ``[diloco]``."""
     values: dict[str, object] = {"sync_every": 10, "timeout_s": 2.0, "bucket_mb": 1, "quorum_timeout_s": 60.0}
     return DilocoConfig(**{**values, **settings})  # type: ignore[arg-type]
 
@@ -49,9 +49,9 @@ class WorldSpec:
     """The data of syncs travels over ``scripts/testbed/nccl_like.py``."""
     heartbeat_timeout_ms: int = 1000
     stall_s: float = 3.5
-    """A rank that gets nowhere for so long is killed with its replica; longer than ``diloco.timeout_s``."""
+    """A rank that stalls this long is killed with its replica; longer than ``diloco.timeout_s``."""
     bound_s: float = 60.0
-    """For the whole world; far above what one takes that works."""
+    """Timeout of the whole world, far above the normal duration."""
 
     @property
     def schedule(self) -> OuterSchedule:
@@ -60,7 +60,7 @@ class WorldSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Who one process of a world is, and where it finds the others."""
+    """A process's identity in a world, and the addresses it needs."""
 
     slot: int
     rank: int

@@ -1,4 +1,4 @@
-"""A world and its supervisor: starts the ranks, sees who dies or hangs, and starts whole replicas again as joiners."""
+"""A world's supervisor: starts the ranks, detects deaths and hangs, and restarts whole replicas as joiners."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class End:
     exit_code: int
     """Below 0: the signal."""
     hung: bool = False
-    """It got nowhere, so the supervisor ended it."""
+    """It stalled, so the supervisor ended it."""
 
     def __str__(self) -> str:
         how = signal.Signals(-self.exit_code).name if self.exit_code < 0 else f"code {self.exit_code}"
@@ -45,7 +45,7 @@ class End:
 
 @dataclass(frozen=True, kw_only=True)
 class Account:
-    """What a world has left behind."""
+    """The output of a world."""
 
     events: dict[int, list[Record]]
     """By slot, in the order in which they happened there."""
@@ -62,7 +62,7 @@ class Account:
 
 @dataclass(kw_only=True)
 class _Replica:
-    """What the supervisor knows of one slot."""
+    """The supervisor's state of one slot."""
 
     incarnation: int = -1
     processes: dict[int, Any]
@@ -72,7 +72,7 @@ class _Replica:
 
 
 def context() -> Any:
-    """Processes that are there at once: they are forked from one that has everything loaded."""
+    """Return a context that forks processes from a preloaded server."""
     made = multiprocessing.get_context("forkserver")
     # The main module is run in each process once more, with what it imports.
     made.set_forkserver_preload(
@@ -97,7 +97,7 @@ class World:
         self._lighthouse_ended = spec.lighthouse_ends_at is None
 
     def run(self) -> Account:
-        """To its end, or the bound. Nothing is left running."""
+        """Run to the end or the timeout. No process is left."""
         spec = self._spec
         self._registry = RegistryServer(HOST, 0, self._token)
         self._directory = RegistryClient(self._registry.url, self._token)
@@ -132,7 +132,7 @@ class World:
     # -- the supervisor
 
     def _look(self) -> None:
-        """One look at everybody."""
+        """Poll all replicas once."""
         spec, board = self._spec, self._board
         wait([p.sentinel for replica in self._replicas for p in replica.processes.values()], timeout=_LOOK_S)
         for slot, replica in enumerate(self._replicas):
@@ -143,7 +143,7 @@ class World:
                     replica.hung = True
                     process.kill()
             if any(not process.is_alive() for process in replica.processes.values()):
-                self._bury(slot)
+                self._handle_death(slot)
             elif not replica.processes and board.outer_step >= spec.late.get(slot, 0):
                 self._start(slot, joining=True)
         cold = [slot for slot in range(spec.replicas) if slot not in spec.late]
@@ -155,8 +155,8 @@ class World:
             self._lighthouse_ended = True
             self._lighthouse.kill_and_start()
 
-    def _bury(self, slot: int) -> None:
-        """End what is left of a replica, say that it has ended, and start it again."""
+    def _handle_death(self, slot: int) -> None:
+        """Kill a replica's remaining ranks, report its end, and restart it."""
         replica = self._replicas[slot]
         # Only after all of them are killed is anything waited for.
         first = {rank: process.exitcode for rank, process in replica.processes.items()}

@@ -1,7 +1,4 @@
-"""Donors, joiners and strangers in processes of their own, and the trouble that a plan has for them.
-
-Trials of transfers of a state under fire.
-"""
+"""Run donors, joiners and unauthorized clients in subprocesses, and inject a planned fault into their transfers."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ from elastic_train.peer_ckpt.client import Donor, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, peer_context, telling
+from scripts.benchmarks.transfer_peers import PeerFailed, answer_of, child_setup, peer_context
 from scripts.faults.transfer.scenario import INNER, MIB, OUTER, OUTER_STEP, Ending, Held, Plan, draw, judge
 from scripts.faults.trials import Trial
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
@@ -39,10 +36,10 @@ _TENSORS = 48
 _DTYPES = (torch.float32, torch.bfloat16, torch.int64)
 _TIMEOUT_S = 60.0
 _IDLE_S = 6.0
-"""Above what a sound donor may be silent for on a crowded machine."""
+"""Longer than a healthy donor's silence on a busy machine."""
 _TAKEN_S = 5.0
-_BOUND_S = 90.0
-"""For each thing that is waited for; far above what it takes if all goes well."""
+_WAIT_S = 90.0
+"""Timeout of each wait, far above the normal duration."""
 _LOOK_S = 0.05
 _LEAVE_S = 10.0
 _CROWD = 200
@@ -57,7 +54,7 @@ RESULTS = "transfers.jsonl"
 
 @dataclass(frozen=True, kw_only=True)
 class Account:
-    """What came of a plan."""
+    """The result of a trial."""
 
     endings: Mapping[int, Ending]
     """By joiner."""
@@ -80,7 +77,7 @@ class Scene:
         self._endings: dict[int, Ending] = {}
 
     def run(self) -> Account:
-        """From the first process to the last one's end."""
+        """Run the trial until all its processes have ended."""
         began = time.monotonic()
         reasons: list[str] = []
         try:
@@ -102,24 +99,22 @@ class Scene:
         if plan.trouble == "strangers":
             self._crowd = self._start(_crowd, [held.address for held in self._held])
             self._gather_crowd()
-        with contextlib.closing(self._meddler()) as meddler:
-            donors = [
-                Donor(slot=slot, incarnation=0, address=address) for slot, address in enumerate(meddler.addresses)
-            ]
+        with contextlib.closing(self._proxy()) as proxy:
+            donors = [Donor(slot=slot, incarnation=0, address=address) for slot, address in enumerate(proxy.addresses)]
             self._joiners = [
                 self._start(_join, self._token, number, [donors[slot] for slot in order], donors)
                 for number, order in enumerate(plan.orders)
             ]
-            if self._await_moment(meddler):
+            if self._await_moment(proxy):
                 self._strike()
             else:
                 reasons.append("the transfers ended before the trouble could strike")
-            meddler.release()
+            proxy.release()
             for number, (process, end) in enumerate(self._joiners):
-                self._endings[number] = answer_of(end, f"joiner {number}", _BOUND_S)
+                self._endings[number] = answer_of(end, f"joiner {number}", _WAIT_S)
                 process.join(_LEAVE_S)
 
-    def _meddler(self) -> FaultProxy:
+    def _proxy(self) -> FaultProxy:
         plan = self._plan
         addresses = [held.address for held in self._held]
         if plan.trouble == "mislead":
@@ -127,16 +122,16 @@ class Scene:
         act = NetworkFault.FLIP if plan.trouble == "flip" else NetworkFault.STALL
         return FaultProxy(addresses, act, int(plan.fraction * plan.mib * MIB * len(plan.orders)))
 
-    def _await_moment(self, meddler: FaultProxy) -> bool:
-        """Whether the meddler has acted, before all joiners had ended."""
-        deadline = time.monotonic() + _BOUND_S
-        while not meddler.acted.wait(_LOOK_S):
+    def _await_moment(self, proxy: FaultProxy) -> bool:
+        """Return whether the proxy injected its fault before all joiners ended."""
+        deadline = time.monotonic() + _WAIT_S
+        while not proxy.acted.wait(_LOOK_S):
             if all(end.poll() for _, end in self._joiners) or time.monotonic() > deadline:
-                return meddler.acted.is_set()
+                return proxy.acted.is_set()
         return True
 
     def _strike(self) -> None:
-        """All that was going to arrive has arrived, and no donor can say any more until this is over."""
+        """Inject the fault. All forwarded bytes have arrived, and the donors are stalled meanwhile."""
         match self._plan.trouble:
             case "kill" | "primary" | "most":
                 for slot in self._plan.struck:
@@ -158,7 +153,7 @@ class Scene:
     def _gather_crowd(self) -> None:
         if self._crowd is not None:
             self._crowd[1].send(_CROWD)
-            answer_of(self._crowd[1], "the crowd", _BOUND_S)
+            answer_of(self._crowd[1], "the crowd", _WAIT_S)
 
     def _order(self, slots: Collection[int], *order: Any) -> None:
         for slot in slots:
@@ -170,7 +165,7 @@ class Scene:
             self._answer(slot)
 
     def _answer(self, slot: int) -> Any:
-        return answer_of(self._donors[slot][1], f"donor {slot}", _BOUND_S)
+        return answer_of(self._donors[slot][1], f"donor {slot}", _WAIT_S)
 
     def _start(self, target: Callable[..., None], *arguments: Any) -> tuple[BaseProcess, Connection]:
         ours, theirs = self._context.Pipe()
@@ -180,7 +175,7 @@ class Scene:
         return process, ours
 
     def _end_all(self) -> list[str]:
-        """What should have ended by itself, or could not be ended."""
+        """End all processes. Report those that should have exited already, or could not be killed."""
         left = [
             f"joiner {number} was still there after its transfer"
             for number, (process, _) in enumerate(self._joiners)
@@ -214,14 +209,14 @@ def make_section(section: str, size: int, seed: int, content: object) -> dict[st
     return tensors
 
 
-class _Giver:
+class _Donor:
     """A donor: all donors have the same outer section, and each an inner one and a header of its own."""
 
     def __init__(self, token: str, plan: Plan, slot: int) -> None:
         size = plan.mib * MIB // len(_SECTIONS)
         state = {
             INNER: make_section(INNER, size, plan.seed, slot),
-            OUTER: make_section(OUTER, size, plan.seed, "everybody's"),
+            OUTER: make_section(OUTER, size, plan.seed, "shared"),
         }
         self._snapshot = Snapshot(self._header(OUTER_STEP, slot), state)
         # Made before, so that the others are held up no longer than it takes to publish them.
@@ -260,8 +255,8 @@ def _filled(state: Sections, value: int) -> Sections:
 
 
 def _give(connection: Connection, token: str, plan: Plan, slot: int) -> None:
-    with telling(connection, "", f"donor {slot}"):
-        giver = _Giver(token, plan, slot)
+    with child_setup(connection, "", f"donor {slot}"):
+        giver = _Donor(token, plan, slot)
         connection.send(giver.held)
         while True:
             giver.obey(*connection.recv())
@@ -269,7 +264,7 @@ def _give(connection: Connection, token: str, plan: Plan, slot: int) -> None:
 
 
 def _join(connection: Connection, token: str, number: int, first: Sequence[Donor], donors: Sequence[Donor]) -> None:
-    with telling(connection, "", f"joiner {number}"):
+    with child_setup(connection, "", f"joiner {number}"):
         connection.send(_fetch(token, f"{100 + number}.0", first, donors))
 
 
@@ -314,13 +309,13 @@ def _threads() -> tuple[str, ...]:
 
 
 def _crowd(connection: Connection, addresses: Sequence[str]) -> None:
-    with telling(connection, "", "the crowd"):
+    with child_setup(connection, "", "the crowd"):
         ways = _rude_ways(addresses)
         while True:
             for _ in range(connection.recv()):
                 next(ways)
             connection.send(None)
-            # Until more are wanted, no fewer come.
+            # Keep connecting until the next command.
             while not connection.poll():
                 next(ways)
 

@@ -1,6 +1,4 @@
-"""What a trial of transfers is: who gives, who joins, what strikes them and when, all drawn from a seed; and what may
-come of it.
-"""
+"""Draw a transfer trial from a seed (donors, joiners, fault and its moment), and judge its result."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ class Plan:
     donors: int
     """Their slots count from 0."""
     orders: tuple[tuple[int, ...], ...]
-    """For each joiner: the donors that it begins with. It hears of the others when it has lost one."""
+    """For each joiner: the donors that it begins with. It gets the others when it has lost one."""
     mib: int
     """Of the state, about."""
     fraction: float
@@ -100,7 +98,7 @@ def draw(trouble: str, seed: int) -> Plan:
 
 @dataclass(frozen=True, kw_only=True)
 class Held:
-    """What a donor has of the outer step that is wanted."""
+    """A donor's state at the requested outer step."""
 
     address: str
     header: Mapping[str, object]
@@ -113,7 +111,7 @@ class Ending:
     """How the transfer of one joiner ended."""
 
     error: str = ""
-    """What it raised; empty: the state arrived."""
+    """The exception's text; empty if the state arrived."""
     failed: bool = False
     """It was a TransferFailed."""
     primary: int = -1
@@ -121,9 +119,9 @@ class Ending:
     header: Mapping[str, object] | None = None
     hashes: Mapping[str, int] | None = None
     told: bool = False
-    """The primary has heard that the state arrived."""
+    """The primary received the joiner's confirmation."""
     lost: tuple[int, ...] = ()
-    """Donors that it had to do without before it was there."""
+    """Donors dropped during the transfer."""
     refetched: int = 0
     """Bytes."""
     threads: tuple[str, ...] = ()
@@ -131,7 +129,7 @@ class Ending:
 
 
 def judge(plan: Plan, held: Sequence[Held], endings: Mapping[int, Ending]) -> list[str]:
-    """Everything that is wrong, one sentence each.
+    """Return all violations, one sentence each.
 
     Args:
         held: by slot.
@@ -149,7 +147,7 @@ def judge(plan: Plan, held: Sequence[Held], endings: Mapping[int, Ending]) -> li
         if len(failed) > (plan.donors == 1):
             found.append(f"one bit was flipped, and {len(failed)} joiners failed: {endings[failed[0]].error}")
         if plan.trouble == "flip" and not failed and not any(ending.refetched for ending in endings.values()):
-            found.append("nobody noticed the flipped bit")
+            found.append("no joiner noticed the flipped bit")
     elif failed and len(plan.struck) < plan.donors:
         found.append(f"joiner {failed[0]} failed with a sound donor at hand: {endings[failed[0]].error}")
     return found

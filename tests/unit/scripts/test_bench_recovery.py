@@ -115,7 +115,7 @@ def test_a_sync_that_was_under_way_when_the_state_came_is_not_skipped() -> None:
     assert only([*healed(10.0, 2), *under_way, *join_sync(16.0, 4, 7, 0.1, 0.1)], TRAINED).intervals_skipped == 0
 
 
-def test_who_never_comes_in_skips_what_was_committed_until_it_failed() -> None:
+def test_a_replica_that_never_comes_in_skips_what_was_committed_until_it_failed() -> None:
     failed = event(13.0, "failure_detected", 0, 1, cause="signal", signal="SIGKILL")
     log = [*healed(10.0, 2), *commits_of_survivors(12.0, 3), failed, *commits_of_survivors(14.0, 4)]
     join = only(log, TRAINED)

@@ -97,7 +97,7 @@ def test_a_sample_that_is_dropped(at: int) -> None:
     assert (found == []) == (lost == draw(1, 2))
 
 
-def test_a_committed_sample_that_nobody_drew() -> None:
+def test_a_committed_sample_that_was_never_drawn() -> None:
     left = [record for record in SOUND.draws if (record["shard"], record["index"]) not in {(1, 1), (0, 2), (0, 4)}]
     found = faults(replace(SOUND, draws=left))
 
@@ -107,14 +107,14 @@ def test_a_committed_sample_that_nobody_drew() -> None:
 
 def test_a_sample_that_is_trained_on_and_not_committed() -> None:
     assert faults(replace(SOUND, committed=[6, 3])) == [
-        "the snapshot of outer step 3 holds 90 tokens, and the commits up to it took in 100"
+        "the checkpoint of outer step 3 holds 90 tokens, and the commits up to it took in 100"
     ]
 
 
 def test_a_sample_that_is_committed_twice() -> None:
     events = [committed(3, 1, 3) if event == committed(3, 1, 2) else event for event in SOUND.events]
     assert faults(replace(SOUND, events=events)) == [
-        "the snapshot of outer step 3 holds 100 tokens, and the commits up to it took in 110"
+        "the checkpoint of outer step 3 holds 100 tokens, and the commits up to it took in 110"
     ]
 
 
@@ -143,7 +143,7 @@ def test_a_run_that_goes_on_from_another() -> None:
     assert faults(replace(resumed, events=[committed(1, 0, 2), committed(1, 1, 2), *resumed.events])) == []
 
 
-def test_commits_after_the_snapshot_are_not_in_it() -> None:
+def test_commits_after_the_checkpoint_are_not_in_it() -> None:
     early = replace(SOUND, outer_step=2, committed=[4, 2])
     assert faults(early) == []
     assert sum(tokens_of(SOUND.events, 2).told.values()) == 60
@@ -160,7 +160,7 @@ def test_a_replica_that_learns_of_a_commit_from_its_peers(reached: int) -> None:
     assert figures(run)["untold"] == []
 
     twice = replace(SOUND, events=[*UNSEEN, caught_up(reached, 1, 3)])
-    assert faults(twice) == ["the snapshot of outer step 3 holds 100 tokens, and the commits up to it took in 110"]
+    assert faults(twice) == ["the checkpoint of outer step 3 holds 100 tokens, and the commits up to it took in 110"]
 
 
 def test_what_a_replica_trained_too_late_to_give() -> None:
@@ -249,5 +249,5 @@ def test_a_run_that_left_too_little(tmp_path: Path) -> None:
         read_run(tmp_path)
 
     written(tmp_path / "samples" / "reader_0.jsonl", json.dumps(draw(0, 0)), "")
-    with pytest.raises(ConfigError, match=r"no snapshot .* --checkpoint.last_save_model_only false"):
+    with pytest.raises(ConfigError, match=r"no checkpoint .* --checkpoint.last_save_model_only false"):
         read_run(tmp_path)

@@ -1,4 +1,4 @@
-"""What trials of durable snapshots are drawn and judged, and some of them for real."""
+"""What trials of checkpoints are drawn and judged, and some of them for real."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -98,9 +98,9 @@ def test_all_is_well_if_the_newest_is_found_and_nothing_is_left() -> None:
         (replace(DEAD, found=Found(step=10)), "step 10 was found and not step 20"),
         (replace(DEAD, found=Found(step=0)), "nothing was found and not step 20"),
         (replace(DEAD, found=Found(step=20, wrong=("weight is another",))), "weight is another"),
-        (replace(DEAD, found=Found(step=20, passed=("step-30",))), "a sound snapshot was passed over: step-30"),
-        (look(DYING, 10, told=(10, 20), died=Phase.MANIFEST), "the snapshot of step 20 was written and is gone"),
-        (look(DYING, 20, told=(10, 20), died=Phase.OLD), "old snapshots were removed before that of step 30 was in"),
+        (replace(DEAD, found=Found(step=20, passed=("step-30",))), "a sound checkpoint was passed over: step-30"),
+        (look(DYING, 10, told=(10, 20), died=Phase.MANIFEST), "the checkpoint of step 20 was written and is gone"),
+        (look(DYING, 20, told=(10, 20), died=Phase.OLD), "old checkpoints were removed before that of step 30 was in"),
         (replace(DEAD, died=None), "it did not die"),
         (replace(CLEARED, stagings=(0,)), "what this slot had left half written is still there"),
     ],
@@ -112,11 +112,11 @@ def test_what_is_wrong_is_said(wrong: Look, complaint: str) -> None:
 
 def test_what_is_left_at_the_end_is_said() -> None:
     assert judge(PLAN, [DEAD, BESIDE, replace(CLEARED, stagings=(1,))]) == [
-        "half written snapshots of slots 1 are left"
+        "half written checkpoints of slots 1 are left"
     ]
     fewer = look(SAME, 50, told=(10, 20, 40, 50))
     assert judge(PLAN, [DEAD, BESIDE, fewer]) == [
-        "the snapshots of steps (40, 50) should have stayed, and there are (50,)"
+        "the checkpoints of steps (40, 50) should have stayed, and there are (50,)"
     ]
 
 
@@ -124,7 +124,7 @@ def test_of_a_damaged_one_the_file_must_be_named() -> None:
     damaged = replace(DEAD, damaged="step-20/.metadata", found=Found(step=10, passed=("step-20/.metadata is short",)))
     assert judge(PLAN, [DEAD, damaged]) == []
     (unnamed,) = judge(PLAN, [DEAD, replace(damaged, found=Found(step=10))])
-    assert "nobody named the damaged file step-20/.metadata" in unnamed
+    assert "no error named the damaged file step-20/.metadata" in unnamed
     (taken,) = judge(PLAN, [DEAD, replace(damaged, found=Found(step=20, passed=damaged.found.passed))])
     assert "step 20 was found and not step 10" in taken
 

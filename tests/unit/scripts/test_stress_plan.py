@@ -129,7 +129,7 @@ def test_a_stress_test_strikes_with_what_takes_a_restart() -> None:
         ),
         (
             sorted(
-                [*events(), event(10.9, "failure_detected", 0, 1, cause="heal_failed", error="nobody there")],
+                [*events(), event(10.9, "failure_detected", 0, 1, cause="heal_failed", error="no donor")],
                 key=lambda each: each["t"],
             ),
             "replica 0 failed again on its way back from 0.0@25:kill",
@@ -157,7 +157,7 @@ def test_what_is_not_as_it_must_be_fails_the_run(log: list[Record], reason: str)
     assert reason in judge(WALK, log).reasons
 
 
-def test_who_was_still_on_the_way_at_the_end_is_counted_apart() -> None:
+def test_a_replica_that_was_still_on_the_way_at_the_end_is_counted_apart() -> None:
     log = [e for e in events() if e.get("incarnation") != 1 or e["t"] < events()[0]["t"] + 9]
     verdict = judge(WALK, [*log, *states(13.9, 0, 1, "STARTING", "SUCCEEDED")])
     assert (verdict.reasons, verdict.unfinished) == ((), ("0.0@25:kill",))
@@ -224,7 +224,7 @@ def test_a_fault_that_takes_no_restart_must_be_told_and_borne(log: list[Record],
     assert reason in judge(BORNE, log).reasons
 
 
-def test_who_was_kept_out_at_the_end_is_counted_apart() -> None:
+def test_a_replica_that_was_kept_out_at_the_end_is_counted_apart() -> None:
     log = survived("nan", kept_out(12.0, "non_finite"), upto=11.0)
     assert judge(BORNE, log).unfinished == ("1.0@25:nan",)
     later = dataclasses.replace(BORNE, faults=(*BORNE.faults, FaultSpec.parse("2.0@30:slow")))

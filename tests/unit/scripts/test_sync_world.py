@@ -109,7 +109,7 @@ def test_a_state_that_is_wrong_is_found() -> None:
     assert any("is not the same on replicas 0 and 1" in reason for reason in reasons)
 
 
-def test_only_who_was_struck_may_die() -> None:
+def test_only_the_struck_replica_may_die() -> None:
     end = End(slot=1, rank=0, incarnation=0, exit_code=-9)
     assert any("nothing struck it" in reason for reason in faults_of(SPEC, account(ends=(end,))))
     events = {slot: life(slot) for slot in (0, 1)}

@@ -45,7 +45,7 @@ def test_a_seed_decides_everything() -> None:
             assert set(plan.struck) <= set(range(plan.donors))
 
 
-def test_the_trouble_decides_who_is_struck() -> None:
+def test_the_trouble_decides_which_donor_is_struck() -> None:
     for seed in range(20):
         assert len(draw("kill", seed).struck) == 1
         assert draw("primary", seed).struck == draw("primary", seed).orders[0][:1]
@@ -96,7 +96,7 @@ def test_anything_else_than_a_failed_transfer_is_wrong() -> None:
 def test_a_flipped_bit_costs_one_joiner_one_donor() -> None:
     plan = replace(PLAN, trouble="flip", struck=())
     assert judge(plan, HELD, {0: whole(1, lost=(0,), refetched=1), 1: whole(1)}) == []
-    assert judge(plan, HELD, {0: whole(0), 1: whole(1)}) == ["nobody noticed the flipped bit"]
+    assert judge(plan, HELD, {0: whole(0), 1: whole(1)}) == ["no joiner noticed the flipped bit"]
     assert judge(plan, HELD, {0: FAILURE, 1: whole(1)}) == [
         "one bit was flipped, and 1 joiners failed: no donor is left"
     ]
