@@ -1,6 +1,6 @@
 """The log of one small run, for the tests of everything that reads logs.
 
-Three replicas train 60 steps and sync every 20; replica 0 is killed at step 25, goes on in its warm standby and comes
+Three replicas train 60 steps and sync every 20; replica 0 is killed at step 25, restarts in its standby and comes
 back with the state of replica 1.
 """
 
@@ -59,7 +59,7 @@ def metrics(after: float, replica: int, step: int, loss: float | None, incarnati
 
 def events() -> list[Record]:
     """Every event in the order of its time."""
-    everybody, survivors = [0, 1, 2], [1, 2]
+    replicas, survivors = [0, 1, 2], [1, 2]
     log = [
         event(
             0.0,
@@ -73,19 +73,19 @@ def events() -> list[Record]:
             run_dir="outputs/tiny",
         )
     ]
-    for r in everybody:
+    for r in replicas:
         log += states(0.1, r, 0, "PENDING", "STARTING")
         log.append(event(0.5, "procs_started", r, pids=[100 + r], standby=False))
-    for r in everybody:
+    for r in replicas:
         log.append(event(4.0, "replica_ready", r))
         log += states(4.0, r, 0, "STARTING", "JOINING")
-    for r in everybody:
+    for r in replicas:
         log += states(5.0, r, 0, "JOINING", "RUNNING")
-    log += [event(5.2, "first_step", r, inner_step=1) for r in everybody]
+    log += [event(5.2, "first_step", r, inner_step=1) for r in replicas]
     log.append(event(5.5, "standby_started", 0, pids=[200]))
     log.append(event(6.7, "standby_ready", 0, duration_s=1.5))
-    log += [event(6.9, "quorum_changed", r, quorum_id=1, participants=everybody) for r in everybody]
-    log += [sync(7.0, r, 1, everybody, 0.2) for r in everybody]
+    log += [event(6.9, "quorum_changed", r, quorum_id=1, participants=replicas) for r in replicas]
+    log += [sync(7.0, r, 1, replicas, 0.2) for r in replicas]
 
     log.append(event(8.0, "fault_injected", 0, rank=0, kind="kill", point="step", spec="0.0@25:kill"))
     log.append(event(8.2, "failure_detected", 0, cause="signal", signal="SIGKILL", detect_s=0.2, rank=0, step=25))
@@ -117,13 +117,13 @@ def events() -> list[Record]:
     log += states(11.6, 0, 1, "HEALING", "JOINING")
     log.append(event(11.8, "first_step", 0, 1, inner_step=41))
     log.append(event(12.9, "joined", 0, 1, outer_step=2, inner_step=60))
-    log += [event(12.9, "quorum_changed", r, quorum_id=3, participants=everybody) for r in survivors]
-    log.append(event(12.9, "quorum_changed", 0, 1, quorum_id=3, participants=everybody))
+    log += [event(12.9, "quorum_changed", r, quorum_id=3, participants=replicas) for r in survivors]
+    log.append(event(12.9, "quorum_changed", 0, 1, quorum_id=3, participants=replicas))
     log += states(12.9, 0, 1, "JOINING", "RUNNING")
-    log += [sync(13.0, 0, 3, everybody, 0.0, incarnation=1)]
-    log += [sync(13.0, 1, 3, everybody, 0.05), sync(13.0, 2, 3, everybody, 0.04)]
+    log += [sync(13.0, 0, 3, replicas, 0.0, incarnation=1)]
+    log += [sync(13.0, 1, 3, replicas, 0.05), sync(13.0, 2, 3, replicas, 0.04)]
 
-    for r in everybody:
+    for r in replicas:
         log.append(event(13.5, "replica_finished", r, int(r == 0), tokens=100 if r == 0 else 300))
         log += states(13.5, r, int(r == 0), "RUNNING", "SUCCEEDED")
     log.append(event(13.8, "checkpoint_saved", outer_step=3, path="outputs/tiny/last", duration_s=0.2))

@@ -14,11 +14,11 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 
 def shown(program: str) -> Iterator[tuple[str, list[str]]]:
-    """Where it stands and its words, for each command in an indented block."""
+    """Yield the page and the words of each command in an indented block."""
     for page in PAGES:
         text = re.sub(r"\\\n\s+", " ", page.read_text())
         for line in re.findall(rf"^ {{4,}}(?:\$ |\S*/)?{program} (.*)$", text, re.MULTILINE):
-            # What it does may stand behind it, with some space between.
+            # A description may follow the command, after two or more spaces.
             yield page.name, shlex.split(re.split(r"\s{2,}", line)[0], comments=True)
 
 

@@ -10,7 +10,7 @@ from scripts.docs_site import ROOT
 @pytest.mark.parametrize(
     ("section", "names", "known"), [("Causes", CAUSES, CAUSES), ("Events", messages.TOLD, EVENTS.keys())]
 )
-def test_the_guide_says_what_to_do_about_everything_that_a_person_is_told(section, names, known):
+def test_the_guide_explains_every_cause_and_console_event(section, names, known):
     page = (ROOT / "docs" / "operations.md").read_text()
     text = page.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     explained = set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
