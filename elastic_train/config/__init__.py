@@ -1,14 +1,40 @@
-"""What a run is told: one frozen config, read from TOML, flags and torchft's environment, checked before
-anything starts.
+"""The config of a run: read from TOML, flags and torchft's environment, frozen, and checked before the run starts.
 
-Nothing here imports torch, so that a wrong config is answered at once.
+This package does not import torch, so that config errors appear at once.
+
+- ``schema``: ``RunConfig`` and elastic_train's own sections
+- ``scheduler_schema``: the [scheduler] section
+- ``torchtitan_schema``: torchtitan's sections
+- ``legacy_schema``: sections that exist only so that torchtitan's files load
+- ``section``: the decorator and the value types that declare a section
+- ``keys``: every key by its dotted name; values as TOML text
+- ``load``: from file, flags and environment to a checked config
+- ``torchtitan_names``: keys that other torchtitan releases renamed or removed
+- ``errors``: the exceptions that become exit code 2; "did you mean"
+- ``checks``: runs all checks between keys
+- ``key_conditions``: when a key is in force, and which values are unsupported
+- ``timeouts``: which timeout must be shorter than which
+- ``parallelism``: the split into pipeline stages; checks of the degrees
+- ``scheduler_checks``: checks of [scheduler]
+- ``kubernetes_forms``: parses resources, labels, taints and volumes
+- ``fault_spec``: parses an injected fault
+- ``flavors``: the shapes of the Llama 3 models
+- ``derived``: the digest of a config, and its tokens per step
+- ``reference``: generates the reference of keys and events
 """
 
 from elastic_train.config.derived import digest
 from elastic_train.config.errors import ConfigError, EnvironmentProblem
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.keys import to_toml
+from elastic_train.config.legacy_schema import (
+    ExperimentalConfig,
+    FaultToleranceConfig,
+    MemoryEstimationConfig,
+    QuantizeConfig,
+)
 from elastic_train.config.load import Loaded, load_config
+from elastic_train.config.scheduler_schema import SchedulerConfig
 from elastic_train.config.schema import (
     DashboardConfig,
     DilocoConfig,
@@ -18,7 +44,6 @@ from elastic_train.config.schema import (
     PeerCkptConfig,
     RecoveryConfig,
     RunConfig,
-    SchedulerConfig,
 )
 from elastic_train.config.torchtitan_schema import (
     ActivationCheckpointConfig,
@@ -27,17 +52,13 @@ from elastic_train.config.torchtitan_schema import (
     CompileConfig,
     DataLoaderConfig,
     DebugConfig,
-    ExperimentalConfig,
-    FaultToleranceConfig,
     JobConfig,
     LRSchedulerConfig,
-    MemoryEstimationConfig,
     MetricsConfig,
     ModelConfig,
     OptimizerConfig,
     ParallelismConfig,
     ProfilingConfig,
-    QuantizeConfig,
     TrainingConfig,
     ValidationConfig,
 )

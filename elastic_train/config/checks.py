@@ -1,6 +1,6 @@
-"""What the keys of a config must be to each other. Every rule here stops a run before it starts.
+"""Checks between the keys of a config. A failed check stops the run before it starts.
 
-The bounds of a single key stand with its type in the schema.
+The range of a single key is part of its type in the schema.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.flavors import SHAPES
 from elastic_train.config.key_conditions import misplaced, unsupported
-from elastic_train.config.keys import Problem, said_of, value_of, value_text
+from elastic_train.config.keys import Problem, setting_text, value_of, value_text
 from elastic_train.config.parallelism import compiles_model, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeouts
 
-# What torchft's DiLoCo does whatever it is told, and how.
-_STOCK: tuple[tuple[str, str, str], ...] = (
+# Keys that the torchft engine supports with one value only: key, value, reason.
+_FIXED_IN_TORCHFT: tuple[tuple[str, str, str], ...] = (
     ("diloco.weighting", "uniform", "weighs all replicas alike"),
     ("diloco.interval", "steps", "counts inner steps alone"),
-    ("diloco.compression", "none", "exchanges what there is unrounded"),
+    ("diloco.compression", "none", "does not compress"),
     ("diloco.anchor_device", "host", "keeps its anchor on the host"),
     ("peer_ckpt.transport", "http", "takes a state inside the quorum, by torchft's own transport"),
     ("peer_ckpt.tls_certificate", "", "sends states by torchft's own transport, which does not encrypt"),
@@ -31,7 +31,7 @@ _STOCK: tuple[tuple[str, str, str], ...] = (
 
 _ITS_OWN_HOST = "would end this machine, the controller with it: it takes a scheduler.kind that gives other hosts"
 
-# Far above what helps, and below what hurts.
+# Upper limits, far above the useful values and below the harmful ones.
 _AT_MOST: tuple[tuple[str, int], ...] = (
     ("peer_ckpt.donors", 8),
     ("peer_ckpt.streams", 16),
@@ -40,7 +40,7 @@ _AT_MOST: tuple[tuple[str, int], ...] = (
 
 
 def check(config: RunConfig) -> list[Problem]:
-    """Everything that is wrong with a config whose values are all of the right type."""
+    """Return all problems of a config whose values have the right types."""
     return [
         *unsupported(config),
         *misplaced(config),
@@ -57,24 +57,24 @@ def check(config: RunConfig) -> list[Problem]:
 
 
 def _outer_sync(config: RunConfig) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     diloco = config.diloco
     layers = SHAPES[config.model.flavor].layers
     if diloco.fragments > layers:
         yield Problem(
             ("diloco.fragments", "model.flavor"),
-            f"{said('diloco.fragments')} is more than {layers} layers of {said('model.flavor')}",
+            f"{setting('diloco.fragments')} is more than {layers} layers of {setting('model.flavor')}",
         )
     if diloco.sync_every % diloco.fragments:
         yield Problem(
             ("diloco.sync_every", "diloco.fragments"),
-            f"{said('diloco.sync_every')} is not divisible by {said('diloco.fragments')}: every fragment "
+            f"{setting('diloco.sync_every')} is not divisible by {setting('diloco.fragments')}: every fragment "
             "syncs once per interval, at equal distances",
         )
     elif diloco.overlap_steps >= diloco.sync_every // diloco.fragments:
         yield Problem(
             ("diloco.overlap_steps", "diloco.sync_every", "diloco.fragments"),
-            f"{said('diloco.overlap_steps')} must be below diloco.sync_every / diloco.fragments = "
+            f"{setting('diloco.overlap_steps')} must be below diloco.sync_every / diloco.fragments = "
             f"{diloco.sync_every // diloco.fragments}: one sync must end before the next begins",
         )
     if diloco.outer_nesterov and not diloco.outer_momentum:
@@ -83,31 +83,31 @@ def _outer_sync(config: RunConfig) -> Iterator[Problem]:
             "diloco.outer_nesterov = true has no meaning with diloco.outer_momentum = 0.0",
         )
     if diloco.engine == "torchft":
-        for key, only, what in _STOCK:
+        for key, only, what in _FIXED_IN_TORCHFT:
             if value_of(config, key) != only:
                 yield Problem(
                     (key, "diloco.engine"),
-                    f'{said(key)} is not supported by diloco.engine = "torchft", which {what}: '
+                    f'{setting(key)} is not supported by diloco.engine = "torchft", which {what}: '
                     f"set it to {value_text(only)}",
                 )
 
 
 def _peer_ckpt(config: RunConfig) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     for key, most in _AT_MOST:
         if value_of(config, key) > most:
-            yield Problem((key,), f"{said(key)} is too much: set it to {most} at most")
+            yield Problem((key,), f"{setting(key)} is too large: set it to {most} at most")
     if config.diloco.engine == "elastic" and config.peer_ckpt.transport == "http":
         yield Problem(
             ("peer_ckpt.transport", "diloco.engine"),
-            f'{said("peer_ckpt.transport")} is torchft\'s transport, which takes diloco.engine = "torchft": '
+            f'{setting("peer_ckpt.transport")} is torchft\'s transport, which takes diloco.engine = "torchft": '
             'set peer_ckpt.transport = "tcp"',
         )
     if config.peer_ckpt.transport == "process_group" and config.peer_ckpt.tls_certificate:
         yield Problem(
             ("peer_ckpt.transport", "peer_ckpt.tls_certificate"),
-            f"{said('peer_ckpt.transport')} sends states by a collective library, which does not encrypt, but "
-            f'{said("peer_ckpt.tls_certificate")}: set peer_ckpt.transport = "tcp", or leave out peer_ckpt.tls_*',
+            f"{setting('peer_ckpt.transport')} sends states by a collective library, which does not encrypt, but "
+            f'{setting("peer_ckpt.tls_certificate")}: set peer_ckpt.transport = "tcp", or leave out peer_ckpt.tls_*',
         )
     files = ("peer_ckpt.tls_certificate", "peer_ckpt.tls_key", "peer_ckpt.tls_authority")
     missing = [key for key in files if not value_of(config, key)]
@@ -116,49 +116,49 @@ def _peer_ckpt(config: RunConfig) -> Iterator[Problem]:
 
 
 def _replicas(config: RunConfig) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     replicas = config.orchestrator.replicas
     if config.lighthouse.min_replicas > replicas:
         yield Problem(
             ("lighthouse.min_replicas", "orchestrator.replicas"),
-            f"{said('lighthouse.min_replicas')} is more than {said('orchestrator.replicas')}",
+            f"{setting('lighthouse.min_replicas')} is more than {setting('orchestrator.replicas')}",
         )
     shards = config.training.dataloader.virtual_shards
     readers = replicas * config.data_parallel_degree
     if readers > shards:
         yield Problem(
             ("training.dataloader.virtual_shards", "orchestrator.replicas"),
-            f"{said('training.dataloader.virtual_shards')} is too few: {replicas} replicas of "
+            f"{setting('training.dataloader.virtual_shards')} is too few: {replicas} replicas of "
             f"{config.data_parallel_degree} data-parallel ranks are {readers} readers",
         )
     if config.diloco.manager_port and replicas > 1 and config.replicas_per_host > 1:
         yield Problem(
             ("diloco.manager_port", "orchestrator.replicas"),
-            f"{said('diloco.manager_port')} can serve only one replica on a machine, but "
-            f"{said('orchestrator.replicas')}; leave it at 0",
+            f"{setting('diloco.manager_port')} can serve only one replica on a machine, but "
+            f"{setting('orchestrator.replicas')}; leave it at 0",
         )
     if config.lighthouse.address and not _is_address(config.lighthouse.address):
         yield Problem(
             ("lighthouse.address",),
-            f"{said('lighthouse.address')} is no address: write http://host:port",
+            f"{setting('lighthouse.address')} is not an address: write http://host:port",
         )
 
 
 def _training(config: RunConfig) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     training, validation = config.training, config.validation
     batch = training.local_batch_size * config.data_parallel_degree
     if training.global_batch_size != -1 and (training.global_batch_size < 1 or training.global_batch_size % batch):
         yield Problem(
             ("training.global_batch_size", "training.local_batch_size"),
-            f"{said('training.global_batch_size')} must be -1 or a multiple of "
-            f"{said('training.local_batch_size')} times {config.data_parallel_degree} data-parallel ranks",
+            f"{setting('training.global_batch_size')} must be -1 or a multiple of "
+            f"{setting('training.local_batch_size')} times {config.data_parallel_degree} data-parallel ranks",
         )
     option = config.activation_checkpoint.selective_ac_option
     if option != "op" and not (option.isdecimal() and int(option) > 0):
         yield Problem(
             ("activation_checkpoint.selective_ac_option",),
-            f'{said("activation_checkpoint.selective_ac_option")} must be "op" or a number in quotes',
+            f'{setting("activation_checkpoint.selective_ac_option")} must be "op" or a number in quotes',
         )
     if config.activation_checkpoint.mode == "memory_budget" and not compiles_model(config):
         yield Problem(
@@ -170,44 +170,44 @@ def _training(config: RunConfig) -> Iterator[Problem]:
     if profiling.enable_profiling and profiling.profile_freq < profiling.profiler_warmup + profiling.profiler_active:
         yield Problem(
             ("profiling.profile_freq", "profiling.profiler_warmup", "profiling.profiler_active"),
-            f"{said('profiling.profile_freq')} must be at least {said('profiling.profiler_warmup')} "
-            f"plus {said('profiling.profiler_active')}",
+            f"{setting('profiling.profile_freq')} must be at least {setting('profiling.profiler_warmup')} "
+            f"plus {setting('profiling.profiler_active')}",
         )
     if validation.enable:
         if validation.steps != -1 and validation.steps < 1:
             yield Problem(
                 ("validation.steps",),
-                f"{said('validation.steps')} must be at least 1, or -1 for all",
+                f"{setting('validation.steps')} must be at least 1, or -1 for all",
             )
         for name in ("local_batch_size", "seq_len"):
             own = getattr(validation, name)
             if own is not None and own != getattr(training, name):
                 yield Problem(
                     (f"validation.{name}", f"training.{name}"),
-                    f"{said(f'validation.{name}')} differs from {said(f'training.{name}')}, with which "
+                    f"{setting(f'validation.{name}')} differs from {setting(f'training.{name}')}, with which "
                     "torchtitan evaluates; leave it out",
                 )
 
 
 def _first_weights(config: RunConfig) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     checkpoint = config.checkpoint
     if checkpoint.initial_load_path and not checkpoint.initial_load_model_only:
         yield Problem(
             ("checkpoint.initial_load_model_only", "checkpoint.initial_load_path"),
-            f"{said('checkpoint.initial_load_model_only')} is not supported: leave both keys out, and go on from all "
-            "of a run's state with --resume RUN_DIR",
+            f"{setting('checkpoint.initial_load_model_only')} is not supported: leave both keys out, and go "
+            "on from all of a run's state with --resume RUN_DIR",
         )
     if checkpoint.initial_load_in_hf and not (checkpoint.initial_load_path or config.model.hf_assets_path):
         yield Problem(
             ("checkpoint.initial_load_in_hf", "checkpoint.initial_load_path", "model.hf_assets_path"),
-            f"{said('checkpoint.initial_load_in_hf')}, and nothing says where the weights are: set "
+            f"{setting('checkpoint.initial_load_in_hf')}, but the weights have no path: set "
             "checkpoint.initial_load_path",
         )
 
 
 def _faults(config: RunConfig) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     faults = config.faults
     for text in faults.at:
         try:
@@ -223,14 +223,14 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
                 what = "replica" if key == "orchestrator.replicas" else "rank"
                 yield Problem(
                     ("faults.at", key),
-                    f'faults.at: "{text}" strikes {what} {number}, but {said(key)}; they count from 0',
+                    f'faults.at: "{text}" targets {what} {number}, but {setting(key)}; they count from 0',
                 )
         if fault.kind == "host" and config.scheduler.kind == "local":
             yield Problem(("faults.at", "scheduler.kind"), f'faults.at: "{text}" {_ITS_OWN_HOST}')
         if fault.step > config.training.steps:
             yield Problem(
                 ("faults.at", "training.steps"),
-                f'faults.at: "{text}" comes after the end of the run: {said("training.steps")}',
+                f'faults.at: "{text}" comes after the end of the run: {setting("training.steps")}',
             )
     for kind in faults.kinds:
         try:
@@ -242,7 +242,7 @@ def _faults(config: RunConfig) -> Iterator[Problem]:
     if faults.every_s and not faults.kinds:
         yield Problem(
             ("faults.kinds", "faults.every_s"),
-            f"{said('faults.every_s')} needs at least one kind in faults.kinds",
+            f"{setting('faults.every_s')} needs at least one kind in faults.kinds",
         )
 
 

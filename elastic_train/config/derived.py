@@ -1,7 +1,4 @@
-"""A short name for everything that replicas must agree on to train one model together.
-
-How many tokens a config trains.
-"""
+"""Values derived from a config: the digest that replicas compare, and the tokens per step."""
 
 from __future__ import annotations
 
@@ -13,8 +10,8 @@ from typing import Any
 from elastic_train.config.keys import value_of
 from elastic_train.config.schema import RunConfig
 
-# What changes what is learned or what replicas send each other. The rest may differ: where a replica runs and
-# writes, how long it waits, how it uses its memory, which faults strike it.
+# Keys that change the training result or the data that replicas exchange. The others may differ between replicas:
+# hosts, folders, timeouts, memory use, faults.
 _AGREED: tuple[str, ...] = (
     "model",
     "optimizer",

@@ -1,15 +1,12 @@
-"""What a run refuses to start with: the exceptions that become one line and exit code 2.
-
-Suggestions for a name that does not exist.
-"""
+"""The exceptions that become one line and exit code 2, and suggestions for misspelled names."""
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
 
-# Below this likeness a suggestion confuses more than it helps.
-_LIKENESS = 0.6
+# Below this similarity a suggestion confuses more than it helps.
+_MIN_SIMILARITY = 0.6
 _OPPOSITES = ("disable", "no_")
 
 
@@ -18,14 +15,14 @@ class ConfigError(Exception):
 
 
 class EnvironmentProblem(Exception):
-    """the machine or its environment is not as the config needs it"""
+    """The machine or its environment lacks something that the config needs."""
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:
     """Return the known name that ``word`` was probably meant to be, or None.
 
-    Of dotted names that is the one with the same last part in another section, if there is but one; else one whose last
-    part is alike in the same section. A likeness across sections would be chance, and one between opposites a trap.
+    For a dotted name, prefer the only name with the same last part in any section. Otherwise take a similar last part
+    in the same section. Similarity across sections is chance, and suggesting an opposite would mislead.
     """
     names = [name for name in known if _is_off(name) == _is_off(word)]
     section, _, last = word.rpartition(".")
@@ -33,7 +30,7 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
     if len(same) == 1:
         return same[0]
     siblings = {_last(name): name for name in reversed(names) if name.rpartition(".")[0] == section}
-    close = difflib.get_close_matches(last, siblings, n=1, cutoff=_LIKENESS)
+    close = difflib.get_close_matches(last, siblings, n=1, cutoff=_MIN_SIMILARITY)
     return siblings[close[0]] if close else None
 
 
@@ -42,5 +39,5 @@ def _last(name: str) -> str:
 
 
 def _is_off(name: str) -> bool:
-    """Whether a name says that something is off when it is true."""
+    """Return whether the name is negated, so that true turns something off."""
     return _last(name).startswith(_OPPOSITES)

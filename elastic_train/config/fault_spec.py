@@ -1,4 +1,4 @@
-"""The text form of an injected fault, `replica.rank@step[/point]:kind`, and what it may name."""
+"""Parses the text form of an injected fault, `replica.rank@step[/point]:kind`."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ class FaultSpec:
 
     @classmethod
     def parse(cls, text: str) -> FaultSpec:
-        """Reads `0.1@25:kill` or `1.0@40/reduce:stop`; anything else is a ConfigError that says why."""
+        """Parse `0.1@25:kill` or `1.0@40/reduce:stop`. Raise ConfigError for any other form."""
         match = _FORM.fullmatch(text.strip())
         if match is None:
-            raise ConfigError(f'"{text}" is no fault: write replica.rank@step[/point]:kind, as in 0.1@25:kill')
+            raise ConfigError(f'"{text}" is not a fault: write replica.rank@step[/point]:kind, as in 0.1@25:kill')
         point = match["point"] or DEFAULT_POINT
         if point not in POINTS:
             raise ConfigError(f'fault "{text}" names no point{_hint(point, POINTS)}: use one of {", ".join(POINTS)}')

@@ -1,6 +1,6 @@
-"""The shapes of the Llama 3 flavors: what a config can contradict, and what a plan of a run counts with.
+"""The shapes of the Llama 3 flavors, for config checks and for the plan of a run.
 
-torchtitan has these numbers too, but reading them there costs seconds, and a config is checked in an instant.
+torchtitan has these numbers too, but importing it takes seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ Flavor = Literal["tiny", "debugmodel", "1B", "3B", "8B", "70B", "405B"]
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:
-    """How large a model is in each direction."""
+    """The dimensions of a model."""
 
     layers: int
     heads: int
@@ -25,7 +25,7 @@ class Shape:
     is_tied: bool = False
     """The output layer has the embedding's weights."""
     rope_factor: float = 8.0
-    """By how much positions turn slower where they turn slowest: Llama 3.1's, and 3.2's for the small ones."""
+    """RoPE scaling factor of the lowest frequencies: Llama 3.1's, and 3.2's for the small models."""
 
     @property
     def kv_dim(self) -> int:

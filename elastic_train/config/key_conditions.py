@@ -1,9 +1,7 @@
-"""When each key of the config is in force, and which values are honoured then: one table for the check, for the notes
-at the start of a run, for the flags' help and for the documentation.
+"""When each key is in force, and which of its values are supported.
 
-A key without a row is always in force, with every value that its type has.
-
-Conditions on a whole config, such as ``checkpoint.enable = true``, that decide whether another key is in force.
+One table serves the checks, the notes at the start of a run, ``--help`` and the documentation. A key without a row is
+always in force and supports every value of its type.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Any
 
-from elastic_train.config.keys import Problem, changed, keys, said_of, value_of, value_text
+from elastic_train.config.keys import Problem, changed, keys, setting_text, value_of, value_text
 from elastic_train.config.schema import RunConfig
 
 ANY = object()
@@ -24,10 +22,10 @@ ANY = object()
 
 @dataclass(frozen=True)
 class Condition:
-    """Something that holds for a config on a device, or does not."""
+    """A predicate on a config and its device, such as ``checkpoint.enable = true``."""
 
     text: str
-    """What to set so that it holds, as in ``faults.every_s above 0``; empty: nothing does."""
+    """The setting that satisfies it, such as ``faults.every_s above 0``; empty: there is none."""
     keys: tuple[str, ...]
     """The keys that it reads."""
     holds: Callable[[RunConfig, bool], bool]
@@ -72,18 +70,18 @@ def given(key: str) -> Condition:
 
 @dataclass(frozen=True, kw_only=True)
 class KeyRule:
-    """What is to be known about a key that has no effect in some runs, or about all keys of a section."""
+    """The rule for a key, or a whole section, that has no effect in some runs."""
 
     when: Condition = ALWAYS
-    """When the key is in force. A key whose row does not say so takes it from its section."""
+    """When the key is in force. By default the key inherits the condition of its section."""
     off: Any = ANY
     """The only value that is honoured while the key is in force."""
     why: str = ""
     """Why other values are not honoured, or why the key is never in force."""
     anyway: Any = ANY
-    """The value that holds while the key is not in force: to set it needs no note."""
+    """The effective value while the key is not in force. Setting it causes no note."""
     is_error: bool = False
-    """Whether a run is refused, and not only told, if the key is set and not in force."""
+    """Whether setting the key while it is not in force is an error, and not just a note."""
 
 
 _SAVES = equals("checkpoint.enable", True)
@@ -101,7 +99,7 @@ _SCHEDULER = partial(equals, "scheduler.kind")
 _BATCH_SYSTEMS = ("slurm", "kubernetes", "skypilot")
 
 _IN_PROCESS = "data is read in the trainer's own process, which keeps its position exact"
-_NO_LOADING = "a run starts from new parameters, from checkpoint.initial_load_path or, with --resume, from a snapshot"
+_NO_LOADING = "a run starts from new parameters, from checkpoint.initial_load_path or, with --resume, from a checkpoint"
 _NO_EXPERTS = "Llama 3 has no experts"
 _GONE = "torchtitan no longer has it"
 _NO_PYTHON_CONFIGS = "torchtitan's Python configs do not exist here"
@@ -155,7 +153,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
             why="torchtitan reads no quantized weights of Llama 3",
         ),
         "checkpoint.export_dtype": KeyRule(when=equals("checkpoint.last_save_model_only", True)),
-        "checkpoint.async_mode": KeyRule(when=NEVER, why="snapshots are always written beside the training"),
+        "checkpoint.async_mode": KeyRule(when=NEVER, why="checkpoints are always written in the background"),
         "checkpoint.load_step": KeyRule(when=_SAVES, off=-1, why=_NO_LOADING),
         "checkpoint.exclude_from_loading": KeyRule(when=_SAVES, off=(), why=_NO_LOADING),
         "checkpoint.load_only": KeyRule(when=_SAVES, off=False, why=_NO_LOADING),
@@ -163,7 +161,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
             when=_SAVES, off=False, why="a run always trains, and debug.seed gives its first parameters"
         ),
         "checkpoint.enable_first_step_checkpoint": KeyRule(
-            when=_SAVES, off=False, why="snapshots are taken every checkpoint.interval steps"
+            when=_SAVES, off=False, why="checkpoints are written every checkpoint.interval steps"
         ),
         "activation_checkpoint.selective_ac_option": KeyRule(when=_RECOMPUTES("selective")),
         "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": KeyRule(when=_RECOMPUTES("selective")),
@@ -184,7 +182,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "memory_estimation.disable_fake_mode": KeyRule(when=NEVER, why=_GONE),
         "fault_tolerance": KeyRule(when=equals("fault_tolerance.enable", True)),
         "fault_tolerance.replica_id": KeyRule(when=NEVER, why="the orchestrator numbers the replicas"),
-        "fault_tolerance.semi_sync_method": KeyRule(off="diloco", why="replicas come together by DiLoCo alone"),
+        "fault_tolerance.semi_sync_method": KeyRule(off="diloco", why="replicas sync by DiLoCo only"),
         "fault_tolerance.module_fqns_per_model_fragment": KeyRule(off=(), why="the model is split by diloco.fragments"),
         "experimental.custom_import": KeyRule(off="", why="only elastic_train's own models are trained"),
         "experimental.custom_args_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
@@ -254,7 +252,7 @@ def condition(key: str) -> Condition:
 
 
 def unsupported(config: RunConfig) -> Iterator[Problem]:
-    """Yield what the config sets to a value that cannot be honoured."""
+    """Yield a problem for each key that is set to an unsupported value."""
     for key, row in UNSUPPORTED.items():
         value, when = value_of(config, key), condition(key)
         if value == row.off or not when.holds(config, False):
@@ -264,22 +262,24 @@ def unsupported(config: RunConfig) -> Iterator[Problem]:
             yield Problem(blamed, f"{key} is not set: {row.why}; set it to {value_text(row.off)}")
         else:
             remedy = "leave it out" if row.off is None else f"leave it at {value_text(row.off)}"
-            yield Problem(blamed, f"{said_of(config, key)} is not supported: {row.why}; {remedy}")
+            yield Problem(blamed, f"{setting_text(config, key)} is not supported: {row.why}; {remedy}")
 
 
 def misplaced(config: RunConfig) -> Iterator[Problem]:
-    """Yield what the config sets although it belongs to another choice, such as another scheduler's keys."""
+    """Yield a problem for each key that belongs to another choice, such as another scheduler."""
     for key in changed(config):
         when = condition(key)
         if _row(key).is_error and not when.holds(config, False):
-            others = " and ".join(said_of(config, other) for other in when.keys)
-            yield Problem((key, *when.keys), f"{said_of(config, key)} has no meaning with {others}: set {when.text}")
+            others = " and ".join(setting_text(config, other) for other in when.keys)
+            yield Problem(
+                (key, *when.keys), f"{setting_text(config, key)} has no meaning with {others}: set {when.text}"
+            )
 
 
 def notes(config: RunConfig) -> Iterator[str]:
-    """Yield what to tell about keys that are set and have no effect, or another one than a torchtitan file means."""
+    """Yield notes on keys that are set but have no effect, or another effect than in torchtitan."""
     if idle := _idle(config, on_cpu=False):
-        # Neighbours that lack the same are listed together.
+        # List adjacent keys with the same reason together.
         groups = [f"{', '.join(group)} ({why})" for why, group in groupby(idle, idle.__getitem__)]
         yield f"set, but not in force: {'; '.join(groups)}"
     option = config.activation_checkpoint.selective_ac_option
@@ -291,15 +291,14 @@ def notes(config: RunConfig) -> Iterator[str]:
 
 
 def notes_on_cpu(config: RunConfig) -> Iterator[str]:
-    """Yield what ``notes`` does not tell because only a run on a CPU passes over it."""
+    """Yield a note on the keys that only a CPU run ignores. ``notes`` leaves them out."""
     everywhere = _idle(config, on_cpu=False)
     if idle := [key for key in _idle(config, on_cpu=True) if key not in everywhere]:
         yield f"set, but not in force on a CPU: {', '.join(idle)}"
 
 
 def remark(name: str) -> str:
-    """Return the sentence for the documentation of a key or a section; empty: its section says all, or it is always in
-    force."""
+    """Return the documentation of a key's or section's rule; empty if it has no rule of its own."""
     row, when = TABLE.get(name) if name in keys() else _row(name), condition(name)
     if row is None or row == KeyRule():
         return ""
@@ -310,7 +309,7 @@ def remark(name: str) -> str:
 
 
 def _row(key: str) -> KeyRule:
-    """The row from which a key has its condition."""
+    """Return the rule of a key, or of the innermost section around it."""
     while key not in TABLE:
         key = key.rpartition(".")[0]
         if not key:
@@ -319,7 +318,7 @@ def _row(key: str) -> KeyRule:
 
 
 def _idle(config: RunConfig, *, on_cpu: bool) -> dict[str, str]:
-    """Keys that are set to something else than their default and have no effect, with the reason."""
+    """Return the keys that differ from their default and have no effect, each with the reason."""
     idle = {}
     for key, value in changed(config).items():
         row, when = _row(key), condition(key)

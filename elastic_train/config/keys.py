@@ -1,10 +1,6 @@
-"""Every key of the config by its dotted name, with its type in words, its default and its meaning.
+"""Every config key by its dotted name, with type, default and description; values and configs as TOML text.
 
-Read once from the schema; files, flags, error messages and the reference all go by it.
-
-Values and whole configs as TOML text.
-
-Something that is wrong with a config whose values are all of the right type.
+The keys are read once from the schema. Files, flags, error messages and the reference all use them.
 """
 
 from __future__ import annotations
@@ -16,49 +12,12 @@ import types
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from annotated_types import Ge, Gt, Le, Lt, MinLen
 from pydantic.fields import FieldInfo
 
 from elastic_train.config.schema import RunConfig
-
-if TYPE_CHECKING:
-    from elastic_train.config.schema import RunConfig
-
-
-def value_text(value: Any) -> str:
-    """A value as TOML writes it. TOML has no None: what is not set has no text and must not be asked for."""
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case str():
-            # JSON's strings are TOML's, but for the delete character, which TOML wants escaped.
-            return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-        case int() | float():
-            return repr(value)
-        case list() | tuple():
-            return f"[{', '.join(value_text(item) for item in value)}]"
-        case Mapping():
-            return "{" + ", ".join(f"{value_text(key)} = {value_text(item)}" for key, item in value.items()) + "}"
-        case _:
-            return str(value)
-
-
-def to_toml(config: RunConfig) -> str:
-    """The whole config as a file that loads back equal. A key that is not set is left out."""
-    return "\n".join(_tables(config, "")).lstrip("\n") + "\n"
-
-
-def _tables(section: Any, path: str) -> Iterator[str]:
-    values = {field.name: getattr(section, field.name) for field in dataclasses.fields(section)}
-    inner = {name: value for name, value in values.items() if dataclasses.is_dataclass(value)}
-    plain = {name: value for name, value in values.items() if name not in inner and value is not None}
-    if plain:
-        yield f"\n[{path}]"
-        yield from (f"{name} = {value_text(value)}" for name, value in plain.items())
-    for name, value in inner.items():
-        yield from _tables(value, f"{path}.{name}" if path else name)
 
 
 @dataclass(frozen=True)
@@ -71,7 +30,7 @@ class Key:
     wanted: str
     """Its type and bounds in words."""
     is_string: bool
-    """Whether nothing but strings will do."""
+    """Whether it accepts only strings."""
     default: Any
     doc: str
 
@@ -113,7 +72,7 @@ def value_of(config: RunConfig, path: str) -> Any:
 
 
 def changed(config: RunConfig) -> dict[str, Any]:
-    """Return what the config has otherwise than the defaults, by key."""
+    """Return the values that differ from their defaults, by key."""
     values = {path: value_of(config, path) for path in keys()}
     return {path: value for path, value in values.items() if value is not None and value != keys()[path].default}
 
@@ -211,12 +170,46 @@ def _bound(bound: object, bounds: list[object]) -> str:
 
 
 class Problem(NamedTuple):
-    """What is wrong, and the keys to blame: the message is placed at the first of them that somebody gave."""
+    """A failed check and its keys. The message points to the source of the first key that the user set."""
 
     keys: tuple[str, ...]
     text: str
 
 
-def said_of(config: RunConfig, key: str) -> str:
-    """A key with its value, as a message has it."""
+def setting_text(config: RunConfig, key: str) -> str:
+    """Return ``key = value``, for messages."""
     return f"{key} = {value_text(value_of(config, key))}"
+
+
+def value_text(value: Any) -> str:
+    """Return a value as TOML text. Do not pass None, which TOML lacks."""
+    match value:
+        case bool():
+            return "true" if value else "false"
+        case str():
+            # JSON's strings are TOML's, but for the delete character, which TOML wants escaped.
+            return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+        case int() | float():
+            return repr(value)
+        case list() | tuple():
+            return f"[{', '.join(value_text(item) for item in value)}]"
+        case Mapping():
+            return "{" + ", ".join(f"{value_text(key)} = {value_text(item)}" for key, item in value.items()) + "}"
+        case _:
+            return str(value)
+
+
+def to_toml(config: RunConfig) -> str:
+    """Return the config as TOML that loads back equal. Unset keys are left out."""
+    return "\n".join(_tables(config, "")).lstrip("\n") + "\n"
+
+
+def _tables(section: Any, path: str) -> Iterator[str]:
+    values = {field.name: getattr(section, field.name) for field in dataclasses.fields(section)}
+    inner = {name: value for name, value in values.items() if dataclasses.is_dataclass(value)}
+    plain = {name: value for name, value in values.items() if name not in inner and value is not None}
+    if plain:
+        yield f"\n[{path}]"
+        yield from (f"{name} = {value_text(value)}" for name, value in plain.items())
+    for name, value in inner.items():
+        yield from _tables(value, f"{path}.{name}" if path else name)

@@ -1,4 +1,4 @@
-"""How resources, labels, taints and volumes of Kubernetes are written in a key that is an array of strings."""
+"""Parses the strings in which a config gives Kubernetes resources, labels, taints and volumes."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ class Toleration:
 
 @dataclass(frozen=True)
 class Volume:
-    """Something that is mounted into pods."""
+    """A volume that is mounted into pods."""
 
     source: str
     """Name of a claim, or a folder of the node."""
     path: str
-    """Where the pods see it."""
+    """Mount path in the pods."""
     read_only: bool
 
     @property
@@ -40,7 +40,7 @@ class Volume:
 
 
 def is_quantity(text: str) -> bool:
-    """Whether an amount is written as Kubernetes does, as 8, 500m or 64Gi."""
+    """Return whether the text is a Kubernetes quantity, such as 8, 500m or 64Gi."""
     return re.fullmatch(_QUANTITY, text) is not None
 
 
@@ -55,10 +55,7 @@ def is_namespace(text: str) -> bool:
 
 
 def resource(text: str) -> tuple[str, str]:
-    """
-    Raises:
-        ValueError: it is no resource; says how one is written.
-    """
+    """Parse ``name=quantity``, or raise a ValueError that gives the right form."""
     name, equals, quantity = text.partition("=")
     if not (equals and re.fullmatch(_QUALIFIED, name) and is_quantity(quantity)):
         raise ValueError('write name=quantity, as "nvidia.com/gpu=8" or "memory=900Gi"')
@@ -66,10 +63,7 @@ def resource(text: str) -> tuple[str, str]:
 
 
 def label(text: str) -> tuple[str, str]:
-    """
-    Raises:
-        ValueError: it is no label; says how one is written.
-    """
+    """Parse ``key=value``, or raise a ValueError that gives the right form."""
     key, equals, value = text.partition("=")
     if not (equals and re.fullmatch(_QUALIFIED, key) and (not value or re.fullmatch(_NAME, value))):
         raise ValueError('write key=value, as "topology.kubernetes.io/zone=eu-1a"')
@@ -77,10 +71,7 @@ def label(text: str) -> tuple[str, str]:
 
 
 def toleration(text: str) -> Toleration:
-    """
-    Raises:
-        ValueError: it is no taint; says how one is written.
-    """
+    """Parse ``key[=value][:Effect]``, or raise a ValueError that gives the right form."""
     taint, colon, effect = text.partition(":")
     key, equals, value = taint.partition("=")
     is_whole = re.fullmatch(_QUALIFIED, key) and (not value or re.fullmatch(_NAME, value))
@@ -90,10 +81,7 @@ def toleration(text: str) -> Toleration:
 
 
 def volume(text: str) -> Volume:
-    """
-    Raises:
-        ValueError: it is no volume; says how one is written.
-    """
+    """Parse ``source:/path[:ro]``, or raise a ValueError that gives the right form."""
     match text.split(":"):
         case [source, path]:
             read_only = False

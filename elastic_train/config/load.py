@@ -1,26 +1,7 @@
-"""From a file, flags and the environment to one checked config, or to one line that says what is wrong.
+"""Loads a checked config from a file, flags and the environment, or raises one line with all problems.
 
-Where settings come from: a file, flags and the environment, each read into a layer that remembers its
-source.
-
-A layer maps a key's dotted name to what was given for it. Layers are read whole, so that everything that is
-wrong with them is said at once; whether a value fits its key is found out when the config is built.
-
-On which line of a TOML file each key stands.
-
-The TOML parser of the standard library does not tell, and an error that names the line saves a search. This
-reads only as much of TOML as that needs; a key that it does not find is reported without a line.
-
-torchft's environment variables: the one place that reads them.
-
-torchft lets them override what its constructors are told. Taken into the config instead, they are checked
-with it, are recorded with the run, and hold in every process of it.
-
-Other names for keys: torchtitan's fault-tolerance settings, and what its other releases call a key.
-
-Within one source, another name and the key may both be given only if they agree; between sources the usual order
-holds, so a flag overrides another name in the file. What was taken over is removed, so that the resolved config
-says it once.
+Each source is read whole into a ``Layer``, which maps dotted keys to values and their origins. Then aliases are
+replaced by their keys, the layers are merged, and the values are validated.
 """
 
 from __future__ import annotations
@@ -80,48 +61,13 @@ SWITCH = "fault_tolerance.enable"
 _SYNC_EVERY = "diloco.sync_every"
 
 
-def lines_of_keys(text: str) -> dict[str, int]:
-    """Dotted names of keys and tables, each with the number of the line on which it first stands."""
-    lines: dict[str, int] = {}
-    table, quotes, brackets = "", "", 0
-    for number, line in enumerate(text.split("\n"), start=1):
-        if quotes:
-            quotes = "" if quotes in line else quotes
-        elif brackets:
-            brackets += _opened(line)
-        elif header := _TABLE.match(line):
-            table = f"{_plain(header[1])}."
-            lines.setdefault(table[:-1], number)
-        elif entry := _KEY.match(line):
-            path = table + _plain(entry[1])
-            while path:
-                lines.setdefault(path, number)
-                path = path.rpartition(".")[0]
-            long = _LONG_STRING.match(entry[2])
-            if long and entry[2].count(long[0]) == 1:
-                quotes = long[0]
-            elif not long:
-                brackets = _opened(entry[2])
-    return lines
-
-
-def _opened(line: str) -> int:
-    """Arrays that are open at the end of a line, less those that were before it."""
-    bare = _STRING_OR_COMMENT.sub("", line)
-    return bare.count("[") - bare.count("]")
-
-
-def _plain(dotted: str) -> str:
-    return ".".join(part.strip().strip("\"'") for part in dotted.split("."))
-
-
 @dataclass(frozen=True)
 class Setting:
-    """A value and who gave it."""
+    """A value and its source."""
 
     value: Any
     name: str
-    """What the source calls it: a key, a flag or a variable."""
+    """Its name in the source: a key, a flag or a variable."""
     where: str = ""
     """File and line, where there is one."""
 
@@ -131,14 +77,58 @@ class Setting:
 
 @dataclass(frozen=True)
 class Layer:
-    """What one source gives, and what is wrong with it."""
+    """The settings and problems of one source."""
 
     given: dict[str, Setting] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
 
+@dataclass(frozen=True)
+class Loaded:
+    """A checked config, with notes for the user on how it was resolved."""
+
+    config: RunConfig
+    notes: tuple[str, ...]
+
+
+def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, str]) -> Loaded:
+    """Load and check a config.
+
+    The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
+    torchft. Raise a ConfigError that lists all problems in one line.
+    """
+    file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
+    switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
+    fault_tolerance = switch is not None and switch.value is True
+    file, notes = resolve(file, fault_tolerance=fault_tolerance)
+    flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
+    configured = file.given | flags.given
+    given = configured | environment.given
+    config, problems = _build(given)
+    adjusted = adapted(config, given) if config is not None else []
+    if adjusted:
+        config, _ = _build(given | {change.key: Setting(change.value, change.key) for change in adjusted})
+    problems = [*file.problems, *flags.problems, *environment.problems, *_too_large(given), *problems]
+    if config is not None:
+        problems += [_placed(problem, given) for problem in check(config)]
+    if config is None or problems:
+        raise ConfigError("; ".join(" ".join(problem.split()) for problem in problems))
+    if fault_tolerance and _SYNC_EVERY not in given:
+        notes.append(
+            f"fault_tolerance.sync_steps is not set, so {_SYNC_EVERY} = {config.diloco.sync_every} holds "
+            "(torchtitan's default was 5)"
+        )
+    notes += [
+        *flag_notes,
+        *_environment_notes(environment, configured),
+        *map(_adjustment_note, adjusted),
+        *notes_on_keys(config),
+    ]
+    return Loaded(config, tuple(notes))
+
+
 def read_file(path: Path) -> Layer:
-    """The settings of a TOML file. One that cannot be read or is no TOML raises a ConfigError."""
+    """Read the settings of a TOML file. Raise ConfigError if it is unreadable or not TOML."""
     if path.suffix == _PYTHON:
         raise ConfigError(
             f"{path}: this is a Python file, as torchtitan 0.3 and later have for a config: write what it sets into a "
@@ -153,13 +143,13 @@ def read_file(path: Path) -> Layer:
             f"{path}: there is no such file; name a TOML config, such as configs/llama3_debug.toml"
         ) from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{path}: this is no text in UTF-8; name a TOML config") from None
+        raise ConfigError(f"{path}: this is not UTF-8 text; name a TOML config") from None
     except OSError as error:
         raise ConfigError(f"{path}: it cannot be read: {error.strerror}") from None
     except tomllib.TOMLDecodeError as error:
         at = _AT.search(str(error))
         place = f"{path}:{at[1]}:{at[2]}" if at else str(path)
-        raise ConfigError(f"{place}: this is no valid TOML: {_AT.sub('', str(error))}") from None
+        raise ConfigError(f"{place}: this is not valid TOML: {_AT.sub('', str(error))}") from None
     layer, lines = Layer(), lines_of_keys(text)
     for key, value in _flatten(tables, ""):
         line = lines.get(key)
@@ -174,7 +164,7 @@ def read_file(path: Path) -> Layer:
 
 
 def read_flags(flags: Mapping[str, str]) -> Layer:
-    """The settings of the command line: `-` is as good as `_`, and a value is TOML or a bare word."""
+    """Read the settings of the command line. `-` equals `_`, and a value is TOML or a bare word."""
     layer = Layer()
     for flag, text in flags.items():
         key = flag.replace("-", "_")
@@ -186,19 +176,19 @@ def read_flags(flags: Mapping[str, str]) -> Layer:
 
 
 def unknown(key: str, *, is_section: bool = False) -> str:
-    """Return what to say of a name that does not exist."""
+    """Return the error message for an unknown name."""
     if is_section:
         found = nearest(key, sections())
-        return f"[{key}] is no known section" + (f", did you mean [{found}]?" if found else "")
+        return f"[{key}] is not a known section" + (f", did you mean [{found}]?" if found else "")
     if known := answer(key):
         return known
-    # A key that must stay off is no help, whatever its name is like.
+    # Never suggest an unsupported key, however similar its name.
     found = nearest(key, [name for name in keys() if name not in UNSUPPORTED])
-    return f"{key} is no known key" + (f", did you mean {found}?" if found else "")
+    return f"{key} is not a known key" + (f", did you mean {found}?" if found else "")
 
 
 def _flatten(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
-    """The leaves of a file. A table is entered where the schema has one, and is a leaf in any other place."""
+    """Yield the leaves of a file. A table that the schema lacks counts as a leaf."""
     for name, value in table.items():
         path = f"{prefix}{name}"
         if isinstance(value, dict) and (path in sections() or path in SECTIONS):
@@ -218,14 +208,18 @@ def _flag_value(text: str, is_string: bool) -> Any:
 
 
 def described(value: Any) -> str:
-    """A value in a message: short, on one line, with its type."""
+    """Format a value for a message: short, on one line, with its type."""
     text = value_text(value)
     kinds = {bool: "boolean", int: "integer", float: "float", str: "string", list: "array", dict: "table"}
     return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kinds.get(type(value), type(value).__name__)})"
 
 
 def read_environment(environ: Mapping[str, str]) -> Layer:
-    """The settings that torchft's variables give. torchft reads only whole numbers, so does this."""
+    """Read torchft's environment variables. Like torchft, accept only whole numbers.
+
+    torchft lets them override its constructors' arguments. Here they enter the config, and are read nowhere else. So
+    they are checked, are recorded with the run, and apply in every process.
+    """
     layer = Layer()
     for variable, key in VARIABLES.items():
         text = environ.get(variable)
@@ -248,7 +242,7 @@ def _compression(value: Any) -> Any:
     return {True: "int8", False: "none"}[value] if isinstance(value, bool) else value
 
 
-# Under the switch, these stand for our keys.
+# Aliases of our keys while fault_tolerance.enable is true.
 _FAULT_TOLERANCE: dict[str, Renamed] = {
     "fault_tolerance.process_group": Renamed("diloco.backend"),
     "fault_tolerance.process_group_timeout_ms": Renamed("diloco.timeout_s", _seconds),
@@ -267,7 +261,7 @@ _MODULE = "job.custom_config_module"
 
 
 def names(*, fault_tolerance: bool) -> dict[str, Renamed]:
-    """Return the other names of keys, and the keys.
+    """Return the aliases with their keys: names of other torchtitan releases, and its fault-tolerance settings.
 
     Args:
         fault_tolerance: whether those of [fault_tolerance] are in force.
@@ -276,12 +270,16 @@ def names(*, fault_tolerance: bool) -> dict[str, Renamed]:
 
 
 def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
-    """Return the layer with other names replaced by the keys, and notes about it."""
+    """Return the layer with its aliases replaced by their keys, and notes about them.
+
+    Within one source, an alias and its key must agree. Between sources the usual precedence applies, so a flag
+    overrides an alias in the file.
+    """
     given, problems, notes = dict(layer.given), list(layer.problems), list[str]()
     old: list[str] = []
     for alias, (key, convert) in names(fault_tolerance=fault_tolerance).items():
         if alias not in given or (alias == _SHOULD_QUANTIZE and not isinstance(given[alias].value, bool)):
-            # Neither true nor false is refused under its own name: "int8" is a value of our key alone.
+            # A non-boolean stays, and fails under the alias: only our key accepts "int8".
             continue
         source = given.pop(alias)
         if alias == _GROUP_SIZE and source.value == 0 and source.value is not False:
@@ -307,7 +305,7 @@ def resolve(layer: Layer, *, fault_tolerance: bool) -> tuple[Layer, list[str]]:
 
 
 def _without_removed(given: dict[str, Setting]) -> list[str]:
-    """Take out the keys that torchtitan no longer has; return what is wrong with them."""
+    """Remove the keys that torchtitan no longer has, and return their problems."""
     problems = []
     for name in [name for name in REMOVED if name in given]:
         source, (off, remedy) = given.pop(name), REMOVED[name]
@@ -316,48 +314,8 @@ def _without_removed(given: dict[str, Setting]) -> list[str]:
     return problems
 
 
-@dataclass(frozen=True)
-class Loaded:
-    """A config that a run can start with, and what a person should know about how it came to be."""
-
-    config: RunConfig
-    notes: tuple[str, ...]
-
-
-def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, str]) -> Loaded:
-    """Reads a config.
-
-    Flags in `overrides` (key name to text) hold over the file, and torchft's variables in `environ` over
-    both, as torchft itself would have it. Raises a ConfigError whose message is one line with all problems
-    found.
-    """
-    file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
-    switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
-    fault_tolerance = switch is not None and switch.value is True
-    file, notes = resolve(file, fault_tolerance=fault_tolerance)
-    flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
-    told = file.given | flags.given
-    given = told | environment.given
-    config, problems = _build(given)
-    yielding = adapted(config, given) if config is not None else []
-    if yielding:
-        config, _ = _build(given | {change.key: Setting(change.value, change.key) for change in yielding})
-    problems = [*file.problems, *flags.problems, *environment.problems, *_too_large(given), *problems]
-    if config is not None:
-        problems += [_placed(problem, given) for problem in check(config)]
-    if config is None or problems:
-        raise ConfigError("; ".join(" ".join(problem.split()) for problem in problems))
-    if fault_tolerance and _SYNC_EVERY not in given:
-        notes.append(
-            f"fault_tolerance.sync_steps is not set, so {_SYNC_EVERY} = {config.diloco.sync_every} holds "
-            "(torchtitan's default was 5)"
-        )
-    notes += [*flag_notes, *_environment_notes(environment, told), *map(_yielded, yielding), *notes_on_keys(config)]
-    return Loaded(config, tuple(notes))
-
-
 def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
-    """The config of these values; or None, and which of them do not fit their keys."""
+    """Return the config with these values, or None and a problem for each invalid value."""
     built: dict[str, Any] = {}
     problems: list[str] = []
     # Inner sections come after the ones that hold them, and are needed first.
@@ -379,7 +337,7 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
 
 
 def _too_large(given: Mapping[str, Setting]) -> Iterator[str]:
-    """Integers that TOML does not have, though Python does: they would overflow later."""
+    """Yield a problem for each integer beyond TOML's 64 bits. It would overflow later."""
     for one in given.values():
         if isinstance(one.value, int) and not -(2**63) <= one.value < 2**63:
             yield f"{one} wants an integer of at most 64 bits, got {described(one.value)}"
@@ -390,20 +348,59 @@ def _inside(path: str, built: Mapping[str, Any]) -> list[str]:
 
 
 def _placed(problem: Problem, given: Mapping[str, Setting]) -> str:
-    """The problem after the file and line, the flag or the variable that gave the first key to blame."""
+    """Prefix a problem with the source of its first key that was set: file and line, flag or variable."""
     source = next((given[key] for key in problem.keys if key in given), None)
     return f"{source.where or source.name}: {problem.text}" if source else problem.text
 
 
-def _yielded(change: Adapted) -> str:
+def _adjustment_note(change: Adapted) -> str:
     default = value_text(keys()[change.key].default)
     return f"{change.key} = {value_text(change.value)}, and not its default {default}: {change.reason}"
 
 
-def _environment_notes(environment: Layer, told: Mapping[str, Setting]) -> Iterator[str]:
+def _environment_notes(environment: Layer, configured: Mapping[str, Setting]) -> Iterator[str]:
     for key, source in environment.given.items():
-        before = told[key].value if key in told else keys()[key].default
+        before = configured[key].value if key in configured else keys()[key].default
         yield (
             f"{source.name} in the environment sets {key} = {value_text(source.value)} "
             f"(the config has {value_text(before)})"
         )
+
+
+def lines_of_keys(text: str) -> dict[str, int]:
+    """Return the first line number of each key and table, by dotted name.
+
+    tomllib gives no line numbers, and an error that names the line saves a search. This parses only as much TOML as it
+    needs. A key that it misses is reported without a line.
+    """
+    lines: dict[str, int] = {}
+    table, quotes, brackets = "", "", 0
+    for number, line in enumerate(text.split("\n"), start=1):
+        if quotes:
+            quotes = "" if quotes in line else quotes
+        elif brackets:
+            brackets += _opened(line)
+        elif header := _TABLE.match(line):
+            table = f"{_plain(header[1])}."
+            lines.setdefault(table[:-1], number)
+        elif entry := _KEY.match(line):
+            path = table + _plain(entry[1])
+            while path:
+                lines.setdefault(path, number)
+                path = path.rpartition(".")[0]
+            long = _LONG_STRING.match(entry[2])
+            if long and entry[2].count(long[0]) == 1:
+                quotes = long[0]
+            elif not long:
+                brackets = _opened(entry[2])
+    return lines
+
+
+def _opened(line: str) -> int:
+    """Return how many arrays a line opens, minus those that it closes."""
+    bare = _STRING_OR_COMMENT.sub("", line)
+    return bare.count("[") - bare.count("]")
+
+
+def _plain(dotted: str) -> str:
+    return ".".join(part.strip().strip("\"'") for part in dotted.split("."))

@@ -1,6 +1,4 @@
-"""Rules for ``parallelism.*``: the degrees must fit the ranks of a replica, the model and each other.
-
-How pipeline parallelism splits a model: the schedules, and the modules that each stage and each rank has.
+"""Splits a model into pipeline stages, and checks that the degrees fit the ranks, the model and each other.
 
 The split is torchtitan's (``torchtitan.distributed.pipeline_parallel``), worked out without importing it.
 """
@@ -15,14 +13,14 @@ from math import lcm, prod
 from pathlib import Path
 
 from elastic_train.config.flavors import SHAPES
-from elastic_train.config.keys import Problem, said_of
+from elastic_train.config.keys import Problem, setting_text
 from elastic_train.config.schema import RunConfig
 
 _FORMER_NAMES = {"output": "lm_head"}
-"""Modules that files of torchtitan 0.2 call otherwise."""
+"""Modules that have another name in files of torchtitan 0.2."""
 
 _ATTENTION_BLOCK = 128
-"""Tokens of a block of flex attention's mask, which is dealt to the ranks of context parallelism in whole blocks."""
+"""Tokens per block of flex attention's mask. Context parallelism gives its ranks whole blocks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,7 +127,7 @@ def kept_microbatches(config: RunConfig) -> int:
 
 
 def _places(config: RunConfig) -> int:
-    """Layers to deal out, with those that stand for the embedding and the output layer."""
+    """Return the number of layers to distribute, counting in the embedding and the output layer."""
     parallelism = config.parallelism
     return (
         SHAPES[config.model.flavor].layers
@@ -140,9 +138,9 @@ def _places(config: RunConfig) -> int:
 
 def parallelism(config: RunConfig) -> Iterator[Problem]:
     """Yield what is wrong with the degrees of one replica."""
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     degrees, procs = config.parallelism, config.orchestrator.procs_per_replica
-    shape, flavor = SHAPES[config.model.flavor], said("model.flavor")
+    shape, flavor = SHAPES[config.model.flavor], setting("model.flavor")
     others = {
         f"parallelism.{name}": getattr(degrees, name)
         for name in (
@@ -153,24 +151,24 @@ def parallelism(config: RunConfig) -> Iterator[Problem]:
         )
     }
     used = [key for key, degree in others.items() if degree > 1]
-    product = " * ".join(said(key) for key in used) or "no other degree"
+    product = " * ".join(setting(key) for key in used) or "no other degree"
     if degrees.data_parallel_shard_degree == -1:
         if procs % prod(others.values()):
             yield Problem(
                 ("orchestrator.procs_per_replica", *used),
-                f"{said('orchestrator.procs_per_replica')} is not divisible by {product}",
+                f"{setting('orchestrator.procs_per_replica')} is not divisible by {product}",
             )
     elif degrees.data_parallel_shard_degree < 1:
         yield Problem(
             ("parallelism.data_parallel_shard_degree",),
-            f"{said('parallelism.data_parallel_shard_degree')} must be at least 1, or -1 for what is left",
+            f"{setting('parallelism.data_parallel_shard_degree')} must be at least 1, or -1 for what is left",
         )
     elif procs != degrees.data_parallel_shard_degree * prod(others.values()):
         yield Problem(
             ("orchestrator.procs_per_replica", "parallelism.data_parallel_shard_degree", *used),
-            f"{said('orchestrator.procs_per_replica')} is not the product of the degrees, "
+            f"{setting('orchestrator.procs_per_replica')} is not the product of the degrees, "
             f"{degrees.data_parallel_shard_degree * prod(others.values())}: "
-            f"{said('parallelism.data_parallel_shard_degree')} with {product}",
+            f"{setting('parallelism.data_parallel_shard_degree')} with {product}",
         )
     tensor, context = degrees.tensor_parallel_degree, degrees.context_parallel_degree
     undivided = [
@@ -181,15 +179,15 @@ def parallelism(config: RunConfig) -> Iterator[Problem]:
     if undivided:
         yield Problem(
             ("parallelism.tensor_parallel_degree", "model.flavor"),
-            f"{said('parallelism.tensor_parallel_degree')} does not divide {undivided[0]} of {flavor}",
+            f"{setting('parallelism.tensor_parallel_degree')} does not divide {undivided[0]} of {flavor}",
         )
     divisor = lcm(2 * context * tensor, _ATTENTION_BLOCK * context) if context > 1 else tensor
     if config.training.seq_len % divisor:
         yield Problem(
             ("training.seq_len", "parallelism.tensor_parallel_degree", "parallelism.context_parallel_degree"),
-            f"{said('training.seq_len')} is not divisible by {divisor}, which "
-            f"{said('parallelism.tensor_parallel_degree')} and "
-            f"{said('parallelism.context_parallel_degree')} need",
+            f"{setting('training.seq_len')} is not divisible by {divisor}, which "
+            f"{setting('parallelism.tensor_parallel_degree')} and "
+            f"{setting('parallelism.context_parallel_degree')} need",
         )
     if degrees.enable_async_tensor_parallel and not compiles_model(config):
         yield Problem(
@@ -202,7 +200,7 @@ def parallelism(config: RunConfig) -> Iterator[Problem]:
 
 
 def lacking(config: RunConfig, *, accelerated: bool) -> str:
-    """What a machine lacks for the degrees of its ranks, as a sentence; empty: nothing.
+    """Return why this machine cannot run the config's parallelism; empty if it can.
 
     Args:
         accelerated: whether it has accelerators.
@@ -210,8 +208,8 @@ def lacking(config: RunConfig, *, accelerated: bool) -> str:
     degrees = config.parallelism
     if not accelerated and degrees.context_parallel_degree > 1:
         return (
-            f"{said_of(config, 'parallelism.context_parallel_degree')} needs accelerators: torch has no attention on a "
-            "CPU that shares a sequence; set it to 1"
+            f"{setting_text(config, 'parallelism.context_parallel_degree')} needs accelerators: torch has "
+            "no attention on a CPU that shares a sequence; set it to 1"
         )
     if not accelerated and degrees.enable_async_tensor_parallel and degrees.tensor_parallel_degree > 1:
         return (
@@ -220,40 +218,40 @@ def lacking(config: RunConfig, *, accelerated: bool) -> str:
         )
     file = degrees.pipeline_parallel_schedule_csv
     if degrees.pipeline_parallel_degree > 1 and file and not Path(file).is_file():
-        return f"{said_of(config, 'parallelism.pipeline_parallel_schedule_csv')} is no file here"
+        return f"{setting_text(config, 'parallelism.pipeline_parallel_schedule_csv')} is not a file here"
     return ""
 
 
 def _pipeline(config: RunConfig) -> Iterator[Problem]:
-    """What is wrong with the pipeline alone. One thing at a time: what follows from a wrong one says nothing."""
-    said = partial(said_of, config)
+    """Yield the problems of the pipeline. Stop at the first one that makes further checks meaningless."""
+    setting = partial(setting_text, config)
     degrees, shape = config.parallelism, SHAPES[config.model.flavor]
     degree, schedule_key = "parallelism.pipeline_parallel_degree", "parallelism.pipeline_parallel_schedule"
     if shape.is_tied:
         yield Problem(
             (degree, "model.flavor"),
-            f"{said(degree)} is not supported with {said('model.flavor')}, whose output layer has the weights of the "
-            "embedding: the first and the last stage would share them",
+            f"{setting(degree)} is not supported with {setting('model.flavor')}, whose output layer has the "
+            "weights of the embedding: the first and the last stage would share them",
         )
         return
     if degrees.pipeline_parallel_degree > shape.layers:
         yield Problem(
             (degree, "model.flavor"),
-            f"{said(degree)} is more than {shape.layers} layers of {said('model.flavor')}",
+            f"{setting(degree)} is more than {shape.layers} layers of {setting('model.flavor')}",
         )
         return
     size, batch = "parallelism.pipeline_parallel_microbatch_size", "training.local_batch_size"
     if config.training.local_batch_size % degrees.pipeline_parallel_microbatch_size:
-        yield Problem((size, batch), f"{said(batch)} is not divisible by {said(size)}")
+        yield Problem((size, batch), f"{setting(batch)} is not divisible by {setting(size)}")
         return
     try:
         schedule = SCHEDULES[schedule_name(config)]
     except KeyError:
-        yield Problem((schedule_key,), f"{said(schedule_key)} is no schedule: there are {', '.join(SCHEDULES)}")
+        yield Problem((schedule_key,), f"{setting(schedule_key)} is not a schedule: there are {', '.join(SCHEDULES)}")
         return
     if schedule.is_from_file and not degrees.pipeline_parallel_schedule_csv:
         file = "parallelism.pipeline_parallel_schedule_csv"
-        yield Problem((schedule_key, file), f"{said(schedule_key)} takes its schedule from a file: set {file}")
+        yield Problem((schedule_key, file), f"{setting(schedule_key)} takes its schedule from a file: set {file}")
         return
     problem = next(_stages(config, schedule), None)
     if problem is not None:
@@ -265,14 +263,14 @@ def _pipeline(config: RunConfig) -> Iterator[Problem]:
     if config.diloco.fragments > max(1, fewest):
         yield Problem(
             ("diloco.fragments", degree),
-            f"{said('diloco.fragments')} is more than {fewest} layers, which a rank has with {said(degree)}",
+            f"{setting('diloco.fragments')} is more than {fewest} layers, which a rank has with {setting(degree)}",
         )
 
 
 def _stages(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
-    """What is wrong with the stages."""
-    said = partial(said_of, config)
-    degrees, flavor = config.parallelism, said("model.flavor")
+    """Yield the problems of the stages."""
+    setting = partial(setting_text, config)
+    degrees, flavor = config.parallelism, setting("model.flavor")
     ranks, count = degrees.pipeline_parallel_degree, stage_count(config)
     by_name, by_layers = "parallelism.module_fqns_per_model_part", "parallelism.pipeline_parallel_layers_per_stage"
     key = by_name if degrees.module_fqns_per_model_part is not None else by_layers
@@ -285,7 +283,7 @@ def _stages(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
     if not fits:
         yield Problem(
             (key, "parallelism.pipeline_parallel_schedule"),
-            f"{key} makes {count} stages, and {said('parallelism.pipeline_parallel_schedule')} takes {wanted} on "
+            f"{key} makes {count} stages, and {setting('parallelism.pipeline_parallel_schedule')} takes {wanted} on "
             f"{ranks} ranks",
         )
     if key == by_name:
@@ -301,17 +299,19 @@ def _stages(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
     if smallest < max(1, *less):
         yield Problem(
             (first, last, by_layers),
-            f"{layers} layers of {flavor} are too few for {count} stages with {said(first)} and {said(last)}",
+            f"{layers} layers of {flavor} are too few for {count} stages with {setting(first)} and {setting(last)}",
         )
 
 
 def _named_stages(config: RunConfig) -> Iterator[Problem]:
-    """What is wrong with stages whose modules the config names."""
+    """Yield the problems of stages whose modules the config names."""
     key, order = "parallelism.module_fqns_per_model_part", modules(config)
     named = [name for names in stages(config) for name in names]
     for name in named:
         if name not in order:
-            yield Problem((key, "model.flavor"), f'{key}: "{name}" is no module of {said_of(config, "model.flavor")}')
+            yield Problem(
+                (key, "model.flavor"), f'{key}: "{name}" is not a module of {setting_text(config, "model.flavor")}'
+            )
         elif named.count(name) > 1:
             yield Problem((key,), f'{key}: "{name}" is in more than one place')
     missing = [name for name in order if name not in named]
@@ -324,19 +324,19 @@ def _named_stages(config: RunConfig) -> Iterator[Problem]:
 
 
 def _microbatches(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     count, ranks = microbatches(config), config.parallelism.pipeline_parallel_degree
     keys = (
         "training.local_batch_size",
         "parallelism.pipeline_parallel_microbatch_size",
         "parallelism.pipeline_parallel_schedule",
     )
-    made = f"{said(keys[0])} makes {count} microbatches of {said(keys[1])}"
+    made = f"{setting(keys[0])} makes {count} microbatches of {setting(keys[1])}"
     if schedule.needs_full_pipeline and count < stage_count(config):
-        yield Problem(keys, f"{made}, and {said(keys[2])} needs one for each of {stage_count(config)} stages")
+        yield Problem(keys, f"{made}, and {setting(keys[2])} needs one for each of {stage_count(config)} stages")
     rounds = max(1, count // ranks)
     if schedule.deals_in_rounds and count % rounds:
-        yield Problem(keys, f"{made}, and {said(keys[2])} needs a multiple of {ranks}, the ranks of the pipeline")
+        yield Problem(keys, f"{made}, and {setting(keys[2])} needs a multiple of {ranks}, the ranks of the pipeline")
 
 
 def compiles_model(config: RunConfig) -> bool:

@@ -1,8 +1,8 @@
-"""Writes what the documentation takes from the code: the keys of the config and the events of the log.
+"""Generates the reference of the config's keys and the log's events.
 
 python -m elastic_train.config.reference            writes configs/reference.toml, docs/configuration.md and the
                                                     tables of docs/events.md
-python -m elastic_train.config.reference --check    exits with 1 if they are not what the code says
+python -m elastic_train.config.reference --check    exits with 1 if they are out of date
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ _PAGE_HEAD = """\
 
 Written by `python -m elastic_train.config.reference`; do not edit.
 
-A run is told everything by one TOML file: `elastic-train run CONFIG`. Each key below is also a flag,
-`--section.key VALUE`, which holds over the file; a value is a TOML value, a bare word is a string, and `-` is
-as good as `_` in a flag's name. An unknown key, a value of the wrong type, or keys that contradict each other
+One TOML file configures a run: `elastic-train run CONFIG`. Each key below is also a flag,
+`--section.key VALUE`, which overrides the file; a value is a TOML value, a bare word is a string, and `-` is
+the same as `_` in a flag's name. An unknown key, a value of the wrong type, or keys that contradict each other
 end `elastic-train` with exit code 2 and one line that says what to do.
 
 The first sections are torchtitan's, with the names of its last TOML release (v0.2.2), so that its Llama files
-load unchanged; [names of other releases](#names-of-other-torchtitan-releases) are taken over. A key marked *must
-stay* is known, but cannot be honoured: any other value is an error while it is in force. A key marked *only with*
-has no effect without what stands there. A run begins with a note that lists the keys that are set and not in force.
+load unchanged; [names of other releases](#names-of-other-torchtitan-releases) are accepted too. A key marked *must
+stay* is known, but unsupported: any other value is an error while it is in force. A key marked *only with*
+has no effect without that setting. A run begins with a note that lists the keys that are set and not in force.
 
-Some timeouts must be shorter than others. If one of two that contradict each other is set, the other one's default
-gives way, with a note; if both are set, the config is refused.
+Some timeouts must be shorter than others. If you set one that conflicts with another's default, that default
+is adjusted, with a note. If you set both, the config is refused.
 
-torchft's environment variables hold over file and flags:
+torchft's environment variables override file and flags:
 
 """
 
@@ -69,10 +69,7 @@ def page() -> str:
 
 
 def with_event_tables(text: str) -> str:
-    """A page of documentation with the tables of the events between their marks as they are today.
-
-    Raises ValueError if a table has no place in it.
-    """
+    """Return a page with the current event tables between their marks. Raise ValueError if a mark is missing."""
     for group in GROUPS:
         start, end = f"<!-- events: {group} -->\n", "<!-- end -->"
         before, mark, rest = text.partition(start)
@@ -122,7 +119,7 @@ def _commented(text: str) -> list[str]:
 
 
 def main(arguments: list[str]) -> str | None:
-    """Writes or checks the files; returns what is wrong, for the exit code."""
+    """Write or check the files. Return an error message for ``sys.exit``, or None."""
     events = ROOT / "docs" / "events.md"
     written = {
         ROOT / "configs" / "reference.toml": toml_reference(),
@@ -136,7 +133,7 @@ def main(arguments: list[str]) -> str | None:
             if not path.is_file() or path.read_text() != text
         ]
         remedy = "run python -m elastic_train.config.reference"
-        return f"not what the code says: {', '.join(stale)}; {remedy}" if stale else None
+        return f"out of date: {', '.join(stale)}; {remedy}" if stale else None
     if arguments:
         return f"unknown arguments {arguments}: there is only --check"
     for path, text in written.items():

@@ -1,19 +1,19 @@
-"""The sections of the batch systems that hosts can come from."""
+"""The [scheduler] section, with a subsection for each batch system."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.section import Count, Name, PositiveInt, Strings, section
+from elastic_train.config.section import Count, Name, NonNegative, Port, Positive, PositiveInt, Strings, section
 
 
 @section
 class SlurmConfig:
-    """How jobs are submitted to SLURM: one for each replica, and with elastic-train submit one for the controller.
-    What is empty, or 0, is left to the cluster."""
+    """SLURM jobs: one for each replica, and with elastic-train submit one for the controller. Empty or 0 means the
+    cluster's default."""
 
     partition: str = ""
-    """Partition, or several with commas between them."""
+    """Partition, or a comma-separated list."""
 
     account: str = ""
     """Account that is charged."""
@@ -28,14 +28,14 @@ class SlurmConfig:
     """Features that nodes must have, as in mi300x&ib."""
 
     time_limit: str = ""
-    """How long each replica's job may last, as [days-]hours:minutes:seconds or another of SLURM's forms. What ends then
-    is a replica; its slot gets another job."""
+    """Time limit of each replica's job, as [days-]hours:minutes:seconds or another SLURM format. At the limit only that
+    replica ends, and it gets a new job."""
 
     gpus_per_node: Count = 0
-    """Accelerators of each node; one for each rank there."""
+    """GPUs per node, one for each rank there."""
 
     gres: str = ""
-    """The same as generic resources, as in gpu:mi300x:8; not beside gpus_per_node."""
+    """GPUs as generic resources, as in gpu:mi300x:8. Set either this or gpus_per_node."""
 
     cpus_per_task: Count = 0
     """Cores of each node, for all ranks there together; with exclusive they are all given anyway."""
@@ -47,13 +47,13 @@ class SlurmConfig:
     """Let no other job run on the nodes."""
 
     nodelist: str = ""
-    """Nodes that may be given, as SLURM writes lists: node[1-8,12]. All others are excluded."""
+    """Allowed nodes, as a SLURM host list: node[1-8,12]. All others are excluded."""
 
     exclude: str = ""
-    """Nodes that are never given, beside those that have failed within scheduler.cool_down_s."""
+    """Nodes to exclude, in addition to those that failed within scheduler.cool_down_s."""
 
     nice: Count = 0
-    """How much priority is given up."""
+    """Nice value, which lowers the jobs' priority."""
 
     comment: str = ""
     """Comment of each job."""
@@ -74,17 +74,17 @@ class SlurmConfig:
     """Quality of service of the controller's job."""
 
     controller_time_limit: str = ""
-    """How long the controller's job may last. The run ends in order before that is over."""
+    """Time limit of the controller's job. The run shuts down gracefully before it."""
 
     controller_cpus: PositiveInt = 2
     """Cores of the controller's job."""
 
     controller_mem: str = "4G"
-    """Memory of the controller's job; empty: what the cluster gives."""
+    """Memory of the controller's job; empty: the cluster's default."""
 
     controller_requeue: bool = True
-    """Queue the controller's job again when its time is over or its node fails; the run then goes on from its newest
-    snapshot."""
+    """Requeue the controller's job at its time limit or when its node fails. The run then resumes from its newest
+    checkpoint."""
 
     controller_extra: Strings = ()
     """Further options of sbatch for the controller's job."""
@@ -92,7 +92,7 @@ class SlurmConfig:
 
 @section
 class KubernetesConfig:
-    """What runs as pods, and where."""
+    """The pods of the replicas, and their cluster."""
 
     provision: Literal["pods", "monarchmesh"] = "pods"
     """pods: one pod for each host, which we create; monarchmesh: one MonarchMesh for each replica, whose pods Monarch's
@@ -105,22 +105,22 @@ class KubernetesConfig:
     """Container image with elastic_train in it, at the path of scheduler.python."""
 
     image_pull_policy: Literal["auto", "Always", "IfNotPresent", "Never"] = "auto"
-    """When a node fetches the image; auto: as the cluster does where nothing is said."""
+    """When a node pulls the image; auto: the cluster's default."""
 
     image_pull_secrets: Strings = ()
     """Secrets of the namespace with the registry's credentials."""
 
     resources: Strings = ()
-    """What each pod requests and is limited to, each "name=quantity": "nvidia.com/gpu=8", "amd.com/gpu=8", "cpu=64",
+    """Requests and limits of each pod, as "name=quantity": "nvidia.com/gpu=8", "amd.com/gpu=8", "cpu=64",
     "memory=900Gi"."""
 
     shared_memory: str = ""
-    """Size of /dev/shm in each pod, as "64Gi", which counts as its memory; empty: what the container runtime gives,
-    often 64 MiB, too little for NCCL."""
+    """Size of /dev/shm in each pod, as "64Gi", which counts toward its memory; empty: the container runtime's default,
+    often 64 MiB and too little for NCCL."""
 
     volumes: Strings = ()
-    """What is mounted into each pod: "claim:/path" for a PersistentVolumeClaim of the namespace, "/on/the/node:/path"
-    for a folder of the node; with ":ro" behind it, read-only."""
+    """Volumes of each pod: "claim:/path" for a PersistentVolumeClaim of the namespace, "/on/the/node:/path" for a
+    folder of the node. Append ":ro" for read-only."""
 
     environment_from: Strings = ()
     """Secrets of the namespace whose entries become variables of the pods, such as the credentials of a data source."""
@@ -139,48 +139,46 @@ class KubernetesConfig:
     """PriorityClass of the pods; empty: the cluster's default."""
 
     service_account: str = ""
-    """ServiceAccount of the pods, which ask nothing of the API server; empty: the namespace's default."""
+    """ServiceAccount of the pods, which never call the API server; empty: the namespace's default."""
 
     host_network: bool = False
     """Whether the pods use the network of their node, which some fabrics need. No NetworkPolicy protects them then."""
 
     termination_grace_s: PositiveInt = 60
-    """How long a pod that is evicted may take to leave; it must cover recovery.preemption_grace_s."""
+    """Termination grace period of an evicted pod; at least recovery.preemption_grace_s."""
 
     kubeconfig: str = ""
-    """File that says how the cluster is reached; empty: in a pod, the pod's own account, else what kubectl would
-    use."""
+    """Path of the kubeconfig file; empty: the pod's own service account inside a pod, else kubectl's default."""
 
     context: str = ""
     """Context in that file; empty: its current one."""
 
     controller_resources: Strings = ("cpu=4", "memory=8Gi")
-    """What the pod of the controller requests in the objects of `elastic-train manifests`, as resources does for the
-    others."""
+    """Resources of the controller's pod in the output of `elastic-train manifests`, written like resources."""
 
 
 @section
 class SkypilotConfig:
-    """Which cloud machines SkyPilot gets."""
+    """The cloud machines that SkyPilot launches."""
 
     infra: str = ""
     """Cloud, and after slashes region and zone, as SkyPilot writes them: "aws/us-east-1", "kubernetes/context"; empty:
-    the cheapest that has what is asked for."""
+    the cheapest that fits."""
 
     accelerators: str = ""
     """Accelerators of each machine, as "H100:8"."""
 
     instance_type: str = ""
-    """Type of machine in the cloud's words; empty: the cheapest that fits."""
+    """The cloud's instance type; empty: the cheapest that fits."""
 
     cpus: str = ""
-    """Cores of each machine: "16", or "16+" for at least so many."""
+    """Cores of each machine: "16", or "16+" for at least 16."""
 
     memory: str = ""
-    """GiB of memory of each machine: "64", or "64+" for at least so many."""
+    """GiB of memory of each machine: "64", or "64+" for at least 64."""
 
     use_spot: bool = False
-    """Whether machines may be taken away at any time, for a lower price."""
+    """Use spot instances, which cost less and may be preempted at any time."""
 
     image_id: str = ""
     """Image of the machines, as "docker:registry/image:tag"; empty: SkyPilot's own."""
@@ -189,11 +187,56 @@ class SkypilotConfig:
     """GiB of disk of each machine; 0: SkyPilot's default."""
 
     setup: Strings = ()
-    """Lines of shell that make a new machine ready, before the worker starts."""
+    """Shell lines that set up a new machine before its worker starts."""
 
     idle_minutes: PositiveInt = 10
-    """How long after its last worker a machine waits until it takes itself down, also if the controller has died."""
+    """Idle time after its last worker until a machine shuts itself down, even if the controller has died."""
 
     sdk_python: str = ""
-    """Interpreter, on this machine, of the environment that skypilot is installed in, which needs other versions of
-    some libraries than we do; empty: the one that runs here."""
+    """Local Python interpreter that has skypilot installed; empty: the current one. SkyPilot needs other versions of
+    some libraries than elastic_train."""
+
+
+@section
+class SchedulerConfig:
+    """The scheduler that allocates hosts for the replicas."""
+
+    kind: Literal["local", "process", "ssh", "slurm", "kubernetes", "skypilot"] = "local"
+    """local: all replicas on this machine. process: also on this machine, with one process standing in for each host,
+    to try a multi-host config. ssh: on scheduler.hosts, through a remote shell. slurm, kubernetes, skypilot: on hosts
+    from that system."""
+
+    hosts: Strings = ()
+    """Hosts for the replicas, each a name or an address, optionally as user@host."""
+
+    replicas_per_host: Count = 0
+    """Most replicas, or parts of replicas, that share one host's cores and accelerators; 0: just enough to spread all
+    replicas evenly. Capacity beyond the replicas leaves spare hosts."""
+
+    ssh_command: Name = "ssh -o BatchMode=yes"
+    """Remote shell, called with a host and a shell command. It must forward standard input, and its end (EOF), to the
+    command."""
+
+    python: str = ""
+    """Python interpreter on the hosts, with the same elastic_train installed; empty: the path of the current one."""
+
+    start_timeout_s: Positive = 60.0
+    """Timeout for a host to start its worker. After it another host is tried."""
+
+    cool_down_s: NonNegative = 60.0
+    """How long a failed host is excluded, unless no other is free."""
+
+    port: Port = 0
+    """Rendezvous port on this machine, to which the hosts of a batch system connect; 0: any free port."""
+
+    poll_s: Positive = 10.0
+    """Interval at which the batch system is polled for a job's status."""
+
+    slurm: SlurmConfig = SlurmConfig()
+    """SLURM."""
+
+    kubernetes: KubernetesConfig = KubernetesConfig()
+    """Kubernetes."""
+
+    skypilot: SkypilotConfig = SkypilotConfig()
+    """SkyPilot."""

@@ -1,10 +1,16 @@
-"""Our own sections, and the whole config of a run."""
+"""``RunConfig``, the whole config of a run, and elastic_train's own sections."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.scheduler_schema import KubernetesConfig, SkypilotConfig, SlurmConfig
+from elastic_train.config.legacy_schema import (
+    ExperimentalConfig,
+    FaultToleranceConfig,
+    MemoryEstimationConfig,
+    QuantizeConfig,
+)
+from elastic_train.config.scheduler_schema import SchedulerConfig
 from elastic_train.config.section import (
     Count,
     Decay,
@@ -23,17 +29,13 @@ from elastic_train.config.torchtitan_schema import (
     CommConfig,
     CompileConfig,
     DebugConfig,
-    ExperimentalConfig,
-    FaultToleranceConfig,
     JobConfig,
     LRSchedulerConfig,
-    MemoryEstimationConfig,
     MetricsConfig,
     ModelConfig,
     OptimizerConfig,
     ParallelismConfig,
     ProfilingConfig,
-    QuantizeConfig,
     TrainingConfig,
     ValidationConfig,
 )
@@ -44,70 +46,70 @@ _KNOWN_DEATH_MS = 300
 
 @section
 class OrchestratorConfig:
-    """How many replicas there are and how a run begins and ends."""
+    """Number and size of the replicas, and timeouts at the start and end of a run."""
 
     replicas: PositiveInt = 2
-    """Copies of the model that train side by side and come together at each outer sync."""
+    """Copies of the model that train independently and are averaged at each outer sync."""
 
     procs_per_replica: PositiveInt = 1
-    """Processes of one replica, its ranks: one per accelerator."""
+    """Processes (ranks) of one replica, one per accelerator. On a single host this is torchrun's nproc_per_node."""
 
     hosts_per_replica: PositiveInt = 1
-    """Hosts over which the ranks of one replica are spread, evenly: the first ones are on the first host."""
+    """Hosts (nodes) of one replica. Its ranks are spread over them evenly, in order."""
 
     start_timeout_s: Positive = 300.0
-    """How long the start waits for replicas to be ready; those that are not go on building, and then get their state
-    from a peer. It waits as long again while fewer than lighthouse.min_replicas are ready and others have no hosts yet.
-    A replica that gets its first hosts and data late has the whole time from then on."""
+    """Timeout for replicas to get ready at the start. Late replicas keep starting, and then get their state from a
+    peer. The wait repeats while fewer than lighthouse.min_replicas are ready and others have no hosts yet. A replica
+    that gets its first hosts and data late has the full timeout from then on."""
 
     finish_timeout_s: Positive = 60.0
-    """How long the others get once the first replica has trained to the end; with validation.enable,
-    recovery.evaluate_hang_timeout_s on top for the last evaluation."""
+    """Timeout for the other replicas once the first has finished training. With validation.enable,
+    recovery.evaluate_hang_timeout_s is added for the last evaluation."""
 
     advertise_host: str = ""
-    """Address of this machine, under which other hosts reach it; empty: loopback if all replicas are on it, with ssh
-    the one from which it reaches the first of scheduler.hosts, else that of its own name or of its way out."""
+    """Address at which other hosts reach this machine. Empty: loopback if all replicas are local; with ssh the address
+    that routes to the first of scheduler.hosts; else that of its host name or default route."""
 
     drain_timeout_s: NonNegative = 60.0
-    """How long an interrupted run trains on to its next sync, before what was trained since the last one is given up
-    and the state of that one is written."""
+    """Graceful shutdown timeout: how long an interrupted run trains on to its next sync. After that it drops the steps
+    since the last sync, and saves that sync's state."""
 
 
 @section
 class LighthouseConfig:
-    """The quorum service, which knows who is alive."""
+    """The quorum service, which tracks the live replicas by their heartbeats."""
 
     address: str = ""
-    """A Lighthouse that somebody else runs, as http://host:port; empty: the run starts its own."""
+    """An external Lighthouse, as http://host:port; empty: the run starts its own."""
 
     host: str = ""
-    """Address at which our Lighthouse and the registry of the replicas listen, and under which replicas reach them;
-    empty: that of orchestrator.advertise_host."""
+    """Address at which the run's Lighthouse and registry listen, and replicas reach them; empty: that of
+    orchestrator.advertise_host."""
 
     port: Port = 0
-    """Port at which our Lighthouse listens; 0: any that is free."""
+    """Port of the run's Lighthouse; 0: any free port."""
 
     min_replicas: PositiveInt = 1
-    """Fewest replicas that may go on together."""
+    """Minimum quorum size: the fewest replicas with which training continues."""
 
     join_timeout_ms: PositiveInt = 600_000
-    """How long a quorum waits for replicas that live but have not asked for it; it must cover two intervals. The
-    elastic engine waits on for a living member of the last sync, up to diloco.quorum_timeout_s."""
+    """How long a quorum waits for stragglers: live replicas that have not requested it yet. It must cover two
+    intervals. The elastic engine waits longer for a live member of the last sync, up to diloco.quorum_timeout_s."""
 
     heartbeat_timeout_ms: PositiveInt = 5000
-    """Silence after which a replica counts as dead. The elastic engine does not wait so long for one whose processes
-    were seen to end."""
+    """Time without a heartbeat after which a replica counts as dead. The elastic engine waits less for a replica whose
+    processes were seen to exit."""
 
     quorum_tick_ms: PositiveInt = 100
-    """How often the Lighthouse looks whether a quorum is ready."""
+    """How often the Lighthouse checks whether a quorum is ready."""
 
     silence_timeout_s: Positive = 10.0
-    """How long our Lighthouse, or the registry, may leave questions unanswered before its process counts as hanging,
-    and is ended and started again."""
+    """Liveness timeout: if the run's Lighthouse or registry does not respond for this long, its process is
+    restarted."""
 
     restarts: Count = 5
-    """How often the process of our Lighthouse and the registry is started again at its address before the run ends.
-    recovery.forgive_after_s without a loss takes one off the count, and recovery.backoff_* give the pauses."""
+    """Restart budget of the process of Lighthouse and registry, which keeps its address; beyond it the run ends. It
+    refills by one after each recovery.forgive_after_s without a failure. recovery.backoff_* set the delays."""
 
 
 @section
@@ -115,19 +117,18 @@ class DilocoConfig:
     """The outer sync: how replicas average what they learned."""
 
     engine: Literal["elastic", "torchft"] = "elastic"
-    """What carries the sync out: our own, in which a replica that dies costs the others no inner step, or torchft's
-    DiLoCo, which goes back to the last sync if one fails."""
+    """Implementation of the sync. elastic: a replica that dies costs the others no inner step. torchft: torchft's
+    DiLoCo, which rolls back to the last sync if a sync fails."""
 
     sync_every: PositiveInt = 20
-    """Inner steps from one outer sync to the next."""
+    """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next."""
 
     interval: Literal["steps", "time"] = "steps"
-    """What an interval is to replicas of different speed: the same number of inner steps for each, or the same time,
-    so that nobody waits; sync_every is then the mean."""
+    """Sync after equal steps or equal time. With time, fast replicas do not wait for slow ones, and sync_every is the
+    mean number of steps."""
 
     weighting: Literal["tokens", "uniform"] = "tokens"
-    """How much a replica counts in the average: by the tokens that it trained since the last sync, or as much as any
-    other."""
+    """Weight of a replica in the average: the tokens that it trained since the last sync, or the same for all."""
 
     outer_lr: Positive = 0.7
     """Learning rate of the outer optimizer, which is SGD on the averaged pseudo-gradient."""
@@ -136,291 +137,246 @@ class DilocoConfig:
     """Momentum of the outer optimizer."""
 
     outer_nesterov: bool = True
-    """Look ahead along the momentum, as Nesterov does."""
+    """Use Nesterov momentum in the outer optimizer."""
 
     outer_weight_decay: NonNegative = 0.0
-    """How strongly the outer optimizer pulls weights to zero."""
+    """Weight decay of the outer optimizer."""
 
     fragments: PositiveInt = 1
-    """Parts of the model that sync one after the other, spread over the interval."""
+    """Parts of the model that sync in turn, spread over the interval (Streaming DiLoCo)."""
 
     overlap_steps: Count = 0
-    """Inner steps that go on beside a sync before its result is taken in."""
+    """Inner steps that overlap with a sync before its result is applied; torchft's fragment_sync_delay."""
 
     merge_alpha: Fraction = 0.0
-    """How much of its own parameters a replica keeps when it takes the result in; 0: nothing."""
+    """Fraction of its own parameters that a replica keeps when it applies the result of a sync; torchft's
+    fragment_update_alpha."""
 
     compression: Literal["none", "bf16", "int8", "int4"] = "none"
-    """What the numbers that replicas exchange are rounded to on the way; what rounding loses is added to the next
-    exchange."""
+    """Quantization of the data that replicas exchange. The rounding error is added to the next exchange (error
+    feedback)."""
 
     bucket_mb: PositiveInt = 32
-    """Megabytes that go over the wire in one operation; larger ones are faster and take more memory."""
+    """Bucket size: megabytes sent in one collective. Larger buckets are faster and take more memory."""
 
     anchor_device: Literal["host", "device"] = "host"
-    """Where the anchor and the outer optimizer live: in the host's memory, or on the accelerator, which is faster and
-    takes 16 bytes there for each parameter of a rank."""
+    """Location of the anchor (the parameters of the last sync) and the outer optimizer: host memory or the accelerator.
+    The accelerator is faster, and needs 16 bytes for each parameter of a rank."""
 
     backend: Literal["auto", "gloo", "nccl"] = "auto"
-    """What carries the data between replicas: gloo through host memory, which auto means on every device, or nccl (RCCL
-    on AMD), which on CUDA needs torch 2.14 or newer."""
+    """Collective backend between replicas: gloo through host memory, or nccl (RCCL on AMD). auto means gloo on every
+    device. nccl on CUDA needs torch 2.14 or newer."""
 
     timeout_s: Positive = 60.0
-    """Bound on one operation between replicas; the first one of a new group includes the set-up of NCCL or RCCL."""
+    """Timeout of one collective between replicas. The first one of a new group includes the set-up of NCCL or RCCL."""
 
     quorum_timeout_s: Positive = 3600.0
-    """Bound on the wait for a quorum; a request is meant to stay pending, so it is long."""
+    """Timeout of the wait for a quorum. It is long, because a request is meant to stay pending."""
 
     connect_timeout_s: Positive = 10.0
-    """Bound on connecting to the Lighthouse or to a peer's manager, and on the set-up of gloo between replicas."""
+    """Timeout for connecting to the Lighthouse or a peer's manager, and for setting up gloo between replicas."""
 
     quorum_retries: Count = 36000
-    """How often a request to the Lighthouse that failed is repeated, as while that restarts; with the elastic engine it
-    is repeated for as long as diloco.quorum_timeout_s allows."""
+    """Retries of a failed request to the Lighthouse, for example while it restarts. The elastic engine retries until
+    diloco.quorum_timeout_s instead."""
 
     manager_port: Port = 0
-    """Port of each replica's torchft manager; 0: any that is free."""
+    """Port of each replica's torchft manager; 0: any free port."""
 
     max_retries: Count = 10
-    """Failed syncs in a row that a replica bears before it restarts."""
+    """Consecutive failed syncs that a replica tolerates before it restarts."""
 
 
 @section
 class PeerCkptConfig:
-    """How a returning replica gets its state from a living one."""
+    """Peer recovery: a restarted replica (joiner) fetches an in-memory snapshot from live ones (donors)."""
 
     transport: Literal["tcp", "process_group", "http"] = "tcp"
-    """What carries the state: our own wire; the same with the bytes in process groups of the collective library that
-    ``diloco.backend`` comes to, which may use RDMA and does not encrypt; or torchft's, which
-    ``diloco.engine = "torchft"`` uses and no other."""
+    """Transport of the state. tcp: elastic_train's own protocol. process_group: the same, with the data sent by the
+    library of ``diloco.backend``, which may use RDMA and does not encrypt. http: torchft's transport, for
+    ``diloco.engine = "torchft"`` only."""
 
     timeout_s: Positive = 300.0
-    """Bound on receiving the whole state."""
+    """Timeout for receiving the whole state."""
 
     idle_timeout_s: Positive = 10.0
     """How long a donor may send nothing before another takes its place."""
 
     donors: PositiveInt = 2
-    """Peers that give a joiner its state together. At most 8."""
+    """Peers from which a joiner fetches its state in parallel. At most 8."""
 
     streams: PositiveInt = 2
     """Connections to each donor. At most 16."""
 
     snapshots: PositiveInt = 2
-    """Outer steps that a rank can be asked for at the same time, 1 or 2: with 1 a joiner must have the moments of the
-    inner optimizer within one interval; with 2 within two, and a snapshot that is still being read is kept longer. Each
-    costs the host memory of those moments."""
+    """Snapshots (outer steps) that a rank serves at a time, 1 or 2. A joiner must fetch the inner optimizer's moments
+    within that many intervals. With 2, a snapshot that is still being read is kept longer. Each snapshot costs the host
+    memory of those moments."""
 
     shared_memory: bool = True
-    """Let a rank's host copies outlive its process in memory that its supervisor holds: if no peer has a newer outer
-    step, the next incarnation on that host takes its state from there and not over the network. All incarnations
-    use the same pages, huge ones where Linux has them."""
+    """Keep a rank's host copies in shared memory that its ReplicaActor holds, so that they outlive the process. After a
+    restart on that host the rank loads its state from there, unless a peer has a newer outer step. All incarnations use
+    the same pages, huge ones where Linux has them."""
 
     http_chunks: Count = 0
-    """Parts in which torchft's transport fetches the state at the same time; 0: in one piece."""
+    """Chunks of the state that torchft's transport fetches in parallel; 0: one piece."""
 
     advertise_host: str = ""
-    """Name or address at which this machine listens for peers, and under which they reach it, with the local scheduler;
-    empty: loopback. With others, each host has its own."""
+    """With the local scheduler, the name or address at which this machine listens and peers reach it; empty: loopback.
+    With other schedulers each host has its own."""
 
     tls_certificate: str = ""
-    """PEM file with the certificate that every process shows; empty: what peers send each other is not encrypted."""
+    """PEM file with the TLS certificate of every process; empty: traffic between peers is not encrypted."""
 
     tls_key: str = ""
     """PEM file with its private key."""
 
     tls_authority: str = ""
-    """PEM file with the certificate of the authority that must have signed the other side's."""
+    """PEM file with the certificate authority (CA) that must have signed the peer's certificate."""
 
 
 @section
 class RecoveryConfig:
-    """What happens to a replica that fails, from the least to the most."""
+    """Failure detection, and the escalation after a failure: restart, new allocation, restore from a checkpoint."""
 
     restarts_in_place: Count = 5
-    """Restarts on the same host before a new allocation is asked for."""
+    """Restarts of a replica on the same host before it gets a new allocation."""
 
     reallocations: Count = 2
-    """New allocations before the replica is given up; with the local scheduler they are on the same host, with others
-    on one that has not failed, if there is one."""
+    """New allocations before the replica is given up. The local scheduler reuses the host; the others prefer a host
+    that has not failed."""
 
     restores: Count = 3
-    """How often all replicas may go back to the last durable snapshot together, once none of them holds the state any
-    more; 0: the run then ends. Healthy running takes one off the count only once there is a newer snapshot."""
+    """Restarts of the whole run from its last checkpoint, when no replica holds the state any more; 0: the run ends
+    instead. Healthy running refills this budget only once there is a newer checkpoint."""
 
     forgive_after_s: Positive = 60.0
-    """Seconds of healthy running that take one failure off the count."""
+    """Restart window: the restart budget refills by one after each such period of healthy running."""
 
     same_error_limit: PositiveInt = 3
     """A replica that fails this often in a row with the same error at the same step is given up. If all these errors
     came from one host and the scheduler has others, it gets another host first."""
 
     backoff_initial_s: NonNegative = 0.5
-    """Pause before the second restart; it doubles with each further one."""
+    """Backoff before the second restart. It doubles with each further one."""
 
     backoff_max_s: NonNegative = 30.0
-    """Longest pause before a restart."""
+    """Longest backoff before a restart."""
 
     backoff_jitter: Fraction = 0.2
-    """Part of the pause that is left to chance, so that replicas do not come back in step."""
+    """Random fraction of the backoff, so that replicas do not all restart at once."""
 
     standby: bool = True
-    """Keep processes with everything imported beside each replica, which take over when its own have failed. They take
-    host memory (little if they are forked, else about 0.6 GiB for each rank) and none of an accelerator."""
+    """Keep hot spares for each replica: processes that have finished their imports and take over after a failure. They
+    use host memory (little if forked, else about 0.6 GiB per rank) and no accelerator memory."""
 
     standbys: PositiveInt = 1
-    """How many standbys a replica has; with more than one, failures may come faster than standbys are made."""
+    """Standbys per replica. Several help when failures come faster than a new standby starts."""
 
     hang_timeout_s: Positive = 90.0
-    """A rank that needs longer than this for an inner step, or for one operation of a sync, counts as hanging: where
-    its threads stand is written down, and its replica is restarted."""
+    """Hang timeout (watchdog) of an inner step, or of one operation of a sync. When it expires, the rank's stack traces
+    are saved and its replica restarts."""
 
     start_hang_timeout_s: Positive = 600.0
-    """The same for a rank's start: imports, model and data, and in a joiner receiving its state."""
+    """Hang timeout of a rank's start: imports, model and data, and for a joiner the state transfer."""
 
     first_step_hang_timeout_s: Positive = 600.0
-    """The same for the first inner step of a process, which compiles the model if compile.enable."""
+    """Hang timeout of the first inner step of a process, which compiles the model if compile.enable."""
 
     evaluate_hang_timeout_s: Positive = 300.0
-    """The same for an evaluation."""
+    """Hang timeout of an evaluation."""
 
     data_hang_timeout_s: Positive = 3600.0
-    """The same for reading from a data hub that is slow or does not answer. The rank waits and the log says so."""
+    """Hang timeout of a read from a data hub that is slow or down. The rank waits, and the wait is logged."""
 
     save_hang_timeout_s: Positive = 600.0
-    """The same for a durable snapshot: its copy to the host, and at the end of a run also writing it."""
+    """Hang timeout of a checkpoint: its copy to the host, and at the end of a run also writing it."""
 
     silence_timeout_s: Positive = 15.0
-    """A process whose heartbeat thread is silent for so long is stopped or holds the interpreter's lock, and counts as
-    hanging whatever it is doing; until its first inner step is done it gets four times as long."""
+    """Heartbeat timeout of a rank. Without heartbeats a process is stopped or holds the GIL, and counts as hanging in
+    any phase. Until its first inner step is done, the timeout is four times as long."""
 
     host_timeout_s: Positive = 10.0
-    """A host other than this one that answers nothing for so long is lost: its replicas have failed."""
+    """Heartbeat timeout of a remote host. After it the host counts as lost, and its replicas as failed."""
 
     isolation_timeout_s: Positive = 25.0
-    """A replica on another host that has not heard from the controller for so long ends itself, with all its processes.
-    Its slot is not started elsewhere before that must have happened."""
+    """Lease after which a remote replica that is cut off from the controller ends all its processes (fencing). The
+    replica does not restart elsewhere before the lease has expired."""
 
     preemption_grace_s: NonNegative = 20.0
-    """How long a replica trains on to its next sync after a process of it was told by SIGTERM that its host is about to
-    be taken away; if the sync is farther off, it ends at once. Must be shorter than the scheduler's own grace."""
+    """Grace period after a preemption warning (SIGTERM), in which a replica trains on to its next sync. If the sync is
+    further off, it ends at once. Must be shorter than the scheduler's own grace period."""
 
     stop_timeout_s: Positive = 10.0
-    """How long a process gets to end by itself before it is killed."""
+    """Timeout for a process to exit before it is killed."""
 
 
 @section
 class FaultsConfig:
-    """Faults that are injected, to see the run survive them."""
+    """Fault injection, to test that the run recovers."""
 
     at: Strings = ()
-    """Faults at given places, each replica.rank@step[/point]:kind, as in 0.1@25:kill."""
+    """Scheduled faults, each replica.rank@step[/point]:kind, as in 0.1@25:kill."""
 
     every_s: NonNegative = 0.0
-    """Seconds from one random fault to the next, on average; 0: none."""
+    """Mean time between random faults (MTBF), in seconds; 0: none."""
 
     kinds: Strings = ("kill",)
     """Kinds that random faults are drawn from."""
 
     seed: Count = 0
-    """Where the random faults start; the same seed draws the same faults, of which those for a replica that is
-    not training are left out."""
+    """Seed of the random faults. The same seed draws the same faults. A fault for a replica that is not training is
+    skipped."""
 
 
 @section
 class DashboardConfig:
-    """A page that shows the run in a browser while it lives; `elastic-train dashboard` does so at any time."""
+    """A web page that shows the live run; `elastic-train dashboard` serves it at any time."""
 
     enable: bool = False
-    """Serve it beside the run, in a process of its own."""
+    """Serve the dashboard during the run, in a separate process."""
 
     host: Name = "127.0.0.1"
-    """Address at which it listens. At another one than loopback whoever reaches it can look on, in plain text; to act
-    takes the token of the run, which then crosses the network."""
+    """Address to listen on. Beyond loopback, any client that reaches it can view the run, unencrypted. Actions need the
+    run's token, which then crosses the network."""
 
     port: Port = 0
-    """Port at which it listens; 0: any that is free."""
-
-
-@section
-class SchedulerConfig:
-    """Who gives the hosts."""
-
-    kind: Literal["local", "process", "ssh", "slurm", "kubernetes", "skypilot"] = "local"
-    """local: all replicas on this machine; process: the same, but each host of the config is a process of its own
-    there, to try a config of several hosts; ssh: on scheduler.hosts, which a remote shell reaches; slurm, kubernetes,
-    skypilot: on hosts that these give."""
-
-    hosts: Strings = ()
-    """Hosts for the replicas, each a name or an address, with user@ before it if need be."""
-
-    replicas_per_host: Count = 0
-    """Most replicas on one host at a time, or parts of as many, which share its cores and accelerators; 0: so many that
-    all fit on all hosts, evenly. With more places than replicas there are hosts in reserve."""
-
-    ssh_command: Name = "ssh -o BatchMode=yes"
-    """Remote shell: it is called with a host and a command for the shell there. What it is given as input must reach
-    the command, and end there when it ends here."""
-
-    python: str = ""
-    """Interpreter on the hosts, in whose environment the same elastic_train is installed; empty: the path of the one
-    that runs here."""
-
-    start_timeout_s: Positive = 60.0
-    """How long a host may take to start what gives it processes, before another is tried."""
-
-    cool_down_s: NonNegative = 60.0
-    """How long a host that has failed is left alone, unless no other is free."""
-
-    port: Port = 0
-    """Port at which the hosts of a batch system call this machine; 0: any that is free."""
-
-    poll_s: Positive = 10.0
-    """How often a batch system is asked how a job stands."""
-
-    slurm: SlurmConfig = SlurmConfig()
-    """SLURM."""
-
-    kubernetes: KubernetesConfig = KubernetesConfig()
-    """Kubernetes."""
-
-    skypilot: SkypilotConfig = SkypilotConfig()
-    """SkyPilot."""
+    """Port to listen on; 0: any free port."""
 
 
 @section
 class RunConfig:
-    """Everything that a run is told: torchtitan's sections first, then ours."""
+    """The whole config of a run: torchtitan's sections first, then elastic_train's."""
 
     job: JobConfig = JobConfig()
-    """What this run is called and where it writes."""
+    """Description and output folder of the run."""
 
     profiling: ProfilingConfig = ProfilingConfig()
-    """Traces of where time and memory go."""
+    """Profiler traces and memory snapshots."""
 
     metrics: MetricsConfig = MetricsConfig()
-    """What is measured while training and where it is shown."""
+    """Logging of training metrics."""
 
     model: ModelConfig = ModelConfig()
-    """Which model is trained."""
+    """Model and tokenizer."""
 
     optimizer: OptimizerConfig = OptimizerConfig()
     """The inner optimizer, which every replica steps by itself."""
 
     lr_scheduler: LRSchedulerConfig = LRSchedulerConfig()
-    """How the inner learning rate moves over the run."""
+    """Schedule of the inner learning rate: warmup, stable, decay."""
 
     training: TrainingConfig = TrainingConfig()
-    """What one inner step is and how many there are."""
+    """Dataset, batch size, precision and number of inner steps."""
 
     parallelism: ParallelismConfig = ParallelismConfig()
     """How the ranks of one replica share the work."""
 
     checkpoint: CheckpointConfig = CheckpointConfig()
-    """Durable snapshots on disk."""
+    """Checkpoints on disk."""
 
     activation_checkpoint: ActivationCheckpointConfig = ActivationCheckpointConfig()
-    """Computing activations again in the backward pass."""
+    """Activation checkpointing: recompute activations in the backward pass, to save memory."""
 
     compile: CompileConfig = CompileConfig()
     """torch.compile."""
@@ -438,13 +394,13 @@ class RunConfig:
     """torchtitan's torchft settings."""
 
     experimental: ExperimentalConfig = ExperimentalConfig()
-    """torchtitan's hooks for code of one's own."""
+    """torchtitan's hooks for custom code."""
 
     validation: ValidationConfig = ValidationConfig()
     """Evaluation in the course of training."""
 
     debug: DebugConfig = DebugConfig()
-    """For finding out what goes wrong, and for tests."""
+    """Seed, determinism, and aids for tests."""
 
     orchestrator: OrchestratorConfig = OrchestratorConfig()
     """How many replicas there are and how a run begins and ends."""
@@ -456,16 +412,16 @@ class RunConfig:
     """The outer sync."""
 
     peer_ckpt: PeerCkptConfig = PeerCkptConfig()
-    """How a returning replica gets its state."""
+    """Peer recovery of a replica's state."""
 
     recovery: RecoveryConfig = RecoveryConfig()
-    """What happens to a replica that fails."""
+    """Failure detection and restarts."""
 
     faults: FaultsConfig = FaultsConfig()
     """Faults that are injected."""
 
     scheduler: SchedulerConfig = SchedulerConfig()
-    """Who gives the hosts."""
+    """Allocation of hosts."""
 
     dashboard: DashboardConfig = DashboardConfig()
     """A page that shows the run."""
@@ -479,7 +435,7 @@ class RunConfig:
             case "process":
                 return self.orchestrator.replicas * self.orchestrator.hosts_per_replica
             case "slurm" | "kubernetes" | "skypilot":
-                # A job has its hosts for itself, or what its batch system gives it of them.
+                # A job does not share its hosts, or its allocated part of them.
                 return 1
         parts = self.orchestrator.replicas * self.orchestrator.hosts_per_replica
         return self.scheduler.replicas_per_host or -(-parts // max(1, len(self.scheduler.hosts)))
@@ -493,7 +449,7 @@ class RunConfig:
 
     @property
     def finish_s(self) -> float:
-        """How long the others get once the first replica has trained to the end: one of them may be evaluating."""
+        """Timeout for the other replicas once the first has finished. One of them may be evaluating."""
         evaluation = self.recovery.evaluate_hang_timeout_s if self.validation.enable else 0.0
         return self.orchestrator.finish_timeout_s + evaluation
 

@@ -1,7 +1,6 @@
-"""How a section of the config is declared: frozen, keyword-only, strict, with a sentence under every key.
+"""Declares a config section: frozen, keyword-only, strict, with a docstring under every key.
 
-The types of this module are the vocabulary of the schema; they carry the bounds that hold for a key by
-itself. What several keys must be to each other is in `checks`.
+The value types here carry the range of a single key. Checks between keys are in `checks`.
 """
 
 from __future__ import annotations
@@ -33,6 +32,6 @@ Fraction = Annotated[float, Field(ge=0, le=1)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
 Port = Annotated[int, Field(ge=0, le=65535)]
 Name = Annotated[str, Field(min_length=1)]
-# A TOML array arrives as a list; what is kept must not change. The elements stay strict.
+# A TOML array arrives as a list and is stored as a tuple. The elements stay strict.
 Strings = Annotated[tuple[str, ...], Field(strict=False)]
 StringLists = Annotated[tuple[Strings, ...], Field(strict=False)]

@@ -1,4 +1,4 @@
-"""Timeouts that depend on each other: which must be shorter than which, and how defaults give way to what is set."""
+"""The required order of timeouts, and the adjustment of defaults that conflict with the user's values."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from elastic_train.config.keys import Problem, keys, said_of, value_of
+from elastic_train.config.keys import Problem, keys, setting_text, value_of
 from elastic_train.config.schema import RunConfig
 
-# The first must run out before the second, or the second decides what the first is there to decide.
+# The first timeout must expire before the second, or it never takes effect.
 ORDER: tuple[tuple[str, str, str], ...] = (
     (
         "lighthouse.quorum_tick_ms",
@@ -82,7 +82,7 @@ ORDER: tuple[tuple[str, str, str], ...] = (
 _LONGEST_HOST_TIMEOUT_S = 28.0
 
 _OF_THE_LONGER = 0.9
-"""What a timeout that gives way becomes, as a part of the one that must be longer."""
+"""Ratio of the shorter to the longer timeout after an adjustment."""
 
 
 class Adapted(NamedTuple):
@@ -94,7 +94,7 @@ class Adapted(NamedTuple):
 
 
 def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
-    """Return new values for defaults that contradict the ``chosen`` keys; none if that does not settle everything."""
+    """Return new values for defaults that contradict the ``chosen`` keys; none if a conflict would remain."""
     seconds = {key: _seconds(config, key) for pair in ORDER for key in pair[:2]}
     lowered: dict[str, str] = {}
     raised: dict[str, str] = {}
@@ -116,40 +116,40 @@ def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
 
 def timeouts(config: RunConfig) -> Iterator[Problem]:
     """Yield the timeouts that contradict each other."""
-    said = partial(said_of, config)
+    setting = partial(setting_text, config)
     for shorter, longer, why in ORDER:
         if _seconds(config, shorter) >= _seconds(config, longer):
             yield Problem(
                 (shorter, longer),
-                f"{said(shorter)} must be shorter than {said(longer)}: {why}",
+                f"{setting(shorter)} must be shorter than {setting(longer)}: {why}",
             )
     host, isolation = "recovery.host_timeout_s", "recovery.isolation_timeout_s"
     if _seconds(config, host) > _LONGEST_HOST_TIMEOUT_S:
-        yield Problem((host,), f"{said(host)} is more than {_LONGEST_HOST_TIMEOUT_S:g}: Monarch gives up by then")
+        yield Problem((host,), f"{setting(host)} is more than {_LONGEST_HOST_TIMEOUT_S:g}: Monarch gives up by then")
     if 2 * _seconds(config, host) + 1 > _seconds(config, isolation):
         yield Problem(
             (host, isolation),
-            f"{said(isolation)} must be longer than twice {said(host)} and a second: a replica whose "
+            f"{setting(isolation)} must be longer than twice {setting(host)} and a second: a replica whose "
             "heartbeat is answered late must not end itself before its host counts as lost",
         )
     evaluation, join = "recovery.evaluate_hang_timeout_s", "lighthouse.join_timeout_ms"
     if config.validation.enable and _seconds(config, evaluation) >= _seconds(config, join):
         yield Problem(
             (evaluation, join),
-            f"{said(evaluation)} must be shorter than {said(join)}: a replica that hangs in an evaluation but still "
-            "sends heartbeats must be ended while a quorum waits for it",
+            f"{setting(evaluation)} must be shorter than {setting(join)}: a replica that hangs in an "
+            "evaluation but still sends heartbeats must be ended while a quorum waits for it",
         )
     two_intervals = 2 * config.diloco.sync_every * config.debug.min_step_s
     if config.lighthouse.join_timeout_ms / 1000 <= two_intervals:
         yield Problem(
             ("lighthouse.join_timeout_ms", "debug.min_step_s", "diloco.sync_every"),
-            f"{said('lighthouse.join_timeout_ms')} must be longer than two intervals, which take at least "
-            f"{two_intervals:g} s with {said('diloco.sync_every')} and {said('debug.min_step_s')}",
+            f"{setting('lighthouse.join_timeout_ms')} must be longer than two intervals, which take at least "
+            f"{two_intervals:g} s with {setting('diloco.sync_every')} and {setting('debug.min_step_s')}",
         )
     if config.recovery.backoff_initial_s > config.recovery.backoff_max_s:
         yield Problem(
             ("recovery.backoff_initial_s", "recovery.backoff_max_s"),
-            f"{said('recovery.backoff_initial_s')} is longer than {said('recovery.backoff_max_s')}",
+            f"{setting('recovery.backoff_initial_s')} is longer than {setting('recovery.backoff_max_s')}",
         )
 
 
@@ -159,7 +159,7 @@ def _seconds(config: RunConfig, key: str) -> float:
 
 
 def _rounded(key: str, seconds: float, towards: Callable[[float], int]) -> float:
-    """Whole units where the key takes no others, else tenths of a second."""
+    """Round to whole units for an integer key, else to tenths of a second."""
     steps = 10 if isinstance(keys()[key].default, float) else 1000 if key.endswith("_ms") else 1
     return towards(seconds * steps) / steps
 

@@ -1,4 +1,4 @@
-"""Names that torchtitan's other releases have for keys, and keys that they had and v0.2.2 has not.
+"""Keys that other torchtitan releases name differently, and keys that v0.2.2 no longer has.
 
 Taken from torchtitan's history: the TOML files of 0.1 and 0.2, those of the year before 0.1, and the flags of 0.3,
 which has no TOML. A name is looked up here, and never guessed by its likeness to another.
@@ -18,7 +18,7 @@ class Renamed(NamedTuple):
 
     key: str
     convert: Callable[[Any], Any] = lambda value: value
-    """Makes the value that the new name has for it. A value of the wrong type stays, to be refused under its name."""
+    """Converts the value for the new key. A value of the wrong type passes, and fails under its own name."""
 
 
 class Removed(NamedTuple):
@@ -27,7 +27,7 @@ class Removed(NamedTuple):
     off: Any
     """The value with which it changed nothing, so that a file that has it still loads; ANY: every value."""
     remedy: str
-    """What to do with another one."""
+    """Advice for any other value."""
 
 
 def _negated(value: Any) -> Any:
@@ -122,14 +122,14 @@ REMOVED: Mapping[str, Removed] = MappingProxyType(
 )
 
 SECTIONS = frozenset(name.rpartition(".")[0] for name in (*RENAMED, *REMOVED) if "." in name)
-"""Tables in which such names stand; some of them do not exist here."""
+"""Tables that contain such names. Some of them are not in the schema."""
 
 FAULT_TOLERANCE_MODULE = "torchtitan.components.ft.config"
 """``job.custom_config_module`` of torchtitan 0.2's own fault-tolerance files: it made [fault_tolerance] known there."""
 
 
 def answer(name: str) -> str:
-    """Return what to say of such a name on the command line, which takes new names only; empty: it is none."""
+    """Return the error message for a renamed or removed name used as a flag; empty for any other name."""
     if name in RENAMED:
         return f"{name} is {RENAMED[name].key} now"
     return f"{name} is gone: {REMOVED[name].remedy}" if name in REMOVED else ""

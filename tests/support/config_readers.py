@@ -13,7 +13,7 @@ from elastic_train.config.keys import sections
 
 PACKAGE = Path(elastic_train.__file__).parent
 # These judge, plan, show or translate a config, and run nothing by it. What the schema derives is used elsewhere.
-NOT_READERS = ("planning/", "doctor/", "simulation/", "sweep/", "observe/", "replica/titan/translate.py", "config/")
+NOT_READERS = ("tools/", "observe/", "replica/titan/translate.py", "config/")
 READS_FOR_OTHERS = "config/schema.py"
 # People read it in the run's folder.
 RECORDED = {"job.description": frozenset({"config.toml"})}

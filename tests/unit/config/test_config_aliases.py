@@ -74,11 +74,11 @@ def test_a_flag_switches_the_quantizing_of_the_file_off(load):
 
 
 def test_quantizing_is_not_for_torchfts_engine(refusal):
-    stock = '[diloco]\nengine = "torchft"\nweighting = "uniform"\n[peer_ckpt]\ntransport = "http"\n'
-    text = f"{ENABLED}should_quantize = true\n{stock}"
+    torchft = '[diloco]\nengine = "torchft"\nweighting = "uniform"\n[peer_ckpt]\ntransport = "http"\n'
+    text = f"{ENABLED}should_quantize = true\n{torchft}"
     assert refusal(text).endswith(
-        ':4: diloco.compression = "int8" is not supported by diloco.engine = "torchft", which exchanges what there is '
-        'unrounded: set it to "none"'
+        ':4: diloco.compression = "int8" is not supported by diloco.engine = "torchft", which does not '
+        'compress: set it to "none"'
     )
 
 
@@ -134,7 +134,7 @@ def test_what_is_not_in_force_is_accepted_with_a_note(load):
     assert loaded.config.diloco.sync_every == 20
     assert loaded.config.fault_tolerance.sync_steps == 40
     assert loaded.notes == (
-        "set, but not in force: fault_tolerance.semi_sync_method (replicas come together by DiLoCo alone); "
+        "set, but not in force: fault_tolerance.semi_sync_method (replicas sync by DiLoCo only); "
         "fault_tolerance.sync_steps, fault_tolerance.should_quantize (only with fault_tolerance.enable = true)",
     )
 

@@ -26,7 +26,7 @@ def refusal(load):
     return refusal
 
 
-STOCK = {"diloco.engine": "torchft", "diloco.weighting": "uniform", "peer_ckpt.transport": "http"}
+TORCHFT = {"diloco.engine": "torchft", "diloco.weighting": "uniform", "peer_ckpt.transport": "http"}
 
 CONTRADICTIONS = {
     "first weights and all of a state": (
@@ -36,7 +36,7 @@ CONTRADICTIONS = {
     ),
     "first weights without a place": (
         {"checkpoint.initial_load_in_hf": "true"},
-        "checkpoint.initial_load_in_hf = true, and nothing says where the weights are",
+        "checkpoint.initial_load_in_hf = true, but the weights have no path",
     ),
     "tick and heartbeat": (
         {"lighthouse.quorum_tick_ms": "5000", "lighthouse.heartbeat_timeout_ms": "5000"},
@@ -120,20 +120,20 @@ CONTRADICTIONS = {
         'set it to "uniform"',
     ),
     "torchft and the wire": (
-        STOCK | {"peer_ckpt.transport": "tcp"},
+        TORCHFT | {"peer_ckpt.transport": "tcp"},
         'peer_ckpt.transport = "tcp" is not supported by diloco.engine = "torchft", which takes a state inside the ',
     ),
     "torchft and encryption": (
-        STOCK | dict.fromkeys(["peer_ckpt.tls_certificate", "peer_ckpt.tls_key", "peer_ckpt.tls_authority"], "a.pem"),
+        TORCHFT | dict.fromkeys(["peer_ckpt.tls_certificate", "peer_ckpt.tls_key", "peer_ckpt.tls_authority"], "a.pem"),
         'peer_ckpt.tls_certificate = "a.pem" is not supported by diloco.engine = "torchft", which sends states by ',
     ),
     "our engine and torchft's wire": (
         {"peer_ckpt.transport": "http"},
         'peer_ckpt.transport = "http" is torchft\'s transport, which takes diloco.engine = "torchft": set ',
     ),
-    "donors": ({"peer_ckpt.donors": "9"}, "peer_ckpt.donors = 9 is too much: set it to 8 at most"),
-    "streams": ({"peer_ckpt.streams": "17"}, "peer_ckpt.streams = 17 is too much: set it to 16 at most"),
-    "snapshots": ({"peer_ckpt.snapshots": "3"}, "peer_ckpt.snapshots = 3 is too much: set it to 2 at most"),
+    "donors": ({"peer_ckpt.donors": "9"}, "peer_ckpt.donors = 9 is too large: set it to 8 at most"),
+    "streams": ({"peer_ckpt.streams": "17"}, "peer_ckpt.streams = 17 is too large: set it to 16 at most"),
+    "snapshots": ({"peer_ckpt.snapshots": "3"}, "peer_ckpt.snapshots = 3 is too large: set it to 2 at most"),
     "a certificate without a key": (
         {"peer_ckpt.tls_certificate": "a.pem", "peer_ckpt.tls_authority": "ca.pem"},
         "TLS between peers needs all of peer_ckpt.tls_certificate, peer_ckpt.tls_key, peer_ckpt.tls_authority: "
@@ -145,7 +145,7 @@ CONTRADICTIONS = {
         'peer_ckpt.transport = "process_group" sends states by a collective library, which does not encrypt, but ',
     ),
     "process groups and torchft": (
-        STOCK | {"peer_ckpt.transport": "process_group"},
+        TORCHFT | {"peer_ckpt.transport": "process_group"},
         'peer_ckpt.transport = "process_group" is not supported by diloco.engine = "torchft", which takes a state ',
     ),
     "silence and transfer": (
@@ -153,15 +153,15 @@ CONTRADICTIONS = {
         "peer_ckpt.idle_timeout_s = 300.0 must be shorter than peer_ckpt.timeout_s = 300.0: another donor must ",
     ),
     "torchft and time": (
-        STOCK | {"diloco.interval": "time"},
+        TORCHFT | {"diloco.interval": "time"},
         'diloco.interval = "time" is not supported by diloco.engine = "torchft", which counts inner steps alone: ',
     ),
     "torchft and compression": (
-        STOCK | {"diloco.compression": "bf16"},
-        'diloco.compression = "bf16" is not supported by diloco.engine = "torchft", which exchanges what there is ',
+        TORCHFT | {"diloco.compression": "bf16"},
+        'diloco.compression = "bf16" is not supported by diloco.engine = "torchft", which does not compress',
     ),
     "torchft and the accelerator": (
-        STOCK | {"diloco.anchor_device": "device"},
+        TORCHFT | {"diloco.anchor_device": "device"},
         'diloco.anchor_device = "device" is not supported by diloco.engine = "torchft", which keeps its anchor on ',
     ),
     "minimum and replicas": (
@@ -190,7 +190,7 @@ CONTRADICTIONS = {
     ),
     "a time that SLURM does not have": (
         {"scheduler.kind": "slurm", "scheduler.slurm.time_limit": "1h"},
-        'scheduler.slurm.time_limit = "1h" is no time',
+        'scheduler.slurm.time_limit = "1h" is not a time',
     ),
     "a time that is over at once": (
         {"scheduler.kind": "slurm", "scheduler.slurm.time_limit": "0:39"},
@@ -202,11 +202,11 @@ CONTRADICTIONS = {
     ),
     "memory that SLURM does not have": (
         {"scheduler.kind": "slurm", "scheduler.slurm.mem": "64Gi"},
-        'scheduler.slurm.mem = "64Gi" is no amount of memory',
+        'scheduler.slurm.mem = "64Gi" is not an amount of memory',
     ),
     "accelerators twice": (
         {"scheduler.kind": "slurm", "scheduler.slurm.gpus_per_node": "2", "scheduler.slurm.gres": "gpu:2"},
-        'scheduler.slurm.gpus_per_node = 2 and scheduler.slurm.gres = "gpu:2" say the same',
+        'scheduler.slurm.gpus_per_node = 2 and scheduler.slurm.gres = "gpu:2" both request GPUs',
     ),
     "accelerators too few": (
         {
@@ -239,7 +239,7 @@ CONTRADICTIONS = {
     ),
     "an option that is none": (
         {"scheduler.kind": "slurm", "scheduler.slurm.srun_options": '["mpi"]'},
-        'scheduler.slurm.srun_options: "mpi" is no option',
+        'scheduler.slurm.srun_options: "mpi" is not an option',
     ),
     "the controller's option with a key": (
         {"scheduler.kind": "slurm", "scheduler.slurm.controller_extra": '["-c 4"]'},
@@ -259,11 +259,11 @@ CONTRADICTIONS = {
     ),
     "an option for a host": (
         {"scheduler.kind": "ssh", "scheduler.hosts": '["-oProxyCommand=x"]'},
-        'scheduler.hosts: "-oProxyCommand=x" is no host',
+        'scheduler.hosts: "-oProxyCommand=x" is not a host',
     ),
     "a user without a host": (
         {"scheduler.kind": "ssh", "scheduler.hosts": '["me@"]'},
-        'scheduler.hosts: "me@" is no host',
+        'scheduler.hosts: "me@" is not a host',
     ),
     "a host twice": (
         {"scheduler.kind": "ssh", "scheduler.hosts": '["a", "a"]'},
@@ -324,15 +324,15 @@ CONTRADICTIONS = {
     ),
     "address": (
         {"lighthouse.address": "head:29510"},
-        'lighthouse.address = "head:29510" is no address: write http://host:port',
+        'lighthouse.address = "head:29510" is not an address: write http://host:port',
     ),
     "address without a port": (
         {"lighthouse.address": "http://head"},
-        'lighthouse.address = "http://head" is no address: write http://host:port',
+        'lighthouse.address = "http://head" is not an address: write http://host:port',
     ),
     "address with a port that is none": (
         {"lighthouse.address": "http://head:x"},
-        'lighthouse.address = "http://head:x" is no address: write http://host:port',
+        'lighthouse.address = "http://head:x" is not an address: write http://host:port',
     ),
     "ranks and degrees": (
         {"parallelism.data_parallel_shard_degree": "2", "parallelism.tensor_parallel_degree": "2"},
@@ -429,15 +429,15 @@ CONTRADICTIONS = {
     ),
     "fault form": (
         {"faults.at": '["0.0:kill"]'},
-        'faults.at: "0.0:kill" is no fault: write replica.rank@step[/point]:kind',
+        'faults.at: "0.0:kill" is not a fault: write replica.rank@step[/point]:kind',
     ),
     "fault replica": (
         {"faults.at": '["2.0@5:kill"]'},
-        'faults.at: "2.0@5:kill" strikes replica 2, but orchestrator.replicas = 2; they count from 0',
+        'faults.at: "2.0@5:kill" targets replica 2, but orchestrator.replicas = 2; they count from 0',
     ),
     "fault rank": (
         {"faults.at": '["0.1@5:kill"]'},
-        'faults.at: "0.1@5:kill" strikes rank 1, but orchestrator.procs_per_replica = 1; they count from 0',
+        'faults.at: "0.1@5:kill" targets rank 1, but orchestrator.procs_per_replica = 1; they count from 0',
     ),
     "fault after the end": (
         {"faults.at": '["0.0@101:kill"]', "training.steps": "100"},
@@ -464,7 +464,7 @@ def test_contradictions_are_refused_with_both_keys(refusal, flags, said):
 
 POSSIBLE = [
     {"diloco.fragments": "2", "diloco.overlap_steps": "9", "diloco.merge_alpha": "0.5"},
-    STOCK | {"diloco.fragments": "2", "diloco.overlap_steps": "9", "diloco.merge_alpha": "0.5"},
+    TORCHFT | {"diloco.fragments": "2", "diloco.overlap_steps": "9", "diloco.merge_alpha": "0.5"},
     {"diloco.weighting": "uniform"},
     {"diloco.interval": "time", "debug.min_step_s": "0.1"},
     {

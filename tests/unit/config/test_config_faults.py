@@ -36,7 +36,7 @@ def test_the_point_is_the_step_unless_said():
     "text", ["", "kill", "0@25:kill", "0.0@:kill", "0.0@-1:kill", "0.0@5/:kill", "0.0@5:", "0.٣@5:kill"]
 )
 def test_what_is_no_fault(text):
-    with pytest.raises(ConfigError, match=r"is no fault: write replica.rank@step"):
+    with pytest.raises(ConfigError, match=r"is not a fault: write replica.rank@step"):
         FaultSpec.parse(text)
 
 

@@ -7,16 +7,16 @@ GOOD = {"scheduler.kind": "kubernetes", "scheduler.kubernetes.image": "image:1"}
 
 WRONG = {
     "image": ("", 'scheduler.kind = "kubernetes" needs a container image in scheduler.kubernetes.image'),
-    "namespace": ("My_Space", 'scheduler.kubernetes.namespace = "My_Space" is no name of a namespace'),
+    "namespace": ("My_Space", 'scheduler.kubernetes.namespace = "My_Space" is not the name of a namespace'),
     "resources": ('["nvidia.com/gpu: 8"]', 'scheduler.kubernetes.resources: "nvidia.com/gpu: 8" is not understood'),
     "controller_resources": ('["memory=many"]', 'scheduler.kubernetes.controller_resources: "memory=many"'),
-    "shared_memory": ("64 GB", 'scheduler.kubernetes.shared_memory = "64 GB" is no size'),
+    "shared_memory": ("64 GB", 'scheduler.kubernetes.shared_memory = "64 GB" is not a size'),
     "volumes": ('["data"]', 'scheduler.kubernetes.volumes: "data" is not understood: write claim:/path'),
     "tolerations": ('["gpu:Sometimes"]', 'scheduler.kubernetes.tolerations: "gpu:Sometimes" is not understood'),
     "node_selector": ('["pool"]', 'scheduler.kubernetes.node_selector: "pool" is not understood: write key=value'),
     "labels": ('["a=b c"]', 'scheduler.kubernetes.labels: "a=b c" is not understood'),
-    "image_pull_secrets": ('["Reg"]', 'scheduler.kubernetes.image_pull_secrets: "Reg" is no name of an object'),
-    "service_account": ("Me", 'scheduler.kubernetes.service_account: "Me" is no name of an object'),
+    "image_pull_secrets": ('["Reg"]', 'scheduler.kubernetes.image_pull_secrets: "Reg" is not the name of an object'),
+    "service_account": ("Me", 'scheduler.kubernetes.service_account: "Me" is not the name of an object'),
     "termination_grace_s": ("5", "scheduler.kubernetes.termination_grace_s = 5 must not be shorter than recovery."),
 }
 

@@ -85,7 +85,7 @@ def test_a_flag_may_be_written_with_dashes(file):
 
 def test_an_unknown_key_names_file_line_and_the_nearest(file):
     message = refusal(file, "# first line\n[diloco]\nsync_step = 5\n")
-    assert message == f"{file}:3: diloco.sync_step is no known key, did you mean diloco.sync_every?"
+    assert message == f"{file}:3: diloco.sync_step is not a known key, did you mean diloco.sync_every?"
 
 
 def test_a_key_in_the_wrong_section_is_sought_in_all(file):
@@ -97,12 +97,12 @@ def test_an_alias_is_a_known_key_for_suggestions(file):
 
 
 def test_a_key_like_no_other_gets_no_suggestion(file):
-    assert refusal(file, "[diloco]\nxyzzy_plugh = 5\n").endswith("diloco.xyzzy_plugh is no known key")
+    assert refusal(file, "[diloco]\nxyzzy_plugh = 5\n").endswith("diloco.xyzzy_plugh is not a known key")
 
 
 def test_an_unknown_section_names_line_and_the_nearest(file):
     message = refusal(file, "\n[dilocco]\nsync_every = 5\n")
-    assert message == f"{file}:2: [dilocco] is no known section, did you mean [diloco]?"
+    assert message == f"{file}:2: [dilocco] is not a known section, did you mean [diloco]?"
 
 
 def test_a_section_that_is_given_a_value(file):
@@ -183,7 +183,7 @@ def test_a_long_value_is_cut(file):
 
 def test_an_unknown_flag_names_the_nearest(file):
     assert refusal(file, "", diloco__sync_evry="5") == (
-        "--diloco.sync_evry: diloco.sync_evry is no known key, did you mean diloco.sync_every?"
+        "--diloco.sync_evry: diloco.sync_evry is not a known key, did you mean diloco.sync_every?"
     )
 
 
@@ -210,7 +210,7 @@ def test_a_contradiction_is_placed_at_the_flag_that_made_it(file):
 
 def test_broken_toml_says_line_and_column(file):
     message = refusal(file, "[diloco]\nsync_every = = 5\n")
-    assert message.startswith(f"{file}:2:14: this is no valid TOML: ")
+    assert message.startswith(f"{file}:2:14: this is not valid TOML: ")
 
 
 def test_lines_end_as_on_windows_too(file):
@@ -241,7 +241,7 @@ def test_a_folder_is_no_file(tmp_path):
 
 def test_a_file_that_is_no_text(file):
     file.write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ConfigError, match="no text in UTF-8"):
+    with pytest.raises(ConfigError, match="not UTF-8 text"):
         load_config(file, {}, {})
 
 
@@ -270,7 +270,7 @@ def test_a_python_config_is_answered_with_what_to_do(tmp_path):
     ],
 )
 def test_likeness_is_a_hint_only_where_it_can_be_meant(file, name, hint):
-    assert refusal(file, f"{name} = 1").endswith(f"{name} is no known key" + (f", {hint}" if hint else ""))
+    assert refusal(file, f"{name} = 1").endswith(f"{name} is not a known key" + (f", {hint}" if hint else ""))
 
 
 def test_settings_of_our_own_lighthouse_are_idle_with_another(file):
@@ -278,7 +278,7 @@ def test_settings_of_our_own_lighthouse_are_idle_with_another(file):
     assert loaded.notes == ('set, but not in force: lighthouse.port (only with lighthouse.address = "")',)
 
 
-def test_the_registry_listens_at_lighthouse_host_whoever_runs_the_lighthouse(file):
+def test_the_registry_listens_at_lighthouse_host_even_with_an_external_lighthouse(file):
     loaded = load(file, '[lighthouse]\naddress = "http://head:29510"\nhost = "node7"\n')
     assert loaded.notes == ()
 

@@ -93,7 +93,7 @@ REFUSED = {
     "tied weights": ({"model__flavor": "1B"}, 'is not supported with model.flavor = "1B", whose output layer'),
     "no such schedule": (
         {"pipeline_parallel_schedule": "2F2B"},
-        'schedule = "2F2B" is no schedule: there are 1F1B, GPipe',
+        'schedule = "2F2B" is not a schedule: there are 1F1B, GPipe',
     ),
     "schedule without its file": (
         {"pipeline_parallel_schedule": "PipelineScheduleMulti"},
@@ -136,7 +136,7 @@ REFUSED = {
 REFUSED |= {
     f"stages with {what}": ({"module_fqns_per_model_part": parts}, f"parallelism.module_fqns_per_model_part: {said}")
     for what, parts, said in (
-        ("an unknown module", f'[[{ALL}], ["layers.6", "lm_head"]]', '"layers.6" is no module of model.flavor'),
+        ("an unknown module", f'[[{ALL}], ["layers.6", "lm_head"]]', '"layers.6" is not a module of model.flavor'),
         ("a module twice", f'[[{ALL}], ["norm", "lm_head"]]', '"norm" is in more than one place'),
         ("a module missing", f'[[{ALL}], []]', "no stage has lm_head"),
         ("an empty one", f'[[{ALL}, "lm_head"], []]', "a stage is empty"),
@@ -175,6 +175,6 @@ def test_what_a_machine_lacks(tmp_path: Path) -> None:
 
     file = tmp_path / "schedule.csv"
     pipeline = {"pipeline_parallel_degree": "2", "pipeline_parallel_schedule_csv": str(file)}
-    assert lacks(**pipeline) == f'parallelism.pipeline_parallel_schedule_csv = "{file}" is no file here'
+    assert lacks(**pipeline) == f'parallelism.pipeline_parallel_schedule_csv = "{file}" is not a file here'
     file.touch()
     assert lacks(**pipeline) == ""
