@@ -1,7 +1,13 @@
-"""The command line: run a training, look at one, strike one.
+"""The ``elastic-train`` command line.
 
-Only the config is imported here. What a command needs beside it, torch above all, is imported once its
-arguments are known to be right, so that help and errors come at once.
+Only the config is imported here. A command imports the rest, above all torch, after checking its arguments, so that
+help and errors appear at once.
+
+- ``train_commands``: run, submit
+- ``run_commands``: status, watch, dashboard, report, inject, drain
+- ``plan_commands``: doctor, manifests, simulate, sweep
+- ``model_commands``: export, generate
+- ``config_flags``: a flag for every config key
 """
 
 from __future__ import annotations
@@ -36,18 +42,18 @@ _CONTEXT: dict[str, Any] = {
 )
 @click.version_option(__version__, prog_name=PROGRAM)
 def cli() -> None:
-    """Trains one LLM on many machines and does not stop when some of them die."""
+    """Train one LLM on many machines, and keep training when some of them fail."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs the command line and exits: with one line on stderr and code 2 if what it was told is wrong."""
+    """Run the command line and exit. Wrong input gives one line on stderr and exit code 2."""
     try:
         code = cli.main(arguments, prog_name=PROGRAM, standalone_mode=False)
     except NoArgsIsHelpError as error:
         click.echo(error.format_message())
         code = WRONG_CONFIG
     except click.NoSuchOption as error:
-        code = _refuse(f"{error.option_name} is no known flag{_meant(error)}")
+        code = _refuse(f"{error.option_name} is not a known flag{_meant(error)}")
     except click.ClickException as error:
         code = _refuse(error.format_message())
     except (ConfigError, EnvironmentProblem) as error:
@@ -55,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except OSError as error:
         if error.filename is None and error.errno != errno.ENOSPC:
             raise
-        code = _refuse(f"{error.filename or 'what is printed cannot be written'}: {error.strerror}")
+        code = _refuse(f"{error.filename or 'standard output cannot be written'}: {error.strerror}")
     except (click.Abort, KeyboardInterrupt):
         code = INTERRUPTED
     sys.exit(code)

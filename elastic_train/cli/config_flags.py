@@ -1,4 +1,4 @@
-"""Flags of commands that take a config: every key is one, over the file."""
+"""A flag for every config key. Flags override the config file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FOLDER = click.Path(path_type=Path)
 
 
 class ConfigValue(click.ParamType[str]):
-    """The text of a TOML value; what it is worth is for the config to say."""
+    """The text of a TOML value. ``load_config`` parses and checks it."""
 
     name = "value"
 
@@ -48,7 +48,7 @@ class ConfigCommand(click.Command):
     """A command whose flags are all the keys of the config, in the help by section."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse as click does, and answer a flag of another torchtitan release with the name that it has here."""
+        """Parse as click does. For a flag of another torchtitan release, raise an error with its name here."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -70,7 +70,7 @@ class ConfigCommand(click.Command):
 
 
 def load(config: Path, flags: Mapping[str, str | None]) -> Loaded:
-    """Return the config of a file with the flags over it, and the notes for the device that this machine has.
+    """Load a config file with the flags applied, and add the notes for this machine's device.
 
     Raises:
         ConfigError: it is wrong.
@@ -80,7 +80,7 @@ def load(config: Path, flags: Mapping[str, str | None]) -> Loaded:
 
 
 def _on_cpu(config: RunConfig) -> bool:
-    """Whether the run is known to train on a CPU; other hosts see to their own devices."""
+    """Return whether the run is known to train on a CPU. The devices of other hosts are unknown here."""
     from elastic_train.orchestrator import visible_devices
 
     return config.scheduler.kind in ("local", "process") and not visible_devices.find(os.environ).ids

@@ -10,20 +10,20 @@ from elastic_train.cli.config_flags import FOLDER
 from elastic_train.number_flags import FiniteFloat
 
 
-@click.command("export", short_help="Writes the model for other tools.")
+@click.command("export", short_help="Export a run's model in Hugging Face's format.")
 @click.argument("run_dir", type=FOLDER)
 @click.option("--to", type=click.Choice(["hf"]), default="hf", show_default=True, help="Format: Hugging Face's.")
-@click.option("--out", type=FOLDER, required=True, metavar="DIR", help="Folder to write, empty or not there yet.")
-@click.option("--step", type=click.IntRange(min=0), help="Of which snapshot. [default: the newest that is sound]")
+@click.option("--out", type=FOLDER, required=True, metavar="DIR", help="Output folder, new or empty.")
+@click.option("--step", type=click.IntRange(min=0), help="Step of the checkpoint. [default: the newest valid one]")
 @click.option(
     "--dtype",
     type=click.Choice(["float32", "bfloat16", "float16"]),
-    help="Type of the weights. [default: the snapshot's]",
+    help="Type of the weights. [default: the checkpoint's]",
 )
 def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str | None) -> int:
-    """Writes the model of the run in RUN_DIR for other tools: weights, config and tokenizer.
+    """Export the model of the run in RUN_DIR: weights, config and tokenizer.
 
-    The run may still be going on.
+    The run may still be training.
     """
     from elastic_train.observe.status import find_run
 
@@ -31,25 +31,31 @@ def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str
     return 0
 
 
-@click.command(short_help="Lets a model write on, for a quick look.")
+@click.command(short_help="Generate text with a trained model.")
 @click.argument("model", type=FOLDER)
-@click.option("--prompt", default="", help="What it goes on from. [default: nothing]")
-@click.option("--max_new_tokens", type=click.IntRange(min=1), default=100, show_default=True, help="How long.")
+@click.option("--prompt", default="", help="Text to continue. [default: empty]")
+@click.option(
+    "--max_new_tokens", type=click.IntRange(min=1), default=100, show_default=True, help="Most tokens to generate."
+)
 @click.option(
     "--temperature",
     type=FiniteFloat(min=0.0),
     default=0.8,
     show_default=True,
-    help="How freely it draws each token; 0: it takes the likeliest.",
+    help="Sampling temperature; 0: greedy decoding.",
 )
 @click.option(
-    "--top_k", type=click.IntRange(min=0), default=50, show_default=True, help="Among how many it draws; 0: all."
+    "--top_k",
+    type=click.IntRange(min=0),
+    default=50,
+    show_default=True,
+    help="Sample from the k most likely tokens; 0: all.",
 )
 @click.option(
-    "--seed", type=click.IntRange(0, 2**32 - 1), default=0, show_default=True, help="What the draws begin from."
+    "--seed", type=click.IntRange(0, 2**32 - 1), default=0, show_default=True, help="Random seed for sampling."
 )
 def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, top_k: int, seed: int) -> int:
-    """Lets MODEL write on, for a quick look: a run's folder, or a model in Hugging Face's format."""
+    """Generate text with MODEL, as a quick check. MODEL is a run's folder, or a model in Hugging Face's format."""
     from contextlib import ExitStack
     from tempfile import TemporaryDirectory
 
@@ -70,7 +76,7 @@ def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, 
 
 
 def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str | None = None) -> None:
-    """Writes the model of a run to `out` in Hugging Face's format, and says so."""
+    """Export the model of a run to `out` in Hugging Face's format, and print a summary."""
     from elastic_train.observe.messages import size
     from elastic_train.replica.weights.export import export
 

@@ -1,4 +1,4 @@
-"""Commands for what comes before a run: does the machine have what it needs, what is to be applied, which settings."""
+"""Commands that prepare a run: check the machine, write manifests, simulate, sweep."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class Jobs(click.ParamType[int | None]):
 
 
 def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
-    """Looks whether this machine, and the scheduler of CONFIG, have what a run needs.
+    """Check that this machine and the scheduler can run CONFIG.
 
-    Each line is ok, a warning or an error, with what to do. Without CONFIG only warnings are told: of what somebody
-    might need. Exit code 1: a run of CONFIG cannot succeed.
+    Each line is ok, a warning or an error, with advice. Without CONFIG, anything that a run might miss is only a
+    warning. Exit code 1: a run of CONFIG cannot succeed.
     """
     if config is None and any(text is not None for text in flags.values()):
         raise click.UsageError("flags change a CONFIG: name one")
@@ -49,7 +49,7 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
 
 
 def _manifests(config: Path, out: Path | None, **flags: str | None) -> int:
-    """Writes what kubectl applies to run CONFIG in a Kubernetes cluster.
+    """Write the Kubernetes manifests that run CONFIG, for kubectl apply.
 
     The flags are those of `run`.
     """
@@ -68,32 +68,32 @@ def _manifests(config: Path, out: Path | None, **flags: str | None) -> int:
 
 
 def _simulate(config: Path, **given: Any) -> int:
-    """Works out how a run of CONFIG would fare on a cluster that fails. It starts nothing.
+    """Simulate a run of CONFIG on a cluster with failures. Nothing is started.
 
-    States, escalation and quorums follow the rules of a real run. How long things take is measured in a run (--from),
-    given by a flag, or assumed, and shown with the result. Beside it stand two other ways to train, under the same
-    failures. docs/simulation.md says what all of it means.
+    States, escalation and quorums follow the rules of a real run. Durations are measured in a run (--from), given by a
+    flag, or assumed; the result lists them. Two other ways to train are compared under the same failures. See
+    docs/simulation.md.
 
-    S are seconds, or a range of them in which all are equally likely, as in 60:1800.
+    S is a number of seconds, or a uniform range such as 60:1800.
     """
-    wishes = {flag.name: given.pop(flag.name) for flag in SIMULATION_FLAGS}
+    options = {flag.name: given.pop(flag.name) for flag in SIMULATION_FLAGS}
     loaded = load(config, given)
 
     from elastic_train.tools.simulation.simulate import simulate
 
-    return simulate(loaded.config, **wishes)
+    return simulate(loaded.config, **options)
 
 
 def _sweep(
     config: Path, out: Path | None, jobs: int | None, tolerance: float, as_json: bool, **flags: str | None
 ) -> int:
-    """Trains CONFIG with one setting after the other, and says which to take.
+    """Run a grid search over settings of CONFIG, and recommend one.
 
-    Each key of the config is a flag, as in `run`, and may have several values, parted by commas: every combination is
-    a run of its own. Commas inside quotes, brackets and braces part nothing. Sweep debug.seed as well, to see how much
-    of a difference is chance.
+    Each config key is a flag, as in `run`, and may have several comma-separated values. Every combination is a separate
+    run. Commas inside quotes, brackets and braces do not separate values. Sweep debug.seed as well, to see how much of
+    a difference is noise.
 
-    The same command goes on with a sweep that was interrupted, and runs again what has failed.
+    Repeat the command to resume an interrupted sweep and retry its failed runs.
     """
     from elastic_train.tools.sweep.grid import make_grid
 
@@ -109,7 +109,7 @@ COMMANDS = (
         "doctor",
         callback=_doctor,
         help=_doctor.__doc__,
-        short_help="Looks whether this machine has what a run needs.",
+        short_help="Check that this machine can run a config.",
         params=[
             click.Argument(["config"], type=FOLDER, required=False),
             click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
@@ -120,7 +120,7 @@ COMMANDS = (
         "manifests",
         callback=_manifests,
         help=_manifests.__doc__,
-        short_help="Writes what kubectl applies to run it in a cluster.",
+        short_help="Write the Kubernetes manifests for a config.",
         params=[
             click.Argument(["config"], type=FOLDER),
             click.Option(
@@ -133,14 +133,14 @@ COMMANDS = (
         "simulate",
         callback=_simulate,
         help=_simulate.__doc__,
-        short_help="Works out how it would fare on a cluster that fails.",
+        short_help="Simulate a run on a cluster with failures.",
         params=[click.Argument(["config"], type=FOLDER), *SIMULATION_FLAGS, *FLAGS],
     ),
     ConfigCommand(
         "sweep",
         callback=_sweep,
         help=_sweep.__doc__,
-        short_help="Tries several settings and says which to take.",
+        short_help="Train with several settings and recommend one.",
         params=[
             click.Argument(["config"], type=FOLDER),
             click.Option(
@@ -163,8 +163,8 @@ COMMANDS = (
                 type=FiniteFloat(min=0, max=1),
                 default=0.005,
                 show_default=True,
-                metavar="PART",
-                help="By what part of the lowest loss another may be higher and count as equal.",
+                metavar="FRACTION",
+                help="Losses within this fraction of the lowest count as equal.",
             ),
             click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
             *FLAGS,

@@ -1,4 +1,4 @@
-"""Commands about a run that there is: look at it, and act on it while it lives."""
+"""Commands that inspect an existing run, or act on a live one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
 @click.argument("run_dir", type=FOLDER)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def status(run_dir: Path, as_json: bool) -> int:
-    """Shows how the run in RUN_DIR is doing, or did."""
+    """Show the status of a live or finished run."""
     _require_run(run_dir)
 
     from elastic_train.observe.status import show
@@ -24,10 +24,10 @@ def status(run_dir: Path, as_json: bool) -> int:
     return 0
 
 
-@click.command(short_help="Shows a run as its own terminal does.")
+@click.command(short_help="Follow a run's progress in the terminal.")
 @click.argument("run_dir", type=FOLDER)
 def watch(run_dir: Path) -> int:
-    """Shows the run in RUN_DIR as the terminal that started it does, until it ends.
+    """Follow the run in RUN_DIR until it ends, with the same display as `run`.
 
     Exit code 1: its controller was killed.
     """
@@ -46,9 +46,9 @@ def watch(run_dir: Path) -> int:
 )
 @click.option("--while_open", is_flag=True, hidden=True)
 def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
-    """Shows the run in RUN_DIR in a browser, living or not.
+    """Serve a web dashboard for a live or finished run.
 
-    Who opens the address that is printed can also inject faults and drain replicas.
+    The printed address also grants the right to inject faults and drain replicas.
     """
     _require_run(run_dir)
 
@@ -63,10 +63,10 @@ def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
 @click.argument("run_dirs", metavar="RUN_DIR...", type=FOLDER, nargs=-1, required=True)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object: the files and all figures.")
 def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
-    """Draws the run in the first RUN_DIR, beside those in the others.
+    """Write an HTML report of one or several runs.
 
-    It writes a page, index.html, and its pictures as PNGs to the folder report/ of the first run. A run without
-    failures among them is the reference. Works on a living run too.
+    The first RUN_DIR is compared with the others. The page, index.html, and its charts as PNGs go to report/ in the
+    first run's folder. A run without failures among them is the reference. Live runs work too.
     """
     for run_dir in run_dirs:
         _require_run(run_dir)
@@ -81,26 +81,32 @@ def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
 @click.argument("run_dir", type=FOLDER)
 @click.option("--replica", type=click.IntRange(min=0), required=True, help="Which replica, counted from 0.")
 @click.option("--rank", type=click.IntRange(min=0), required=True, help="Which of its ranks, counted from 0.")
-@click.option("--kind", type=click.Choice(KINDS), required=True, help="What happens to it.")
-@click.option("--point", type=click.Choice(POINTS), default=DEFAULT_POINT, show_default=True, help="Where.")
+@click.option("--kind", type=click.Choice(KINDS), required=True, help="Kind of fault.")
+@click.option(
+    "--point",
+    type=click.Choice(POINTS),
+    default=DEFAULT_POINT,
+    show_default=True,
+    help="Phase in which the fault fires.",
+)
 def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int:
-    """Injects a fault into the living run in RUN_DIR."""
-    return _ask(run_dir, {"op": "inject", "replica": replica, "rank": rank, "kind": kind, "point": point})
+    """Inject a fault into a live run."""
+    return _send(run_dir, {"op": "inject", "replica": replica, "rank": rank, "kind": kind, "point": point})
 
 
-@click.command(short_help="Lets a replica leave at its next sync.")
+@click.command(short_help="Restart a replica gracefully at its next sync.")
 @click.argument("run_dir", type=FOLDER)
 @click.option("--replica", type=click.IntRange(min=0), required=True, help="Which replica, counted from 0.")
 def drain(run_dir: Path, replica: int) -> int:
-    """Lets a replica of the living run in RUN_DIR leave at its next sync.
+    """Drain a replica of the live run in RUN_DIR: it leaves at its next sync.
 
-    No step is lost. It is started again, on another host if the scheduler has one.
+    No step is lost. The replica restarts, on another host if the scheduler has one.
     """
-    return _ask(run_dir, {"op": "drain", "replica": replica})
+    return _send(run_dir, {"op": "drain", "replica": replica})
 
 
-def _ask(run_dir: Path, request: dict[str, Any]) -> int:
-    """Has the living run do something, and says what it answers."""
+def _send(run_dir: Path, request: dict[str, Any]) -> int:
+    """Send a request to the live run, and print its reply."""
     _require_run(run_dir)
 
     from elastic_train.observe.status import find_run

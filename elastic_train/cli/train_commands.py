@@ -20,19 +20,19 @@ INTERRUPTED = 130
 
 
 def _run(config: Path, run_dir: Path | None, resume: Path | None, dry_run: bool, **flags: str | None) -> int:
-    """Trains what CONFIG, a TOML file, says.
+    """Train a model from CONFIG, a TOML file.
 
-    Each key of the config is also a flag, over the file: a TOML value, or a bare word for a string.
+    Each config key is also a flag that overrides the file. Its value is TOML, or a bare word for a string.
     """
     loaded = load(config, flags)
     return _show_plan(loaded) if dry_run else _train(loaded, config.stem, run_dir, resume)
 
 
 def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print: bool, **flags: str | None) -> int:
-    """Trains what CONFIG, a TOML file, says, with the controller in a job of its own.
+    """Train a model from CONFIG, a TOML file, with the controller in a SLURM job.
 
-    It takes scheduler.kind = "slurm". The controller's job asks for the jobs of the replicas, ends the run in order
-    before its time is over, and is then queued again to go on from the newest snapshot.
+    Needs scheduler.kind = "slurm". The controller submits the replicas' jobs, and shuts the run down gracefully before
+    its time limit. It is then requeued, and resumes from the newest checkpoint.
     """
     loaded = load(config, flags)
 
@@ -53,17 +53,17 @@ def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print:
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER)
 def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
-    """Trains in the job that `submit` has submitted, as often as it is queued."""
+    """Train inside the job that `submit` submitted, again after each requeue."""
     loaded = load_config(config, {}, os.environ)
 
     from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
 
     limit = TimeLimit()
     limit.listen()
-    life = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
-    code = _train(loaded, config.stem, life.run_dir, life.resume)
+    job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
+    code = _train(loaded, config.stem, job_run.run_dir, job_run.resume)
     if code == INTERRUPTED and limit.is_over():
-        click.echo(queue_again(loaded.config, life))
+        click.echo(queue_again(loaded.config, job_run))
     return code
 
 
@@ -86,9 +86,9 @@ def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None)
 
 
 def _write_hf(folder: Path) -> None:
-    """Whatever comes of it, the training has succeeded, and its last state is there in torch's format."""
+    """Export the final model. A failure here does not fail the run, whose final checkpoint is already written."""
     try:
-        # The run has set logging up, and what libraries say on the way is nothing for a person.
+        # The run has set up logging. Keep the libraries' log lines off the console.
         with stderr_to(folder / "logs" / "controller.log"):
             write_weights(folder, folder / "hf")
     except EnvironmentProblem as problem:
@@ -129,7 +129,7 @@ _CONFIG_PARAMS: tuple[click.Parameter, ...] = (
         ["--resume"],
         type=FOLDER,
         metavar="RUN_DIR",
-        help="Go on from the newest sound snapshot of that run, with as many replicas as CONFIG says.",
+        help="Resume from that run's newest valid checkpoint, with the number of replicas in CONFIG.",
     ),
 )
 
@@ -138,13 +138,13 @@ COMMANDS = (
         "run",
         callback=_run,
         help=_run.__doc__,
-        short_help="Trains what a TOML file says.",
+        short_help="Train a model from a TOML config.",
         params=[
             *_CONFIG_PARAMS,
             click.Option(
                 ["--dry_run"],
                 is_flag=True,
-                help="Start nothing: show hosts, ranks, memory and traffic, and what the scheduler would be asked.",
+                help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
             ),
             *FLAGS,
         ],
@@ -153,7 +153,7 @@ COMMANDS = (
         "submit",
         callback=_submit,
         help=_submit.__doc__,
-        short_help="The same, with the controller as a job of SLURM.",
+        short_help="Submit a run to SLURM, with the controller as a job.",
         params=[
             *_CONFIG_PARAMS,
             click.Option(["--print", "only_print"], is_flag=True, help="Print the job's script, and submit nothing."),

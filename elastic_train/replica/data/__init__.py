@@ -1,1 +1,18 @@
-"""Where a replica's data comes from, and where it stands in it."""
+"""Training data: finding and preparing datasets, reading them, and tracking the position in them.
+
+- ``loader``: the data loader of one rank
+- ``position``: positions in the virtual shards, and each shard's owner
+- ``stream``: tokenizes one shard and packs it into samples
+- ``virtual_shards``: splits a dataset into shards
+- ``documents``: opens any kind of dataset
+- ``sources``: finds and checks the dataset that a config names
+- ``run_data``: pins a run's files and tokenizer
+- ``preparation``: fills a host's cache with the run's data
+- ``conversion``: converts files to Arrow, in worker processes
+- ``text_files``: reads text and JSON files
+- ``corpus``: the embedded corpus and its tokenizer
+- ``hub``: retries reads from data hubs
+- ``held_out``: the batches of an evaluation
+- ``read_monitor``: reports reads to the failure detection
+- ``sample_log``: logs every drawn sample
+"""

@@ -1,7 +1,7 @@
-"""Converts a part of a dataset's files into Arrow, and serves as the program of the processes that do so.
+"""Converts part of a dataset's files to Arrow. Also the main program of the conversion workers.
 
-Such a process reads parts from its standard input, a JSON object a line, and answers each with a line: what came of it.
-It ends with its input, so none outlives the process that needs it.
+A worker reads one JSON request per line from standard input, and writes one result line for each. It exits at the end
+of its input, so it never outlives its parent.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record",
 _BATCH_ROWS = 4096
 _BATCH_CHARS = 1 << 24
 _MOST_BYTES = (1 << 31) - 1
-"""Of one text in an Arrow string."""
-_HALF = re.compile("[\ud800-\udfff]")
+"""Limit of one Arrow string."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConversionPart:
-    """What is converted at once: some files, or some lines of a large one."""
+    """A unit of conversion: several files, or a range of lines of a large one."""
 
     kind: str
     first: int
@@ -50,7 +50,7 @@ class ConversionPart:
 
 @dataclass(frozen=True, kw_only=True)
 class Converted:
-    """What came of a part."""
+    """The result of converting a part."""
 
     documents: int
     mended: int
@@ -83,7 +83,7 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
             column = pa.array(texts, pa.string())
         except UnicodeEncodeError:
             # Texts that were cut by length may end in the middle of a character beyond the 16-bit range.
-            pairs = [_HALF.subn("\ufffd", text) for text in texts]
+            pairs = [_SURROGATE.subn("\ufffd", text) for text in texts]
             mended = sum(count for _, count in pairs)
             column = pa.array([text for text, _ in pairs], pa.string())
         if isinstance(column, pa.ChunkedArray):
@@ -150,7 +150,7 @@ def _parquet_texts(path: Path) -> Iterator[tuple[pa.Array, int]]:
 
 
 def _valid(texts: pa.Array) -> tuple[pa.Array, int]:
-    """Return texts in UTF-8, which some writers do not keep to, and how many of them were mended."""
+    """Return the texts as valid UTF-8, and how many were repaired. Some writers store invalid bytes."""
     try:
         texts.validate(full=True)
         return texts, 0
@@ -182,10 +182,10 @@ def _first_line(error: BaseException) -> str:
 
 
 def answer(line: str) -> dict[str, Any]:
-    """Convert what a line asks for, and return what came of it."""
-    asked = json.loads(line)
+    """Run the conversion request in a line, and return its result or error."""
+    request = json.loads(line)
     try:
-        return asdict(convert(ConversionPart(**asked["part"]), Path(asked["target"])))
+        return asdict(convert(ConversionPart(**request["part"]), Path(request["target"])))
     except EnvironmentProblem as problem:
         return {"problem": str(problem)}
     except OSError as error:

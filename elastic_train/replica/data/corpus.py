@@ -26,7 +26,7 @@ from elastic_train.replica.data.text_files import TEXT_COLUMN, cut
 
 logger = logging.getLogger(__name__)
 
-# Part of the folder's name: raise it when what is built below changes.
+# Part of the folder's name. Raise it when the built files change.
 FORMAT_VERSION = 2
 
 CACHE_VARIABLE = "ELASTIC_TRAIN_CACHE"
@@ -43,13 +43,13 @@ _LEAST_CHARS = 200
 # Shorter than documents elsewhere: there are few for many shards, and a restart re-tokenizes one of each.
 _MOST_CHARS = 16_384
 _BATCH = 64
-# A build takes seconds; this bounds the wait for another process that builds.
+# Timeout of the wait for another process's build, which takes seconds.
 _LOCK_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class CorpusPaths:
-    """Where the embedded corpus lies."""
+    """Paths of the embedded corpus."""
 
     documents: Path
     """An Arrow stream with one column, "text", for ``datasets.Dataset.from_file``."""
@@ -65,27 +65,27 @@ def cache_folder() -> Path:
 
 
 def corpus_name() -> str:
-    """Return what the embedded corpus of this Python is called: those of the same name have the same documents."""
+    """Return the name of this Python's embedded corpus. Equal names mean equal documents."""
     return f"stdlib-{platform.python_version()}-{FORMAT_VERSION}"
 
 
 def tokenizer_folder(hf_assets_path: str) -> Path:
-    """Where the tokenizer lies that ``model.hf_assets_path`` stands for; empty: the embedded one."""
+    """Return the tokenizer folder for ``model.hf_assets_path``; for an empty path, the embedded one."""
     return Path(hf_assets_path).expanduser() if hf_assets_path else ensure_corpus().tokenizer
 
 
 def ensure_corpus() -> CorpusPaths:
-    """Build the embedded corpus if this machine does not have it yet, and say where it is.
+    """Build the embedded corpus if this machine lacks it, and return its paths.
 
-    Any number of processes may call this at once: one builds, the others wait. What a killed builder left is
-    thrown away by the next.
+    Any number of processes may call this at once: one builds, the others wait. A builder removes the leftovers of a
+    killed one.
 
     Raises:
         EnvironmentProblem: the cache folder cannot be written, or this Python comes without its sources.
     """
     cache = cache_folder()
     home = cache / corpus_name()
-    # It appears by a rename, so if it is there it is whole; and a finished cache may be read-only.
+    # The folder appears by a rename, so it is complete if it exists. A finished cache may be read-only.
     if not home.is_dir():
         try:
             _build_once(cache, home)
@@ -178,7 +178,7 @@ def _write_tokenizer(documents: list[str], folder: Path) -> None:
         show_progress=False,
     )
     tokenizer.train_from_iterator(documents, trainer)
-    # As Llama 3's own does: a text begins as the documents began that the model was trained on.
+    # Prepend BOS as Llama 3's tokenizer does, so that a prompt begins like the training documents.
     tokenizer.post_processor = processors.TemplateProcessing(
         single=f"{BOS} $A", special_tokens=[(BOS, tokenizer.token_to_id(BOS))]
     )
@@ -189,7 +189,7 @@ def _write_tokenizer(documents: list[str], folder: Path) -> None:
 
 
 def flush(path: Path) -> None:
-    """A machine that loses power after the rename must not come back with empty files behind it."""
+    """Fsync a file, so that a power loss after the rename cannot leave it empty."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

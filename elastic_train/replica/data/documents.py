@@ -47,7 +47,7 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
 
 
 def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record], str] | None, Sequence[str]]:
-    """Return the dataset, what gives a record's text, and the names of its files if it has the column ``file``."""
+    """Return the dataset, a getter for a record's text, and its file names if it has the column ``file``."""
     datasets.disable_progress_bars()
     match source.kind:
         case "stdlib":
@@ -55,7 +55,7 @@ def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record],
         case "text" | "json" | "parquet":
             prepared = ensure_prepared(source if source.key else settled(source), logger.info)
             parts = [datasets.table.MemoryMappedTable.from_file(str(path)) for path in prepared.parts]
-            # Its name stands for its content. Without one, ``datasets`` would hash a part of it.
+            # The key identifies the content. Without a fingerprint, ``datasets`` would hash part of the data.
             return datasets.Dataset(datasets.table.concat_tables(parts), fingerprint=source.key), None, prepared.files
         case "torchtitan":
             entry = DATASETS[source.name]
@@ -71,7 +71,7 @@ def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record],
 
 
 def _explained(source: Source, error: Exception) -> Exception:
-    """The one line that a person needs, out of what ``datasets`` raised."""
+    """Turn an exception of ``datasets`` into a one-line error for the user."""
     cause = root_of(error)
     if isinstance(cause, EnvironmentProblem):
         return cause

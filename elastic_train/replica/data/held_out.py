@@ -1,8 +1,8 @@
-"""Held-out data for an evaluation: all of it once, the same each time, and on every rank equally many batches.
+"""Held-out data for an evaluation: one pass, always the same, with the same number of batches on every rank.
 
-torchtitan's validator opens its data anew each time, and ranks that have unequally many batches wait for each other
-for ever. Here the data stays open, and before each batch the ranks agree to go on, to end, or to give up. A rank that
-has come to its end goes on with batches of which the loss ignores every label.
+torchtitan's validator reopens its data each time, and ranks with different batch counts deadlock. Here the data stays
+open, and before each batch the ranks agree to continue, finish or abort. A rank that has run out of data continues with
+padding batches, which the loss ignores.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class GivenUp(Exception):
 
 
 class HeldOutData:
-    """Stands where torchtitan's validator has the config of its data."""
+    """Replaces the data loader config of torchtitan's validator."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class HeldOutData:
         """
         Args:
             obstacle: why the evaluation must end at once, in words; empty if it may go on. Each rank has its own.
-            microbatches: the validator draws so many batches for each step, and drops what is less.
+            microbatches: batches that the validator draws per step. It drops an incomplete step.
         """
         self._config = config
         self._control = control
@@ -50,7 +50,7 @@ class HeldOutData:
         """Labels that the loss counts in the batches of the last evaluation, on this rank."""
 
     def build(self, **settings: Any) -> Iterator[Batch]:
-        """The batches of this rank, from the first on. Every rank draws each together.
+        """Yield this rank's batches from the start. All ranks must draw each batch together.
 
         Raises:
             GivenUp: when one is drawn, on all ranks.

@@ -1,4 +1,4 @@
-"""Reads from data hubs, which may be slow, limit their callers or be away for a while."""
+"""Retries reads from data hubs, which may be slow, rate-limited or down."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ T = TypeVar("T")
 
 FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
-_ASKED_FOR_S = 10.0
+_REQUEST_TIMEOUT_S = 10.0
 
-_PASSING_STATUS = {408, 425, 429}
-"""HTTP statuses below 500 that a later request may not get: timeout, too early, too many requests."""
-_PASSING_ERRORS = (
+_TRANSIENT_STATUS = {408, 425, 429}
+"""Transient HTTP statuses below 500: timeout, too early, too many requests."""
+_TRANSIENT_ERRORS = (
     ConnectionError,
     TimeoutError,
     aiohttp.ClientConnectionError,
@@ -36,12 +36,12 @@ _PASSING_ERRORS = (
 
 
 def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first_pause_s: float = FIRST_PAUSE_S) -> T:
-    """Call ``read`` until it succeeds, with growing pauses between the attempts.
+    """Retry ``read`` with exponential backoff until it succeeds.
 
     Meanwhile this rank counts as waiting for ``source`` and not as hanging (``ReadMonitor.remote``).
 
     Args:
-        source: what is read, for events.
+        source: name of the dataset, for events.
         read: opens or reads the source, and can be called again after it failed.
         patient: False calls it only once.
         first_pause_s: the pause after the first failure. Each following one is up to twice as long, up to a minute.
@@ -56,17 +56,17 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
             try:
                 return read()
             except Exception as error:
-                trouble = _passing(error)
+                trouble = _transient(error)
                 if not patient or trouble is None:
                     raise
                 read_monitor.current().retried(source, reason_of(trouble))
-            # Readers that failed together must not come back together.
+            # Add jitter, so that readers that failed together do not retry together.
             time.sleep(pause * random.uniform(0.5, 1.0))
             pause = min(2 * pause, _LONGEST_PAUSE_S)
 
 
 def revision_of(dataset: str) -> str:
-    """Return the commit that a dataset on the hub is at; empty if the hub does not answer, or is not to be asked.
+    """Return the current commit of a hub dataset; empty if the hub does not respond, or in offline mode.
 
     Raises:
         EnvironmentProblem: the hub has no such dataset for this user.
@@ -74,16 +74,16 @@ def revision_of(dataset: str) -> str:
     if huggingface_hub.is_offline_mode():
         return ""
     try:
-        return huggingface_hub.HfApi().dataset_info(dataset, timeout=_ASKED_FOR_S).sha or ""
+        return huggingface_hub.HfApi().dataset_info(dataset, timeout=_REQUEST_TIMEOUT_S).sha or ""
     except RepositoryNotFoundError as error:
-        # A gated dataset is one of them.
+        # This includes gated datasets.
         raise EnvironmentProblem(missing(dataset)) from error
-    except (HfHubHTTPError, *_PASSING_ERRORS):
+    except (HfHubHTTPError, *_TRANSIENT_ERRORS):
         return ""
 
 
 def missing(dataset: str) -> str:
-    """Return what to say of a dataset that the hub does not have for this user."""
+    """Return the error message for a dataset that the hub does not have for this user."""
     return (
         f'training.dataset "{dataset}" is neither a path nor a dataset that the hub has for you: '
         "check the name, and log in (hf auth login) if it is gated"
@@ -91,7 +91,7 @@ def missing(dataset: str) -> str:
 
 
 def root_of(error: BaseException) -> BaseException:
-    """Return the cause: ``datasets`` wraps it in an exception that only says that something failed."""
+    """Return the root cause, which ``datasets`` wraps in a generic exception."""
     while error.__cause__ is not None and not isinstance(error, EnvironmentProblem):
         error = error.__cause__
     return error
@@ -103,19 +103,19 @@ def reason_of(error: BaseException) -> str:
     return (str(root).strip() or type(root).__name__).splitlines()[0]
 
 
-def _passing(error: BaseException) -> BaseException | None:
-    """Return what went wrong if the same read can succeed later, else None.
+def _transient(error: BaseException) -> BaseException | None:
+    """Return the transient error in an exception chain, or None if a retry cannot succeed.
 
-    ``datasets`` reports a hub that is down as a missing file, so the errors behind an error count.
+    ``datasets`` reports a hub that is down as a missing file, so the whole chain counts.
     """
     if huggingface_hub.is_offline_mode():
         return None
     errors = list(_chain(error))
     answers = [(each, status) for each in errors if (status := _status(each)) is not None]
     if answers:
-        passes = all(status >= 500 or status in _PASSING_STATUS for _, status in answers)
+        passes = all(status >= 500 or status in _TRANSIENT_STATUS for _, status in answers)
         return answers[0][0] if passes else None
-    return next((each for each in errors if isinstance(each, _PASSING_ERRORS)), None)
+    return next((each for each in errors if isinstance(each, _TRANSIENT_ERRORS)), None)
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -1,11 +1,8 @@
-"""What a rank trains on: its part of a dataset, at a position that its peers can take over.
+"""The data loader of one rank, and its configs for training and for held-out data.
 
-A dataset is cut into virtual shards, whose number is fixed, and each reader (a data-parallel rank of a
-replica) owns some of them: always the same, in every incarnation, and besides them its part of what replicas leave
-behind that are given up for good. Which sample comes next follows from the positions alone, so the positions are all
-that has to survive.
-
-Makes the configs of a run's two data loaders: for training, and for held-out data.
+A dataset has a fixed number of virtual shards. Each reader (a data-parallel rank of a replica) owns the same shards in
+every incarnation, plus a share of those of retired replicas. The positions alone determine the next sample. So only
+they must survive a failure, and a peer can take them over.
 """
 
 from __future__ import annotations
@@ -40,7 +37,7 @@ class ElasticDataLoader(BaseDataLoader):
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):
         dataset: str = "stdlib"
-        """What to read: see ``training.dataset``."""
+        """Name of the dataset: see ``training.dataset``."""
 
         source: Source | None = None
         """The dataset as the run found it; None: find it by its name."""
@@ -72,7 +69,7 @@ class ElasticDataLoader(BaseDataLoader):
         snapshot_every_n_steps: int | None = None,
         **kwargs: Any,
     ) -> None:
-        """Opens the dataset; ``snapshot_every_n_steps`` means nothing here, the positions are always at hand.
+        """Open the dataset. ``snapshot_every_n_steps`` is ignored, since the positions are always available.
 
         Raises:
             EnvironmentProblem: the dataset cannot be read, or is endless and leaves this reader without a document.
@@ -85,7 +82,7 @@ class ElasticDataLoader(BaseDataLoader):
                 f"(replicas x data-parallel ranks) need at least one each: set it to {readers} or more"
             )
         self._source = config.source or find_source(config.dataset, config.dataset_path or "")
-        # An evaluation can be left out, so its data is not waited for.
+        # An evaluation can be skipped, so do not wait for its data.
         self._documents = open_documents(self._source, config.virtual_shards, patient=config.infinite)
         self._tokenizer = tokenizer
         self._seq_len = seq_len
@@ -121,7 +118,7 @@ class ElasticDataLoader(BaseDataLoader):
         return self._retired
 
     def positions(self) -> PositionTable:
-        """Own shards where the next batch begins, the others as committed."""
+        """Return the current positions of this reader's shards, and the committed positions of the others."""
         return self._committed.replace(self._own)
 
     def commit(self, table: PositionTable) -> None:
@@ -134,7 +131,7 @@ class ElasticDataLoader(BaseDataLoader):
         self._committed = table
 
     def restore(self, table: PositionTable) -> None:
-        """Put own shards where the table has them; an iterator that is in use goes on from there.
+        """Seek this reader's shards to the table's positions. An open iterator continues from there.
 
         Raises:
             ValueError: the table has another number of virtual shards.
@@ -147,13 +144,13 @@ class ElasticDataLoader(BaseDataLoader):
         self._unfinished = set(self._owned)
 
     def retire(self, slots: Collection[int]) -> None:
-        """Read from now on also what falls to this reader of the shards of replicas that are given up for good.
+        """Take over this reader's share of the shards of replicas that are given up for good.
 
-        Such a shard begins where it is committed: what was read of it after that was lost with its reader. An iterator
-        that is in use goes on with it too, unless it had come to the end of finite data. Slots add up over the calls.
+        Such a shard starts at its committed position, since later reads were lost with its reader. An open iterator
+        reads it too, unless it has reached the end of finite data. Slots accumulate over calls.
 
-        The table must hold what ``slots`` had a part in last: what an older one still shows as unread would be read
-        twice. So call it once the last commit of theirs is taken over.
+        Call this after applying the last commit that ``slots`` took part in. With an older table, samples would be read
+        twice.
 
         Raises:
             ValueError: a slot is none of the run's, or this reader's own, or no slot would be left. Nothing changes.
@@ -170,7 +167,7 @@ class ElasticDataLoader(BaseDataLoader):
         self._retired = retired
 
     def log_to(self, log: SampleLog) -> None:
-        """Write down every sample that is drawn from now on."""
+        """Log every sample that is drawn from now on."""
         self._log = log
 
     def state_dict(self) -> dict[str, Any]:
@@ -190,11 +187,11 @@ class ElasticDataLoader(BaseDataLoader):
             yield self._collate(rows)
 
     def empty_batch(self) -> Batch:
-        """A batch of which the loss ignores every label."""
+        """Return a padding batch, which the loss ignores."""
         return self._collate([])
 
     def _draw(self) -> Sample | None:
-        """The next sample of the own shard that gave the fewest so far."""
+        """Return the next sample, from the owned shard that has given the fewest."""
         while self._unfinished:
             shard = min(self._unfinished, key=lambda shard: (self._own[shard].samples, shard))
             stream = self._stream(shard)

@@ -1,11 +1,10 @@
-"""The position in the data as a value that can be stored, exchanged, compared and replayed.
+"""The position in each virtual shard, and the reader that owns each shard.
 
-Positions of all virtual shards travel with the model's state, so a replica's place in the data outlives it.
+Positions can be stored, exchanged, compared and replayed. They travel with the model's state, so they outlive a
+replica.
 
-Which reader owns which virtual shard, also when replicas were given up for good.
-
-Every reader works it out by itself and all come to the same result: nothing is negotiated or stored. A reader that has
-heard of fewer retirements than another owns no shard that the other owns, so the news may reach them one after another.
+Every reader computes the same owners on its own; nothing is negotiated or stored. Readers may learn of a retirement at
+different times, and still never own the same shard.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from dataclasses import astuple, dataclass, fields
 import torch
 import xxhash
 
-# What the first release stored of a position. In its states the columns behind are 0, which means the same place.
+# Columns that the first release stored. In its states the later columns are 0, which means the same position.
 _FIRST_COLUMNS = 4
 
 POSITIONS = "positions"
@@ -28,32 +27,31 @@ MORE_POSITIONS = "more_positions"
 class ShardPosition:
     """Where the next sample of a virtual shard begins.
 
-    A number that reaches beyond its unit counts on in the next one: documents into the files behind, tokens into the
-    pieces behind.
+    A count that exceeds its unit carries over: documents into the next files, tokens into the next pieces.
     """
 
     epoch: int = 0
-    """Passes over the shard that lie behind."""
+    """Completed passes over the shard."""
 
     document: int = 0
     """Index of the document in this epoch's order, counted from the beginning of ``file``; the number of documents at
     the end."""
 
     offset: int = 0
-    """Tokens that lie behind, counted from the beginning of ``piece``."""
+    """Tokens consumed, counted from the beginning of ``piece``."""
 
     samples: int = 0
     """Samples taken from the shard since the start of the run."""
 
     file: int = 0
-    """Files of the shard that lie behind; always 0 for data that is stored on this machine."""
+    """Completed files of the shard; always 0 for data that is stored on this machine."""
 
     phase: int = 0
     """Where shards share files: how many rows later than in the first file the shard's first row comes, modulo the
     number of shards."""
 
     piece: int = 0
-    """Pieces of the document that lie behind (``pieces.cut``)."""
+    """Completed pieces of the document (``stream.cut``)."""
 
 
 COLUMNS = len(fields(ShardPosition))
@@ -80,7 +78,7 @@ class PositionTable:
 
     @classmethod
     def start(cls, virtual_shards: int) -> PositionTable:
-        """Nothing read yet."""
+        """Return the table of a new run, with nothing read."""
         return cls(torch.zeros(virtual_shards, COLUMNS, dtype=torch.int64))
 
     @classmethod
@@ -98,7 +96,7 @@ class PositionTable:
         return self._rows.clone()
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """The table as snapshots hold it: the first release's columns, and the others beside them."""
+        """Return the table as snapshots and checkpoints store it: the first release's columns, and the rest apart."""
         first, more = self._rows[:, :_FIRST_COLUMNS], self._rows[:, _FIRST_COLUMNS:]
         return {POSITIONS: first.clone(), MORE_POSITIONS: more.clone()}
 
@@ -123,14 +121,14 @@ class PositionTable:
         return f"PositionTable({self.to_list()})"
 
     def replace(self, positions: Mapping[int, ShardPosition]) -> PositionTable:
-        """This table with the given shards elsewhere."""
+        """Return a copy with new positions for the given shards."""
         rows = self.rows
         for shard, position in positions.items():
             rows[shard] = torch.tensor(astuple(position), dtype=torch.int64)
         return PositionTable(rows)
 
     def delta(self, since: PositionTable) -> torch.Tensor:
-        """What has to be added to ``since`` to get here: int64 ``[virtual_shards, 7]``, 0 where none moved.
+        """Return this table minus ``since``: int64 ``[virtual_shards, 7]``, 0 for shards that did not move.
 
         Deltas of readers that moved different shards add up: their sum is what a sync exchanges.
 
@@ -141,7 +139,7 @@ class PositionTable:
         return self._rows - since._rows
 
     def plus(self, delta: torch.Tensor) -> PositionTable:
-        """The table that ``delta``, a sum of deltas since this one, leads to.
+        """Return this table plus ``delta``, a sum of deltas since this table.
 
         Raises:
             ValueError: another number of shards, or the result is no position.

@@ -1,7 +1,7 @@
-"""Makes a run's data ready on a host: documents of local files as Arrow, which any process then opens in an instant.
+"""Prepares a run's data on a host: converts local files to Arrow, which any process then opens instantly.
 
-They lie in the cache, in a folder for each dataset that is named by its content. It appears by a rename once it is
-whole. A preparation that was interrupted leaves the parts that it had finished, and the next one goes on from there.
+Each dataset has a folder in the cache, named by its content. The folder appears by a rename once it is complete. An
+interrupted preparation keeps its finished parts, and the next one resumes from them.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from elastic_train.replica.weights.tokenizer import Tokenizer, copy_tokenizer
 if TYPE_CHECKING:
     from elastic_train.replica.data.conversion import ConversionPart
 
-# Part of the folders' names: raise it when what is written below changes.
+# Part of the folders' names. Raise it when the written files change.
 FORMAT_VERSION = 1
 
 _PART_BYTES = 1 << 28
-"""Of the source, at most. An interruption loses one such part for each core. Each costs half a millisecond to open."""
+"""Most source bytes per part. An interruption loses one part per core. Opening a part takes half a millisecond."""
 _SMALL_PART_BYTES = 1 << 25
 _PARTS = 64
 """Smaller data has smaller parts, so that every core has some and progress shows."""
-_TOLD_EVERY_S = 1.0
-_TOLD_WHILE_WAITING_S = 5.0
+_PROGRESS_EVERY_S = 1.0
+_LOCK_POLL_S = 5.0
 _INDEX = "index.json"
 
 Progress = Callable[[str], None]
@@ -63,8 +63,7 @@ class Prepared:
 
 
 def prepare(data: RunData, progress: Progress) -> None:
-    """Convert what this host needs into its cache. Any number of processes may call it at once: one works, the others
-    wait.
+    """Convert the run's data into this host's cache. Of concurrent callers one works and the others wait.
 
     Args:
         progress: called with a line from time to time, if it takes long.
@@ -147,7 +146,7 @@ class _Preparation:
         self._source = source
         self._home = home
         self._work = home.with_name(f"{home.name}.unfinished")
-        self._progress = _Pace(progress)
+        self._progress = _ThrottledProgress(progress)
         self._total = sum(file.size for file in source.files)
         self._part_size = min(_PART_BYTES, max(_SMALL_PART_BYTES, self._total // _PARTS))
 
@@ -164,20 +163,20 @@ class _Preparation:
                 write_atomically(self._target(number).with_suffix(".json"), json.dumps(result).encode())
                 results[number] = result
                 done += parts[number].size
-                self._progress.tell(
+                self._progress.report(
                     f"data: {size_text(done)} of {size_text(self._total)} in {self._source.name} converted"
                 )
-        # What was read may have been written to meanwhile.
+        # The files may have changed during the conversion.
         self._check_files()
-        told = [result for result in results if result is not None]
-        documents = sum(result["documents"] for result in told)
+        finished = [result for result in results if result is not None]
+        documents = sum(result["documents"] for result in finished)
         if not documents:
             raise EnvironmentProblem(f"no documents in {self._source.path}: add some")
         index = {
             "files": [file.name for file in self._source.files],
-            "parts": [self._target(number).name for number, result in enumerate(told) if result["documents"]],
+            "parts": [self._target(number).name for number, result in enumerate(finished) if result["documents"]],
             "documents": documents,
-            "mended": sum(result["mended"] for result in told),
+            "mended": sum(result["mended"] for result in finished),
         }
         write_atomically(self._work / _INDEX, json.dumps(index).encode())
         flush(self._work / _INDEX)
@@ -187,7 +186,7 @@ class _Preparation:
                 file.unlink()
 
     def _plan(self) -> list[ConversionPart]:
-        """Divide the files; a plan that was begun is kept, as looking for lines takes time too."""
+        """Divide the files into parts. Reuse a stored plan, since finding line boundaries takes time too."""
         from elastic_train.replica.data.conversion import ConversionPart
 
         stored = self._work / "plan.json"
@@ -229,12 +228,12 @@ class _Preparation:
                 file.seek(start)
                 while file.tell() - start < self._part_size and (piece := file.read(1 << 22)):
                     counted += piece.count(b"\n")
-                    self._progress.tell(f"data: looking for the lines of {path}")
+                    self._progress.report(f"data: looking for the lines of {path}")
                 # To the end of the line that the part's end lies in.
                 counted += file.readline().endswith(b"\n")
                 stop = file.tell()
                 if stop == start:
-                    # The file has become shorter, which the next look at all files tells.
+                    # The file has shrunk. The next _check_files reports it.
                     return
                 yield ConversionPart(
                     kind=self._source.kind,
@@ -251,7 +250,7 @@ class _Preparation:
         return self._work / f"{number:06}.arrow"
 
     def _result_of(self, number: int) -> dict[str, int] | None:
-        """Return what came of a part that was finished before."""
+        """Return the stored result of a finished part, or None."""
         try:
             return dict(json.loads(self._target(number).with_suffix(".json").read_text()))
         except (FileNotFoundError, ValueError):
@@ -276,24 +275,24 @@ class _Preparation:
                 doubtful.append(file)
         for file, again in zip(doubtful, sampled(Path(folder), doubtful), strict=True):
             if not file.is_like(again):
-                raise _changed(file.place(folder), "its content is another one")
+                raise _changed(file.place(folder), "its content differs")
 
 
-class _Pace:
-    """Passes on a line every few seconds."""
+class _ThrottledProgress:
+    """Rate-limits progress messages."""
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
-        self._next = time.monotonic() + _TOLD_EVERY_S
+        self._next = time.monotonic() + _PROGRESS_EVERY_S
 
-    def tell(self, text: str) -> None:
+    def report(self, text: str) -> None:
         if time.monotonic() >= self._next:
-            self._next = time.monotonic() + _TOLD_EVERY_S
+            self._next = time.monotonic() + _PROGRESS_EVERY_S
             self._progress(text)
 
 
 def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple[int, dict[str, Any]]]:
-    """Convert parts on all cores, in processes of their own; yields what came of each, in the order in which they end.
+    """Convert parts in worker processes on all cores, and yield the results as they complete.
 
     Raises:
         EnvironmentProblem: a record cannot be read.
@@ -314,13 +313,13 @@ def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple
                 for future in ended:
                     yield waiting.pop(future), future.result()
         finally:
-            # After an error or an interruption nobody needs the rest.
+            # Cancel the remaining parts after an error or an interruption.
             pool.shutdown(wait=False, cancel_futures=True)
             workers.close()
 
 
 class _Workers:
-    """A process for each thread that asks, which converts one part after the other."""
+    """One conversion worker process for each calling thread."""
 
     def __init__(self) -> None:
         self._local = threading.local()
@@ -337,7 +336,7 @@ class _Workers:
         process = getattr(self._local, "process", None)
         if process is None:
             command = [sys.executable, "-P", "-m", "elastic_train.replica.data.conversion"]
-            # In a group of its own, Ctrl-C reaches this process alone, which then ends it.
+            # The worker has its own process group. Ctrl-C reaches only the parent, which then kills it.
             process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8", process_group=0
             )
@@ -374,10 +373,10 @@ def _locked(home: Path, progress: Progress) -> Iterator[None]:
     lock = filelock.FileLock(home.with_name(f"{home.name}.lock"))
     while True:
         try:
-            lock.acquire(timeout=_TOLD_WHILE_WAITING_S)
+            lock.acquire(timeout=_LOCK_POLL_S)
             break
         except filelock.Timeout:
-            progress(f"data: another process converts the same into {home.parent}, waiting for it")
+            progress(f"data: another process converts the same data into {home.parent}, waiting for it")
     try:
         yield
     finally:
@@ -405,7 +404,7 @@ def _home(source: Source) -> Path:
 
 
 def _with_its_files(source: Source) -> Source:
-    """Return a dataset with its list of files, which ranks do not get: it is made anew, and must come out the same."""
+    """Return a dataset with its file list. Ranks do not get the list, so rebuild it and check that it matches."""
     if source.files:
         return source
     again = replace(settled(find_source(source.path, "")), name=source.name)

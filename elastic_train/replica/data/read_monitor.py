@@ -1,4 +1,4 @@
-"""What a rank reports while it reads data, and which records it skips: the data layer's view of its supervision.
+"""The hooks through which readers report their progress, and get the records to skip.
 
 A process has one monitor. Without one, as in scripts and tests, nothing is reported and no record is skipped.
 """
@@ -16,14 +16,14 @@ class ReadMonitor:
     """Records to skip, by the names that ``reading`` gets."""
 
     def reading(self, record: str) -> None:
-        """The reader parses or tokenizes this record, ``<file>, record <number>`` counted from 1; empty: none.
+        """Report the record being parsed or tokenized, ``<file>, record <number>`` counted from 1; empty: none.
 
         Call it again with an empty name after the record, but not on an exception: the failure of the rank takes the
         record from here. It costs about a microsecond.
         """
 
     def passed_over(self, record: str) -> None:
-        """The reader came to a record of ``skipped`` and goes on behind it."""
+        """Report that the reader skipped a record of ``skipped``."""
 
     @contextmanager
     def remote(self, source: str) -> Iterator[None]:
@@ -31,7 +31,7 @@ class ReadMonitor:
         yield
 
     def retried(self, source: str, error: str) -> None:
-        """A read inside ``remote`` failed and is tried again."""
+        """Report that a read inside ``remote`` failed and will be retried."""
 
 
 _installed = ReadMonitor()
@@ -39,7 +39,7 @@ _installed = ReadMonitor()
 
 def install(monitor: ReadMonitor) -> None:
     """Let all readers of this process report to ``monitor``."""
-    global _installed  # noqa: PLW0603 - one for each process, as its beacon is
+    global _installed  # noqa: PLW0603 - one for each process, as its heartbeat is
     _installed = monitor
 
 

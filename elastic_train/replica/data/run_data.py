@@ -1,7 +1,6 @@
-"""The data of one run, settled when it begins, so that every incarnation reads the same.
+"""The data of one run, pinned at its start so that every incarnation reads the same.
 
-The list of files is kept with the run and in its checkpoints (``DATA_FILE``). A run that goes on from one compares
-content, not paths.
+The file list is stored with the run and in its checkpoints (``DATA_FILE``). A resumed run compares content, not paths.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ DATA_FILE = "data.json"
 
 @dataclass(frozen=True, kw_only=True)
 class RunData:
-    """What a run reads. It travels to every host, and without the lists of files (``brief``) to every rank."""
+    """A run's datasets and tokenizer. Every host gets them; ranks get them without the file lists (``brief``)."""
 
     training: Source
     validation: Source | None = None
@@ -60,7 +59,7 @@ def settle(config: RunConfig) -> RunData:
 
 
 def settled(source: Source) -> Source:
-    """Return a dataset with what identifies its documents.
+    """Return the dataset with the ``key`` that identifies its documents.
 
     Raises:
         EnvironmentProblem: a file cannot be read.
@@ -68,7 +67,7 @@ def settled(source: Source) -> Source:
     if source.kind == "stdlib":
         return replace(source, key=corpus_name())
     if source.kind == "hub":
-        # Takes a second, so only for those who need it.
+        # The import takes a second, so do it only for hub datasets.
         from elastic_train.replica.data.hub import revision_of
 
         return replace(source, key=revision_of(source.name))
@@ -77,7 +76,7 @@ def settled(source: Source) -> Source:
     try:
         return with_files(source, sampled(Path(source.path), source.files))
     except OSError as error:
-        raise EnvironmentProblem(f"{error.filename} cannot be read ({error.strerror}): mend or remove it") from error
+        raise EnvironmentProblem(f"{error.filename} cannot be read ({error.strerror}): repair or remove it") from error
 
 
 def with_files(source: Source, files: Sequence[DataFile]) -> Source:
@@ -102,7 +101,7 @@ def remarks(data: RunData) -> list[str]:
 
 
 def extent(source: Source) -> str:
-    """Return how much a dataset of local files has, and what of its folder is not read; on the hub, its revision."""
+    """Describe a dataset: size and ignored files if it is local, the revision if it is on the hub."""
     if source.kind == "hub":
         return f"{source.name} at {f'revision {source.key}' if source.key else 'whatever revision the hub then has'}"
     count, size = len(source.files), sum(file.size for file in source.files)
@@ -133,21 +132,23 @@ def data_of(folder: Path) -> RunData | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        raise EnvironmentProblem(f"{folder / DATA_FILE} cannot be read ({error}): put the run's own there") from error
+        raise EnvironmentProblem(
+            f"{folder / DATA_FILE} cannot be read ({error}): restore the run's own file"
+        ) from error
 
 
 def from_json(content: str) -> RunData:
-    """Return what ``to_json`` wrote.
+    """Parse the output of ``to_json``.
 
     Raises:
         ValueError: it is something else.
     """
     try:
-        told: dict[str, Any] = json.loads(content)
-        tokenizer = None if told["tokenizer"] is None else Tokenizer(**told["tokenizer"])
+        stored: dict[str, Any] = json.loads(content)
+        tokenizer = None if stored["tokenizer"] is None else Tokenizer(**stored["tokenizer"])
         training, *rest = [
             Source(**{**source, "files": tuple(DataFile(*file) for file in source["files"])})
-            for source in told["datasets"]
+            for source in stored["datasets"]
         ]
         return RunData(training=training, validation=next(iter(rest), None), tokenizer=tokenizer)
     except (KeyError, TypeError) as error:

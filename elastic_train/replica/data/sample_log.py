@@ -1,7 +1,7 @@
-"""Which samples each reader drew, one line for each, so that a run can be checked for having used each one once.
+"""Logs one line per drawn sample, to check that a run used each sample once.
 
-Readers write it only if ``training.dataloader.log_samples`` asks for it. A line is written before the sample is trained
-on, so whatever is in the model is in the log; a sample that was lost and read again has a line for each time.
+``training.dataloader.log_samples`` turns it on. A line is written before its sample is trained on, so the log has every
+trained sample. A sample that was lost and read again has a line for each read.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from elastic_train.replica.data.stream import Sample
 
 FOLDER = "samples"
-"""Of a run's folder; one file for each reader, which all its incarnations write to."""
+"""In a run's folder. It has one file per reader, shared by the reader's incarnations."""
 
 
 class SampleLog:
-    """Writes down what one incarnation of one reader draws.
+    """Logs the samples that one incarnation of one reader draws.
 
     A line has: replica, incarnation, reader, shard, index (samples that were taken from the shard before this one,
     since the start of the run) and hash (``sample_hash``).
@@ -30,11 +30,11 @@ class SampleLog:
     def __init__(self, run_dir: Path, *, replica: int, incarnation: int, reader: int) -> None:
         """Raises OSError if the run's folder cannot be written."""
         self._file = LineFile(run_dir / FOLDER / f"reader_{reader}.jsonl")
-        self._who = {"replica": replica, "incarnation": incarnation, "reader": reader}
+        self._identity = {"replica": replica, "incarnation": incarnation, "reader": reader}
 
     def add(self, shard: int, index: int, sample: Sample) -> None:
-        """A sample is about to be handed out."""
-        self._file.append({**self._who, "shard": shard, "index": index, "hash": sample_hash(sample)})
+        """Log a sample before it is handed out."""
+        self._file.append({**self._identity, "shard": shard, "index": index, "hash": sample_hash(sample)})
 
     def close(self) -> None:
         """Close the file; a second call does nothing."""
@@ -47,7 +47,7 @@ def sample_files(run_dir: Path) -> list[Path]:
 
 
 def sample_hash(sample: Sample) -> str:
-    """16 hexadecimal digits: xxh3 of the tokens that go in and of those that should come out."""
+    """Return the xxh3 of a sample's inputs and labels, as 16 hexadecimal digits."""
     inputs, labels = sample
     digest = xxhash.xxh3_64(inputs["input"].numpy().data)
     digest.update(labels.numpy().data)

@@ -1,8 +1,7 @@
-"""Finds what ``training.dataset`` and ``model.hf_assets_path`` name, and says what is wrong with it.
+"""Finds and checks the dataset and the tokenizer that a config names.
 
-The command line checks a run with this before it starts a process, so nothing heavy is imported here.
-
-Lists the files of a data folder, each real one once, in an order that is the same on every machine.
+The files of a folder are listed once each, in the same order on every machine. The command line runs these checks
+before it starts a process, so nothing heavy is imported here.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class DataFile(NamedTuple):
     size: int
     modified_ns: int
     sample: str = ""
-    """xxh3 of its beginning, middle and end, which tells a changed file without reading all of it; empty: not read."""
+    """xxh3 of its beginning, middle and end, which shows a changed file without reading all of it; empty: not read."""
 
     def place(self, path: Path | str) -> str:
         """Return where the file is, with the dataset at ``path``."""
@@ -69,118 +68,8 @@ class DataFile(NamedTuple):
         return (self.size, self.sample) == (other.size, other.sample)
 
 
-@dataclass(frozen=True)
-class Folder:
-    """What a data folder holds."""
-
-    files: tuple[DataFile, ...]
-    left_out: Mapping[str, int]
-    """How many files there are of each suffix that is not read."""
-
-
-def list_folder(path: Path, suffixes: Collection[str]) -> Folder:
-    """List the files with one of the suffixes, also behind links. Hidden files and READMEs are not looked at.
-
-    A file or folder that can be reached by several names has the first one that leads over no link.
-
-    Raises:
-        OSError: a folder or a link cannot be followed.
-    """
-    walk = _Walk(suffixes)
-    walk.visit(path)
-    if walk.met_link:
-        walk = _Walk(suffixes, elsewhere=frozenset(walk.seen))
-        walk.visit(path)
-    return Folder(files=tuple(walk.files), left_out=dict(walk.left_out))
-
-
-def sampled(path: Path, files: Collection[DataFile]) -> tuple[DataFile, ...]:
-    """Read a little of each file of a dataset, and return them with their samples.
-
-    Raises:
-        OSError: a file cannot be read.
-    """
-    with ThreadPoolExecutor(_READERS) as pool:
-        batches = [list(files)[start : start + _AT_A_TIME] for start in range(0, len(files), _AT_A_TIME)]
-        return tuple(file for batch in pool.map(_with_samples, repeat(path), batches) for file in batch)
-
-
-def size_text(count: int) -> str:
-    """Return a number of bytes for people, in decimal units."""
-    value, units = float(count), ["B", "kB", "MB", "GB", "TB"]
-    while value >= 1000 and len(units) > 1:
-        value, units = value / 1000, units[1:]
-    return f"{value:.0f} B" if units[0] == "B" else f"{value:.1f} {units[0]}"
-
-
-class _Walk:
-    """One pass over a folder, in the order of the names, a folder's own files before those of its subfolders."""
-
-    def __init__(self, suffixes: Collection[str], elsewhere: Collection[Identity] | None = None) -> None:
-        """``elsewhere``: what is reached over no link and so passed over behind one; None: links are not followed."""
-        self.files: list[DataFile] = []
-        self.left_out: Counter[str] = Counter()
-        self.seen: set[Identity] = set()
-        self.met_link = False
-        self._suffixes = suffixes
-        self._elsewhere = elsewhere
-
-    def visit(self, folder: Path | str, below: str = "", behind_link: bool = False) -> None:
-        if not below:
-            self._is_new(os.stat(folder), behind_link)
-        folders = []
-        for entry in _visible(folder):
-            if entry.is_symlink() and self._elsewhere is None:
-                self.met_link = True
-                continue
-            is_folder, is_behind = entry.is_dir(), behind_link or entry.is_symlink()
-            if not is_folder and entry.name.startswith("README"):
-                # It tells people about the data and is none of it.
-                continue
-            suffix = os.path.splitext(entry.name)[1].lower()
-            if not is_folder and suffix not in self._suffixes:
-                self.left_out[suffix] += 1
-                continue
-            found = entry.stat()
-            if not (is_folder or stat.S_ISREG(found.st_mode)) or not self._is_new(found, is_behind):
-                continue
-            if is_folder:
-                folders.append((entry, is_behind))
-            else:
-                self.files.append(DataFile(below + entry.name, found.st_size, found.st_mtime_ns))
-        for entry, is_behind in folders:
-            self.visit(entry.path, f"{below}{entry.name}/", is_behind)
-
-    def _is_new(self, found: os.stat_result, behind_link: bool) -> bool:
-        identity = (found.st_dev, found.st_ino)
-        if identity in self.seen or (behind_link and self._elsewhere and identity in self._elsewhere):
-            return False
-        self.seen.add(identity)
-        return True
-
-
-def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:
-    with os.scandir(folder) as entries:
-        yield from sorted((entry for entry in entries if entry.name[0] not in "._"), key=lambda entry: entry.name)
-
-
-def _with_samples(path: Path, files: list[DataFile]) -> list[DataFile]:
-    return [file._replace(sample=_sample(file.place(path), file.size)) for file in files]
-
-
-def _sample(path: str, size: int) -> str:
-    digest = xxhash.xxh3_64()
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        for offset in sorted({0, max(0, (size - _SAMPLE) // 2), max(0, size - _SAMPLE)}):
-            digest.update(os.pread(descriptor, _SAMPLE, offset))
-    finally:
-        os.close(descriptor)
-    return digest.hexdigest()
-
-
 class DataError(Exception):
-    """The data cannot be read on: a record has no text, the dataset changed, its source does not answer."""
+    """Reading failed: a record has no text, the dataset changed, or its source does not respond."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -237,7 +126,7 @@ def find_source(dataset: str, dataset_path: str) -> Source:
 
 
 def check_dataset(dataset: str, dataset_path: str) -> None:
-    """Find the dataset and look at its first record. What is on the hub is not asked for.
+    """Find the dataset and check its first record. The hub is not contacted.
 
     Raises:
         EnvironmentProblem: nothing is there that can be read, or it has no text.
@@ -255,7 +144,7 @@ def check_dataset(dataset: str, dataset_path: str) -> None:
 
 
 def check_tokenizer(hf_assets_path: str, flavor: str = "") -> None:
-    """Look at the tokenizer in the folder; an empty path stands for the embedded one.
+    """Check the tokenizer in the folder; an empty path stands for the embedded one.
 
     Raises:
         EnvironmentProblem: the folder has none that can be read, it names no token that ends a document, or it has more
@@ -297,7 +186,7 @@ def _find_files(dataset: str, path: Path) -> Source:
         folder = list_folder(path, SUFFIXES)
     except OSError as error:
         raise EnvironmentProblem(
-            f'training.dataset "{dataset}": {error.filename} cannot be read ({error.strerror}): mend or remove it'
+            f'training.dataset "{dataset}": {error.filename} cannot be read ({error.strerror}): repair or remove it'
         ) from error
     left_out = f" ({describe_left_out(folder.left_out)})" if folder.left_out else ""
     if not folder.files:
@@ -331,7 +220,7 @@ def _unknown(dataset: str) -> str:
     near = difflib.get_close_matches(dataset, known, n=1)
     hint = f' (did you mean "{near[0]}"?)' if near else ""
     return (
-        f'training.dataset "{dataset}" is no dataset and no path{hint}: use {_listed(known)}, a path to a '
+        f'training.dataset "{dataset}" is neither a dataset nor a path{hint}: use {_listed(known)}, a path to a '
         'file or a folder, or a name on the Hugging Face hub like "org/name"'
     )
 
@@ -346,14 +235,14 @@ def _check_first_record(kind: Kind, path: Path) -> None:
 
 
 def _check_parquet(path: Path) -> None:
-    # Takes a quarter of a second, so only for who has such a file.
+    # The import takes a quarter of a second, so do it only for Parquet files.
     import pyarrow as pa
     import pyarrow.parquet as pq
 
     try:
         metadata = pq.read_metadata(path)
     except pa.ArrowException as error:
-        raise EnvironmentProblem(f"{path} is no parquet file that can be read: replace it") from error
+        raise EnvironmentProblem(f"{path} is not a parquet file that can be read: replace it") from error
     schema = metadata.schema.to_arrow_schema()
     if TEXT_COLUMN not in schema.names:
         raise EnvironmentProblem(
@@ -361,7 +250,7 @@ def _check_parquet(path: Path) -> None:
         )
     if not _is_text(schema.field(TEXT_COLUMN).type):
         raise EnvironmentProblem(
-            f'{path}: the "{TEXT_COLUMN}" column is no string but {schema.field(TEXT_COLUMN).type}'
+            f'{path}: the "{TEXT_COLUMN}" column is not a string but {schema.field(TEXT_COLUMN).type}'
         )
     if not metadata.num_rows:
         raise EnvironmentProblem(f"{path} holds no rows: remove it or fill it")
@@ -373,3 +262,113 @@ def _is_text(kind: object) -> bool:
 
 def _listed(names: Iterable[str]) -> str:
     return ", ".join(names)
+
+
+@dataclass(frozen=True)
+class Folder:
+    """The listing of a data folder."""
+
+    files: tuple[DataFile, ...]
+    left_out: Mapping[str, int]
+    """How many files there are of each suffix that is not read."""
+
+
+def list_folder(path: Path, suffixes: Collection[str]) -> Folder:
+    """List the files with one of the suffixes, also behind links. Hidden files and READMEs are not looked at.
+
+    A file or folder that can be reached by several names has the first one that leads over no link.
+
+    Raises:
+        OSError: a folder or a link cannot be followed.
+    """
+    walk = _Walk(suffixes)
+    walk.visit(path)
+    if walk.met_link:
+        walk = _Walk(suffixes, elsewhere=frozenset(walk.seen))
+        walk.visit(path)
+    return Folder(files=tuple(walk.files), left_out=dict(walk.left_out))
+
+
+def sampled(path: Path, files: Collection[DataFile]) -> tuple[DataFile, ...]:
+    """Read a little of each file of a dataset, and return them with their samples.
+
+    Raises:
+        OSError: a file cannot be read.
+    """
+    with ThreadPoolExecutor(_READERS) as pool:
+        batches = [list(files)[start : start + _AT_A_TIME] for start in range(0, len(files), _AT_A_TIME)]
+        return tuple(file for batch in pool.map(_with_samples, repeat(path), batches) for file in batch)
+
+
+def size_text(count: int) -> str:
+    """Return a number of bytes for people, in decimal units."""
+    value, units = float(count), ["B", "kB", "MB", "GB", "TB"]
+    while value >= 1000 and len(units) > 1:
+        value, units = value / 1000, units[1:]
+    return f"{value:.0f} B" if units[0] == "B" else f"{value:.1f} {units[0]}"
+
+
+class _Walk:
+    """One pass over a folder, in the order of the names, a folder's own files before those of its subfolders."""
+
+    def __init__(self, suffixes: Collection[str], elsewhere: Collection[Identity] | None = None) -> None:
+        """``elsewhere``: entries reachable without a link, and so skipped behind one; None: do not follow links."""
+        self.files: list[DataFile] = []
+        self.left_out: Counter[str] = Counter()
+        self.seen: set[Identity] = set()
+        self.met_link = False
+        self._suffixes = suffixes
+        self._elsewhere = elsewhere
+
+    def visit(self, folder: Path | str, below: str = "", behind_link: bool = False) -> None:
+        if not below:
+            self._is_new(os.stat(folder), behind_link)
+        folders = []
+        for entry in _visible(folder):
+            if entry.is_symlink() and self._elsewhere is None:
+                self.met_link = True
+                continue
+            is_folder, is_behind = entry.is_dir(), behind_link or entry.is_symlink()
+            if not is_folder and entry.name.startswith("README"):
+                # A README describes the data and is not part of it.
+                continue
+            suffix = os.path.splitext(entry.name)[1].lower()
+            if not is_folder and suffix not in self._suffixes:
+                self.left_out[suffix] += 1
+                continue
+            found = entry.stat()
+            if not (is_folder or stat.S_ISREG(found.st_mode)) or not self._is_new(found, is_behind):
+                continue
+            if is_folder:
+                folders.append((entry, is_behind))
+            else:
+                self.files.append(DataFile(below + entry.name, found.st_size, found.st_mtime_ns))
+        for entry, is_behind in folders:
+            self.visit(entry.path, f"{below}{entry.name}/", is_behind)
+
+    def _is_new(self, found: os.stat_result, behind_link: bool) -> bool:
+        identity = (found.st_dev, found.st_ino)
+        if identity in self.seen or (behind_link and self._elsewhere and identity in self._elsewhere):
+            return False
+        self.seen.add(identity)
+        return True
+
+
+def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:
+    with os.scandir(folder) as entries:
+        yield from sorted((entry for entry in entries if entry.name[0] not in "._"), key=lambda entry: entry.name)
+
+
+def _with_samples(path: Path, files: list[DataFile]) -> list[DataFile]:
+    return [file._replace(sample=_sample(file.place(path), file.size)) for file in files]
+
+
+def _sample(path: str, size: int) -> str:
+    digest = xxhash.xxh3_64()
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        for offset in sorted({0, max(0, (size - _SAMPLE) // 2), max(0, size - _SAMPLE)}):
+            digest.update(os.pread(descriptor, _SAMPLE, offset))
+    finally:
+        os.close(descriptor)
+    return digest.hexdigest()

@@ -1,12 +1,10 @@
-"""Samples of one virtual shard, packed as torchtitan packs them, from any position on.
+"""Tokenizes one virtual shard and packs it into samples as torchtitan does, starting at any position.
 
-Documents follow each other without a gap, and a sample is ``seq_len`` tokens of them. What torchtitan's dataset keeps
-in buffers follows here from the position alone: to go on, the piece of the document that it lies in is tokenized again.
+Documents are concatenated, and a sample is ``seq_len`` tokens of them. Unlike torchtitan's dataset, the state is a
+position without buffers: resuming tokenizes the current piece of the document again.
 
-Tokenizes documents of any length in pieces, so that no call into the tokenizer lasts long.
-
-``tokenizers`` holds Python's global lock while it encodes, about a second for a million characters. In one call, a
-long document would stop every thread of the process, its heartbeats too.
+Documents are tokenized in pieces because ``tokenizers`` holds the GIL, about a second per million characters. One call
+for a long document would stop every thread of the process, including its heartbeats.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.sources import DataError
 from elastic_train.replica.data.virtual_shards import Document, Shard
 
-# A position stored in a long document counts pieces: another number leads elsewhere in it.
+# Stored positions count pieces, so changing this size moves them within long documents.
 PIECE_CHARS = 65_536
 
 # Where byte-level tokenizers start a new word whatever comes before: behind a line's end or before a single space.
@@ -76,7 +74,7 @@ class PieceTokenizer:
                 yield number, tokens
 
     def _added(self) -> tuple[int, int]:
-        """How many tokens the tokenizer puts before and behind any text: some do so even when not asked to."""
+        """Return how many tokens the tokenizer adds before and after a text. Some add them regardless of flags."""
         if self._frame is None:
             alone, around = (self._tokenizer.encode(text, add_bos=True, add_eos=True) for text in ("", "a"))
             before = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(alone, around, strict=False)))
@@ -102,7 +100,7 @@ class _Run:
         return len(self.tokens) - 1
 
     def position(self, behind: int) -> ShardPosition:
-        """Where reading goes on when so many inputs lie behind."""
+        """Return the position after ``behind`` inputs are consumed."""
         if behind < self.length:
             return replace(self.document, piece=self.piece, offset=behind)
         if self.following is not None:
@@ -111,7 +109,7 @@ class _Run:
 
 
 class ShardStream:
-    """Goes through a shard sample by sample and knows where the next one begins."""
+    """Reads a shard sample by sample, and tracks the position."""
 
     def __init__(
         self,
@@ -135,7 +133,7 @@ class ShardStream:
 
     @property
     def position(self) -> ShardPosition:
-        """Where the sample that the next ``draw`` gives begins."""
+        """The position of the next sample."""
         return self._position
 
     def draw(self) -> Sample | None:
@@ -177,22 +175,22 @@ class ShardStream:
         return self._run
 
     def _read(self, start: ShardPosition) -> Iterator[tuple[_Run, int]]:
-        """The runs from a position on, each with the number of its inputs that lie behind."""
+        """Yield the runs from a position on, each with its number of consumed inputs."""
         begin = start
         # A shard that gave samples has tokens.
-        fruitful = start.samples > 0
+        has_tokens = start.samples > 0
         while True:
             for document in self._shard.documents(begin):
                 for run, behind in self._read_document(document, begin.piece, begin.offset):
-                    fruitful = fruitful or run.length > 0
+                    has_tokens = has_tokens or run.length > 0
                     yield run, behind
                 begin = ShardPosition(begin.epoch)
             if begin.piece or begin.offset:
                 raise _changed(begin, "after the last document")
-            if not self._infinite or not fruitful:
+            if not self._infinite or not has_tokens:
                 # An endless stream over nothing would look for a token for ever.
                 return
-            begin, fruitful = ShardPosition(begin.epoch + 1), False
+            begin, has_tokens = ShardPosition(begin.epoch + 1), False
 
     def _read_document(self, document: Document, piece: int, offset: int) -> Iterator[tuple[_Run, int]]:
         """As ``_read``, within a document."""
@@ -206,7 +204,7 @@ class ShardStream:
             yield run, behind
             behind, found = 0, True
         if not found and (piece or offset):
-            # To skip the record would hide that the data is another one.
+            # Skipping the record would hide that the data has changed.
             read_monitor.current().reading("")
             raise _changed(replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter")
 
@@ -225,12 +223,12 @@ class ShardStream:
 
 
 def empty_sample(seq_len: int) -> Sample:
-    """A sample of which the loss ignores every label."""
+    """Return a padding sample, which the loss ignores."""
     return _filled_up([], [], [], seq_len)
 
 
 def _filled_up(inputs: list[int], labels: list[int], positions: list[int], seq_len: int) -> Sample:
-    """A sample of these tokens, and behind them one more document without labels."""
+    """Return a sample of these tokens, padded with one more document without labels."""
     missing = seq_len - len(inputs)
     inputs += [0] * missing
     labels += [IGNORE_INDEX] * missing

@@ -24,9 +24,9 @@ Record = tuple[int, str]
 """A document's number in its file, from 1, and its text."""
 
 _ARRAY_CHARS = 1 << 20
-"""Read at a time of a JSON array."""
+"""Characters read at a time from a JSON array."""
 _TOKEN_CHARS = 16
-"""More than a word, a number's beginning or an escape sequence has, all of which the end of what was read may cut."""
+"""Longer than any keyword, start of a number or escape sequence that the end of the buffer may cut."""
 _LIST_FORMS = "write one object a line, or one array of objects"
 
 
@@ -132,7 +132,7 @@ def _read_array(path: Path) -> Iterator[Record]:
 
 
 class _ArrayText:
-    """The text of a JSON array. Only what is being parsed is held."""
+    """Parses a JSON array incrementally, without holding all of it."""
 
     def __init__(self, file: io.TextIOWrapper) -> None:
         self._file = file
@@ -151,12 +151,12 @@ class _ArrayText:
                 return ""
 
     def take(self) -> None:
-        """Go behind the next character that is not blank."""
+        """Consume the next character that is not blank."""
         self.following()
         self._at += 1
 
     def value(self) -> Any:
-        """Return the next value, and go behind it. Raises json.JSONDecodeError."""
+        """Consume and return the next value. Raises json.JSONDecodeError."""
         self.following()
         while True:
             try:
@@ -170,7 +170,7 @@ class _ArrayText:
 
     def _read_on(self) -> bool:
         rest = self._held[self._at :]
-        # What is held doubles, so that a long value is not parsed too often.
+        # Double the buffer, so that a long value is not parsed too often.
         more = self._file.read(max(_ARRAY_CHARS, len(rest)))
         self._held, self._at = rest + more, 0
         return bool(more)
@@ -187,7 +187,7 @@ def _text_of(path: Path, unit: str, number: int, record: Any) -> str:
             return text
         if text is None:
             return ""
-        fault = f'"{TEXT_COLUMN}" is no string but {type(text).__name__}'
+        fault = f'"{TEXT_COLUMN}" is not a string but {type(text).__name__}'
     else:
         fault = f'no "{TEXT_COLUMN}" field; every record needs one'
     raise EnvironmentProblem(f"{path}, {unit} {number}: {fault}")

@@ -49,7 +49,7 @@ class Shard(ABC):
 
     @abstractmethod
     def documents(self, start: ShardPosition) -> Iterator[Document]:
-        """The documents of an epoch, in its order, from the one on that ``start`` lies in.
+        """Yield an epoch's documents in order, beginning with the one that contains ``start``.
 
         Raises:
             DataError: the shard has fewer documents, or one cannot be read.
@@ -110,23 +110,23 @@ class _StreamedShard(Shard):
                     yield self._document(at, f" file {self._files[file] + 1}", row, record)
                     document, row = document + 1, row + self._step
                 rows += len(table)
-            # What reaches beyond this file lies in the next one.
+            # Carry the remainder over to the next file.
             phase, document = (phase - rows) % self._step, (row - rows) // self._step
 
 
 class _StreamedData:
     """Opens one file of a streamed dataset at a time."""
 
-    def __init__(self, data: datasets.IterableDataset, name: str, patience: dict[str, Any]) -> None:
+    def __init__(self, data: datasets.IterableDataset, name: str, retry: dict[str, Any]) -> None:
         self._data = data.with_format("arrow")
         self._name = name
-        self._patience = patience
+        self._retry = retry
 
     def tables(self, file: int) -> Iterator[pa.Table]:
-        """The rows of a file in tables. While the source does not answer, the next table is waited for.
+        """Yield the rows of a file as tables. Retry while the source does not respond.
 
         Raises:
-            DataError: the file cannot be read on.
+            DataError: the file cannot be read further.
         """
         read = 0
         tables: Iterator[pa.Table] | None = None
@@ -145,9 +145,9 @@ class _StreamedData:
 
         while True:
             try:
-                table = patiently(self._name, read_on, **self._patience)
+                table = patiently(self._name, read_on, **self._retry)
             except Exception as error:
-                raise DataError(f"{self._name} file {file + 1} cannot be read on: {reason_of(error)}") from error
+                raise DataError(f"{self._name} file {file + 1} cannot be read further: {reason_of(error)}") from error
             if table is None:
                 return
             read += 1
@@ -171,16 +171,16 @@ class Documents:
         """
         Args:
             text: gives a record's text; by default its "text" field. Null is an empty text.
-            files: what the records' "file" field counts, if they have this field and "record", the number in the file.
+            files: names that the records' "file" indexes, if they have this field and "record", the number in the file.
             name: of the dataset; stands for the files if there are none.
-            patient, first_pause_s: how a streamed dataset is read that does not answer (``hub.patiently``).
+            patient, first_pause_s: retry settings for a streamed dataset (``hub.patiently``).
         """
         self.virtual_shards = virtual_shards
         self._data = data
         self._text = text or (lambda record: record.get(TEXT_COLUMN, record))
         self._files = files
         self._name = name
-        self._patience = {"patient": patient, "first_pause_s": first_pause_s}
+        self._retry = {"patient": patient, "first_pause_s": first_pause_s}
         if isinstance(data, datasets.IterableDataset) and data.num_shards < virtual_shards:
             logger.warning(
                 "the dataset is streamed from %d files, fewer than the %d virtual shards, so every shard "
@@ -191,7 +191,7 @@ class Documents:
 
     @property
     def count(self) -> int | None:
-        """The number of documents; None where only reading them all would tell."""
+        """The number of documents; None for a streamed dataset."""
         return len(self._data) if isinstance(self._data, datasets.Dataset) else None
 
     def is_empty(self, index: int) -> bool:
@@ -204,7 +204,7 @@ class Documents:
             size, more = divmod(len(self._data), self.virtual_shards)
             first = index * size + min(index, more)
             return _StoredShard(self._data, range(first, first + size + (index < more)), self._document)
-        data = _StreamedData(self._data, self._name, self._patience)
+        data = _StreamedData(self._data, self._name, self._retry)
         if self._data.num_shards >= self.virtual_shards:
             return _StreamedShard(data, range(index, self._data.num_shards, self.virtual_shards), self._document)
         files = range(self._data.num_shards)

@@ -9,6 +9,7 @@ import pytest
 from elastic_train.cli import main, train_commands
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.keys import keys, sections
+from elastic_train.observe import live  # noqa: F401 - imported later, it would keep a stand-in of summary_lines
 from elastic_train.orchestrator.run_end import RunResult
 
 HEAVY = ("torch", "torchft", "torchtitan", "monarch", "datasets", "tokenizers", "numpy", "rich")
@@ -89,7 +90,7 @@ def test_a_config_error_comes_without_heavy_imports(config):
     assert done.returncode == 2
     assert done.stdout == ""
     assert done.stderr == (
-        f"elastic-train: {config}:2: diloco.sync_step is no known key, did you mean diloco.sync_every?\n"
+        f"elastic-train: {config}:2: diloco.sync_step is not a known key, did you mean diloco.sync_every?\n"
     )
 
 
@@ -250,15 +251,15 @@ WRONG = {
     "no config": (["run"], "Missing argument 'CONFIG'."),
     "a misspelt flag": (
         ["run", "x.toml", "--diloco.sync-evry", "5"],
-        "--diloco.sync_evry is no known flag, did you mean --diloco.sync_every?",
+        "--diloco.sync_evry is not a known flag, did you mean --diloco.sync_every?",
     ),
     "a flag without its section": (
         ["run", "x.toml", "--sync_every=5"],
-        "--sync_every is no known flag, did you mean --diloco.sync_every?",
+        "--sync_every is not a known flag, did you mean --diloco.sync_every?",
     ),
     "a flag like no other": (
         ["run", "x.toml", "--xyzzy_plugh", "5"],
-        "--xyzzy_plugh is no known flag; see elastic-train run --help",
+        "--xyzzy_plugh is not a known flag; see elastic-train run --help",
     ),
     "a flag at the end without a value": (
         ["run", "x.toml", "--diloco.sync_every"],
@@ -339,7 +340,7 @@ def test_inject_and_drain_ask_the_run_and_print_its_answer(call, tmp_path, monke
         asked.append((run_dir, request))
         return {"ok": ok, "text": "said"}
 
-    stand_in(monkeypatch, "elastic_train.orchestrator.control_socket", ask=ask)
+    stand_in(monkeypatch, "elastic_train.orchestrator.control_socket", send_request=ask)
     # A folder of runs stands for its latest one.
     run = tmp_path / "latest"
     run.mkdir()

@@ -147,18 +147,18 @@ def test_no_documents(tmp_path: Path) -> None:
 def test_hub_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
 
-    with pytest.raises(DataError, match=r'"nobody/nothing" cannot be reached'):
-        open_at("nobody/nothing")
+    with pytest.raises(DataError, match=r'"missing/nothing" cannot be reached'):
+        open_at("missing/nothing")
 
 
 def test_hub_that_does_not_know_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
     def load_dataset(*_: object, **__: object) -> None:
-        raise datasets.exceptions.DatasetNotFoundError("Dataset 'nobody/nothing' doesn't exist on the Hub")
+        raise datasets.exceptions.DatasetNotFoundError("Dataset 'missing/nothing' doesn't exist on the Hub")
 
     monkeypatch.setattr("datasets.load_dataset", load_dataset)
 
-    with pytest.raises(EnvironmentProblem, match=r'"nobody/nothing" is neither a path nor a dataset'):
-        open_at("nobody/nothing")
+    with pytest.raises(EnvironmentProblem, match=r'"missing/nothing" is neither a path nor a dataset'):
+        open_at("missing/nothing")
 
 
 @given(count=st.integers(0, 20), virtual_shards=st.integers(1, 8))
@@ -244,7 +244,7 @@ def test_stream_that_breaks_off_is_a_data_error(tmp_path: Path) -> None:
     documents = Documents(data, 1).shard(0).documents(ShardPosition())
 
     assert next(documents).text == "a"
-    with pytest.raises(DataError, match="file 2 cannot be read on"):
+    with pytest.raises(DataError, match="file 2 cannot be read further"):
         next(documents)
 
 

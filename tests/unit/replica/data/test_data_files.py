@@ -100,7 +100,7 @@ def test_bad_array_is_named_with_its_record(tmp_path: Path, content: str, compla
         ("{oops", "line 2: not JSON"),
         ('["text"]', 'line 2: no "text" field'),
         ('{"txt": "a"}', 'line 2: no "text" field'),
-        ('{"text": 3}', 'line 2: "text" is no string but int'),
+        ('{"text": 3}', 'line 2: "text" is not a string but int'),
     ],
 )
 def test_bad_json_record_is_named_with_its_line(tmp_path: Path, line: str, complaint: str) -> None:

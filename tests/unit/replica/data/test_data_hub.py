@@ -165,7 +165,7 @@ def test_a_file_that_is_gone_is_a_data_error(hub: Hub, waits: Waits, monkeypatch
     found = open_stream(hub).shard(0).documents(ShardPosition(file=1))
     monkeypatch.delitem(FILES, "/b.jsonl")
 
-    with pytest.raises(DataError, match="the hub file 2 cannot be read on"):
+    with pytest.raises(DataError, match="the hub file 2 cannot be read further"):
         next(found)
     assert not waits.retries
 

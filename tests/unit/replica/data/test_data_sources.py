@@ -134,12 +134,12 @@ def test_parquet_schema_is_looked_at(tmp_path: Path) -> None:
     other = write_parquet(tmp_path / "other.parquet", {"content": ["a"], "id": [1]})
     assert 'no "text" column but content, id' in problem_of(str(other))
     number = write_parquet(tmp_path / "number.parquet", {"text": [1]})
-    assert "is no string but int64" in problem_of(str(number))
+    assert "is not a string but int64" in problem_of(str(number))
     empty = write_parquet(tmp_path / "empty.parquet", {"text": pa.array([], pa.string())})
     assert "holds no rows" in problem_of(str(empty))
     broken = tmp_path / "broken.parquet"
     broken.write_bytes(b"PAR1 but not really")
-    assert "no parquet file that can be read" in problem_of(str(broken))
+    assert "not a parquet file that can be read" in problem_of(str(broken))
 
 
 def test_folder_without_a_tokenizer(tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ def test_a_host_that_lost_its_cache_finds_the_same_files_again(tmp_path: Path) -
     [
         (Path.unlink, "No such file"),
         (lambda path: path.write_text('{"text": "longer"}\n'), "it has 19 bytes, and had 16"),
-        (lambda path: path.write_text('{"text": "two"}\n'), "its content is another one"),
+        (lambda path: path.write_text('{"text": "two"}\n'), "its content differs"),
     ],
 )
 def test_a_file_that_changed_since_the_run_began_is_named(
@@ -147,7 +147,7 @@ def test_of_many_at_once_one_converts(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_an_interrupted_preparation_goes_on_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preparation, "_PART_BYTES", 100)
-    monkeypatch.setattr(preparation, "_TOLD_EVERY_S", 0.0)
+    monkeypatch.setattr(preparation, "_PROGRESS_EVERY_S", 0.0)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0})
     # One file that is divided, between others that are put together.
     texts = {"a": ["x"], "b": ["y"], "c": [f"{number}-" * number for number in range(40)], "d": ["z"]}
