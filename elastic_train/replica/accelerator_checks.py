@@ -1,4 +1,4 @@
-"""What a rank makes sure of about its accelerator: that it is there, has room, and rounds as its peers' do."""
+"""Checks that a rank's accelerator exists, has free memory, and rounds like those of its peers."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
 
 FREE_WITHIN_S = 30.0
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 class AcceleratorMissing(RuntimeError):
-    """This host shows no accelerator, although the run is meant for them. Another host may."""
+    """The run needs accelerators and this host has none. Another host may have them."""
 
 
 def require_accelerator(config: RunConfig, device: Device, environ: Mapping[str, str]) -> None:
     """Raise :class:`AcceleratorMissing` if this rank would train on the CPU by mistake."""
-    if device.kind == "cpu" and (source := _asked_for_by(config, environ)):
+    if device.kind == "cpu" and (source := _required_by(config, environ)):
         raise AcceleratorMissing(
             f"{source} asks for accelerators, and torch {torch.__version__} sees none on {platform.node()}: "
             "run `elastic-train doctor` there"
         )
 
 
-def _asked_for_by(config: RunConfig, environ: Mapping[str, str]) -> str:
+def _required_by(config: RunConfig, environ: Mapping[str, str]) -> str:
     scheduler = config.scheduler
     asks = {
         "diloco.backend": config.diloco.backend == "nccl",
@@ -47,7 +47,7 @@ def _asked_for_by(config: RunConfig, environ: Mapping[str, str]) -> str:
 
 
 def rounding_of(config: DilocoConfig, device: Device) -> str:
-    """Name all that decides the last bit of an outer step here. The members of a quorum compare it."""
+    """Describe the hardware and versions that affect an outer step's rounding. Quorum members compare this."""
     parts = [device.kind, platform.machine(), f"torch {torch.__version__}"]
     if device.kind != "cpu" and (config.anchor_device == "device" or config.backend == "nccl"):
         parts += [
@@ -73,17 +73,17 @@ class MemoryNeed:
             self._path.write_text(str(size))
 
     def wait(self, free: Callable[[], int], within_s: float = FREE_WITHIN_S) -> bool:
-        """Wait until as many bytes are free as were recorded. Return False if they are not in time."""
+        """Wait until the recorded number of bytes is free. Return False on timeout."""
         try:
             needed = int(self._path.read_text())
         except (OSError, ValueError):
             return True
         deadline = time.monotonic() + within_s
         while True:
-            # A full device has no room for the context that the question needs.
+            # The query needs a context, which fails on a full device.
             with suppress(RuntimeError):
                 if free() >= needed:
                     return True
             if time.monotonic() >= deadline:
                 return False
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)

@@ -1,7 +1,6 @@
-"""Lets the ranks of a replica go on from their data together.
+"""A barrier that holds the ranks of a replica until each has its next batch.
 
-One of them may wait for a data hub for many minutes. The others must not begin a collective operation meanwhile, as
-that would time out.
+One rank may wait many minutes for a data hub. A collective that the others began meanwhile would time out.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from elastic_train.replica.incarnation import Incarnation
 T = TypeVar("T")
 
 _REMOTE = ("hub", "torchtitan")
-"""Kinds of datasets that are read while they are used."""
-_LOOK = timedelta(seconds=20)
-"""How long one question to the store may wait."""
+"""Kinds of datasets that are streamed."""
+_POLL = timedelta(seconds=20)
+"""Timeout of one wait in the store."""
 
 
 class DataGate:
@@ -29,8 +28,8 @@ class DataGate:
     def __init__(self, store: dist.Store, ranks: int, heartbeat: Heartbeat) -> None:
         """
         Args:
-            store: of this incarnation alone.
-            ranks: of the replica.
+            store: a store that only this incarnation uses.
+            ranks: number of ranks in the replica.
         """
         self._store = dist.PrefixStore("data_gate", store)
         self._ranks = ranks
@@ -45,18 +44,18 @@ class DataGate:
     def _pass(self, number: int) -> None:
         if self._store.add(f"{number} arrived", 1) == self._ranks:
             self._store.set(f"{number} open", "")
-            # Those that are here have passed the one before.
+            # All ranks have passed the previous barrier.
             self._store.delete_key(f"{number - 1} arrived")
             self._store.delete_key(f"{number - 1} open")
             return
         with self._heartbeat.during(Phase.DATA):
             while not self._is_open(number):
-                # The rank that waits for its data has a time limit; this one has none.
+                # Only the rank that waits for its data can time out.
                 self._heartbeat.record_progress(Phase.DATA)
 
     def _is_open(self, number: int) -> bool:
         try:
-            self._store.wait([f"{number} open"], _LOOK)
+            self._store.wait([f"{number} open"], _POLL)
         except dist.DistStoreError:
             return False
         return True

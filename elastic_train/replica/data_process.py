@@ -1,7 +1,6 @@
-"""Prepares a run's data on another host than the controller's, in a process of its own.
+"""Prepares a run's data on a remote host, in a separate process.
 
-That may take many minutes and all cores. The ReplicaActor has to answer the controller meanwhile, and must be able to
-end it at any moment.
+That may take many minutes and all cores. The ReplicaActor must stay responsive, and be able to cancel it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _STOP_S = 5.0
 
 
 class DataNotReady(Exception):
-    """The run's data cannot be prepared on this host; the text says why."""
+    """The run's data cannot be prepared on this host; the message has the reason."""
 
 
 async def prepare_apart(data: RunData, progress: Callable[[str], None]) -> None:
@@ -39,13 +38,13 @@ async def prepare_apart(data: RunData, progress: Callable[[str], None]) -> None:
     try:
         process.stdin.write(pickle.dumps(data))
         async for line in process.stdout:
-            told = json.loads(line)
-            problem = told.get("problem", problem)
-            if "progress" in told:
-                progress(told["progress"])
+            reply = json.loads(line)
+            problem = reply.get("problem", problem)
+            if "progress" in reply:
+                progress(reply["progress"])
         code = await process.wait()
     finally:
-        # The end of its input ends the process, with all that it has started.
+        # Closing stdin ends the process and its children.
         process.stdin.close()
         try:
             await asyncio.wait_for(process.wait(), _STOP_S)
@@ -58,10 +57,10 @@ async def prepare_apart(data: RunData, progress: Callable[[str], None]) -> None:
 
 
 def main() -> None:
-    """Prepare what comes from stdin; write progress and problems to stdout."""
+    """Prepare the ``RunData`` from stdin; write progress and problems to stdout."""
     from elastic_train.replica.data.preparation import prepare
 
-    # Libraries print as well.
+    # Keep the output of libraries out of the replies.
     answers = os.fdopen(os.dup(1), "w", encoding="utf-8", buffering=1)
     os.dup2(2, 1)
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -72,7 +71,7 @@ def main() -> None:
     except EnvironmentProblem as problem:
         print(json.dumps({"problem": str(problem)}), file=answers)
     except KeyboardInterrupt:
-        sys.exit("it is not waited for any more")
+        sys.exit("data preparation cancelled")
 
 
 def _end_with_parent() -> None:

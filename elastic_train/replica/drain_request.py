@@ -1,7 +1,7 @@
-"""Word from outside that a replica is to leave: the run is interrupted, or its host is about to be taken away.
+"""A request that a replica leave the run, because the run is interrupted or its host is being reclaimed.
 
-It comes in any thread of a rank's process. The trainer looks for it where it can leave: after a commit, and between two
-inner steps or while it waits for its peers, if there is no time for the next one.
+It may arrive in any thread of a rank. The trainer normally leaves after a commit. If the deadline comes first, it
+leaves between two inner steps or while it waits for a quorum.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ class DrainNow(Exception):
 
 
 class DrainRequest:
-    """What the process of one rank was told."""
+    """The drain state of one rank's process."""
 
     def __init__(self) -> None:
         self._given = threading.Event()
         self._leave_by = 0.0
-        self._heeded = threading.Event()
+        self._accepts_sigterm = threading.Event()
         self._warned = threading.Event()
 
     def give(self, within_s: float) -> None:
-        """Leave at the next commit, at the latest in so many seconds. A later word counts only if it is shorter."""
+        """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""
         leave_by = time.monotonic() + within_s
         if not self._given.is_set() or leave_by < self._leave_by:
             self._leave_by = leave_by
@@ -35,19 +35,19 @@ class DrainRequest:
         return self._given.is_set()
 
     def leaves_no_time_for(self, seconds: float) -> bool:
-        """Whether it was given, and there is no time for what takes so many more seconds."""
+        """Return whether a drain was requested and its deadline is at most ``seconds`` away."""
         return self._given.is_set() and time.monotonic() + seconds >= self._leave_by
 
-    def accept_sigterm(self, heeded: bool) -> None:
-        """Whether a warning is of use from now on: there is a replica that can leave."""
-        if heeded:
-            self._heeded.set()
+    def accept_sigterm(self, accept: bool) -> None:
+        """Set whether SIGTERM starts a drain. Only a replica that trains can be drained."""
+        if accept:
+            self._accepts_sigterm.set()
         else:
-            self._heeded.clear()
+            self._accepts_sigterm.clear()
 
     def warn(self) -> bool:
-        """This process is about to be killed from outside; False if nobody heeds it. A signal handler may call it."""
-        if not self._heeded.is_set():
+        """Record a SIGTERM; return False if it is not accepted. Safe in a signal handler."""
+        if not self._accepts_sigterm.is_set():
             return False
         self._warned.set()
         return True
@@ -57,9 +57,9 @@ class DrainRequest:
         return self._warned.is_set()
 
 
-_here = DrainRequest()
+_current = DrainRequest()
 
 
 def current_request() -> DrainRequest:
-    """That of this process, which has one rank."""
-    return _here
+    """Return the drain request of this process, which has one rank."""
+    return _current

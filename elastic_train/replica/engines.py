@@ -1,6 +1,7 @@
-"""The trainer's side of the elastic engine: what it takes from the trainer, and what it puts in place there.
+"""Builds the outer sync engine of ``diloco.engine`` and adapts the trainer to it.
 
-The trainer's side of stock DiLoCo: torchft asks for the state and gives it, inside its quorum.
+The elastic engine reads and loads the trainer's state through ``ElasticAdapter``. The torchft engine does so through
+``TorchftAdapter``, inside torchft's quorum.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,11 +22,13 @@ from torchft.manager import MANAGER_ADDR_KEY
 from elastic_train.config import digest
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState
+from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.peers import EngineSettings, Transfers
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
+from elastic_train.exchange.group import Group
+from elastic_train.exchange.store import open_store
 from elastic_train.lighthouse.registry_client import OutageLogger, RegistryClient
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -42,23 +46,55 @@ from elastic_train.replica.torchft_manager import (
     RegistryHeartbeat,
     ReplicaManager,
     ended_among,
+    make_group,
     make_manager,
     make_stock_manager,
     send_heartbeat,
 )
-from elastic_train.replica.trainer_state import counters, export_state, load_counters, load_moments, load_state, moments
-
-if TYPE_CHECKING:
-    from elastic_train.exchange.group import Group
-    from elastic_train.replica.trainer import ElasticTrainer
+from elastic_train.replica.trainer_state import (
+    RankTrainer,
+    counters,
+    export_state,
+    load_counters,
+    load_moments,
+    load_state,
+    moments,
+)
 
 logger = logging.getLogger(__name__)
 
 
-class ElasticAdapter:
-    """A rank's trainer as the engine sees it (``diloco.trainee.TrainerHooks``)."""
+def make_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> OuterSync:
+    """Build the engine that ``diloco.engine`` selects."""
+    make = make_elastic_engine if trainer.run_config.diloco.engine == "elastic" else make_torchft_engine
+    return make(trainer, group, store)
 
-    def __init__(self, trainer: ElasticTrainer) -> None:
+
+def make_peer_group(trainer: RankTrainer) -> Group:
+    """Build the group that connects this rank to the same rank of other replicas."""
+    config, incarnation = trainer.run_config, trainer.incarnation
+    if config.diloco.engine == "torchft":
+        # This engine's replicas do not register, so the registry cannot see that one has returned.
+        return make_group(config.diloco, fixes.DEVICE, trainer.device)
+    registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+    return make_group(config.diloco, fixes.DEVICE, trainer.device, registry.vacant)
+
+
+def make_store(trainer: RankTrainer) -> dist.TCPStore:
+    """Open the store in which peers rendezvous. Rank 0 hosts a new one in each incarnation."""
+    host, timeout = trainer.incarnation.hosts[0], timedelta(seconds=trainer.run_config.comm.init_timeout_seconds)
+    if trainer.rank == 0:
+        store = open_store(host, timeout)
+        trainer.control.gather([store.port])
+        return store
+    port = trainer.control.gather([0])[0][0]
+    return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
+
+
+class ElasticAdapter:
+    """Implements ``diloco.engine.TrainerHooks`` for a rank's trainer."""
+
+    def __init__(self, trainer: RankTrainer) -> None:
         self._trainer = trainer
         self._thread = threading.current_thread()
 
@@ -89,14 +125,13 @@ class ElasticAdapter:
         self._trainer.dataloader.retire(snapshot.header["retired"])
 
     def follow(self, snapshot: Snapshot, *, included: bool) -> None:
-        # Of its own shards the peers have committed nothing but what this replica gave them, so its own reading goes
-        # on where it is.
+        # Peers committed only this replica's own progress on its shards, so its read position stays.
         self._trainer.dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
         self._trainer.dataloader.retire(snapshot.header["retired"])
 
 
-def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:
-    """The engine of ``diloco.engine = "elastic"``; it becomes a member by ``open_membership``."""
+def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:
+    """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
     incarnation, config = trainer.incarnation, trainer.run_config
     anchor_device = trainer.device if config.diloco.anchor_device == "device" else torch.device("cpu")
     place = trainer.rank - incarnation.ranks.start
@@ -148,64 +183,65 @@ def make_elastic_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPSt
 
 
 def _make_quorum_request(
-    trainer: ElasticTrainer, hooks: ElasticAdapter, group: Group, store: dist.TCPStore
+    trainer: RankTrainer, hooks: ElasticAdapter, group: Group, store: dist.TCPStore
 ) -> QuorumRequest:
     """Make the replica a member: from here on it sends heartbeats, and its peers wait for it."""
     incarnation, config = trainer.incarnation, trainer.run_config
-    seat = ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
-    if seat.rank == 0:
+    address = ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks)
+    if address.rank == 0:
         # A replica that was late at the start had a Manager before, which its other ranks must not find.
         store.delete_key(MANAGER_ADDR_KEY)
-    _await_lighthouse(trainer, hooks, seat)
-    directory = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
-    heartbeat = RegistryHeartbeat(directory, seat, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
-    if seat.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
+    _await_lighthouse(trainer, hooks, address)
+    registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+    heartbeat = RegistryHeartbeat(registry, address, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
+    if address.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
         heartbeat.start()
     return QuorumRequest(
-        make_manager(seat, config=config.diloco, min_replicas=config.lighthouse.min_replicas, store=store, group=group),
+        make_manager(
+            address, config=config.diloco, min_replicas=config.lighthouse.min_replicas, store=store, group=group
+        ),
         partial(
             await_members,
-            rank=seat.rank,
-            ended=partial(ended_among, directory),
+            rank=address.rank,
+            ended=partial(ended_among, registry),
             timeout_s=config.diloco.connect_timeout_s,
         ),
         heartbeat.stop,
     )
 
 
-def _await_lighthouse(trainer: ElasticTrainer, hooks: ElasticAdapter, seat: ManagerAddress) -> None:
-    """Returns when the Lighthouse has heard of this replica: it may be away for a while, and no Manager can be made
-    without it."""
+def _await_lighthouse(trainer: RankTrainer, hooks: ElasticAdapter, address: ManagerAddress) -> None:
+    """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
     diloco = trainer.run_config.diloco
     end, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
-    trainer.sync_events.waits("the Lighthouse", lambda: f"{seat.lighthouse} does not answer")
+    trainer.sync_events.waits("the Lighthouse", lambda: f"{address.lighthouse} does not answer")
     while True:
-        heard = trainer.rank == 0 and send_heartbeat(seat, diloco)
-        if trainer.control.broadcast([int(heard)]).wait()[0]:
+        answered = trainer.rank == 0 and send_heartbeat(address, diloco)
+        if trainer.control.broadcast([int(answered)]).wait()[0]:
             outage.is_over()
             trainer.sync_events.wait_ended()
             return
-        outage.goes_on(seat.lighthouse)
+        outage.goes_on(address.lighthouse)
         hooks.alive()
         if trainer.control.any(time.monotonic() > end):
             raise TimeoutError("the Lighthouse did not answer within diloco.quorum_timeout_s")
 
 
-def _fill(fragments: Sequence[FlatFragment], trainer: ElasticTrainer, outer: OuterContent) -> None:
-    """Let new fragments hold the outer state of a durable snapshot. Before the engine hashes what they hold."""
+def _fill(fragments: Sequence[FlatFragment], trainer: RankTrainer, outer: OuterContent) -> None:
+    """Load a checkpoint's outer state into new fragments. Call this before the engine hashes them."""
     parts = trainer.model_parts
     into_flat(parts, len(fragments), outer.momentum, {str(i): f.committed.momentum for i, f in enumerate(fragments)})
     if outer.anchor is not None:
         into_flat(parts, len(fragments), outer.anchor, {str(i): f.committed.anchor for i, f in enumerate(fragments)})
         for fragment in fragments:
-            # What the parameters held beyond the anchor is read again: the positions in the data do not count it.
+            # Drop training beyond the anchor. The data positions exclude it, so its data is read again.
             fragment.write_parameters()
 
 
 class TorchftAdapter:
-    """Gives and takes states for one rank, and passes on what torchft says."""
+    """Exports and loads one rank's state for torchft, and logs torchft's quorums and heals."""
 
-    def __init__(self, trainer: ElasticTrainer) -> None:
+    def __init__(self, trainer: RankTrainer) -> None:
         self._trainer = trainer
         self._received_hash: int | None = None
         self._export_error: Exception | None = None
@@ -238,7 +274,7 @@ class TorchftAdapter:
         self._trainer.sync_events.quorum(quorum.quorum_id, quorum.participants)
 
     def give_state(self) -> dict[str, object]:
-        """torchft asks for the state that a joiner gets; the main thread waits for the quorum meanwhile."""
+        """Export the state for a joiner. torchft calls this while the main thread waits for the quorum."""
         trainer = self._trainer
         try:
             trainer.faults.passing("snapshot", trainer.step)
@@ -251,11 +287,11 @@ class TorchftAdapter:
         return state
 
     def take_state(self, state: dict[str, object]) -> None:
-        """Take over a donor's state and prove it: what is in place now must hash to what the donor had."""
+        """Load a donor's state, and verify that the result has the donor's hash."""
         load_state(self._trainer, state)
         self._received_hash = export_state(self._trainer)["hash"]
         if self._received_hash != state["hash"]:
-            raise NoPeerState("the state in place differs from the donor's: it was damaged on the way")
+            raise NoPeerState("the loaded state differs from the donor's: it was damaged in transfer")
 
     def _receives(self) -> None:
         quorum = self._quorum
@@ -274,8 +310,8 @@ class TorchftAdapter:
         trainer.sync_events.joined(trainer.outer_step, trainer.step)
 
 
-def make_torchft_engine(trainer: ElasticTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
-    """The engine of ``diloco.engine = "torchft"``; a member of the Lighthouse's replicas from here on."""
+def make_torchft_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> TorchftEngine:
+    """Build the torchft engine. The replica becomes a member at the Lighthouse at once."""
     incarnation, config = trainer.incarnation, trainer.run_config
     hooks = TorchftAdapter(trainer)
     hooks.manager = make_stock_manager(

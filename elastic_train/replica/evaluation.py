@@ -1,7 +1,7 @@
 """The loss of the global model on held-out data: after a commit, one replica evaluates the anchor for all.
 
-torchtitan's validator does the passes. Time and evaluating replica follow from the commit alone, without a message.
-What an evaluation costs is taken off the interval of its replica, so that the others need not wait.
+torchtitan's validator runs the passes. The commit alone determines when and on which replica, without a message. That
+replica's next interval is shortened by the time spent, so that its peers need not wait.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import torch
 from torch.distributed.fsdp import FSDPModule
@@ -20,32 +19,30 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.data.held_out import GivenUp, HeldOutData
 from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.trainer_state import RankTrainer
 
-if TYPE_CHECKING:
-    from elastic_train.replica.trainer import ElasticTrainer
-
-_OF_ITS_BUDGET = 0.8
-"""After this part of recovery.evaluate_hang_timeout_s an evaluation gives up, before it counts as hanging."""
+_TIMEOUT_FRACTION = 0.8
+"""An evaluation aborts after this fraction of recovery.evaluate_hang_timeout_s, before it counts as a hang."""
 
 
 def evaluator(schedule: OuterSchedule, outer_step: int, freq: int, participants: Collection[int]) -> int | None:
-    """The slot that evaluates the model of ``outer_step``; None if no evaluation is due.
+    """Return the slot that evaluates the model of ``outer_step``; None if no evaluation is due.
 
-    One is due at the first commit after every ``freq`` inner steps, and at the last one of the run. Those who took part
-    in the commit take turns.
+    One is due at the first commit after every ``freq`` inner steps, and at the run's last commit. The participants of
+    the commit take turns.
     """
     on_the_way = schedule.start(outer_step) < schedule.steps and schedule.passes(outer_step, freq)
     if not on_the_way and outer_step < schedule.outer_steps:
         return None
-    # How many were due so far: one in each interval at most.
+    # Count the evaluations due so far: at most one per interval.
     number = min(outer_step, schedule.start(outer_step) // freq)
     return sorted(participants)[number % len(participants)]
 
 
 class Evaluation:
-    """Evaluates for one rank. Every rank of the replica calls together."""
+    """Evaluates on one rank. All ranks of the replica must call it together."""
 
-    def __init__(self, trainer: ElasticTrainer) -> None:
+    def __init__(self, trainer: RankTrainer) -> None:
         self._trainer = trainer
         self._give_up_at = 0.0
         validator = trainer.validator
@@ -53,20 +50,20 @@ class Evaluation:
         self._data = HeldOutData(
             validator.dl_config,
             trainer.control,
-            self._obstacle,
+            self._abort_reason,
             microbatches=validator.local_batch_size // microbatch_size if trainer.parallel_dims.pp_enabled else 1,
         )
         validator.dl_config = self._data
 
     def after(self, sync: Sync) -> None:
-        """Evaluate, if it is this replica's turn after a commit. The trainer is where that has left the run."""
+        """Evaluate if it is this replica's turn. The trainer must have applied the commit."""
         trainer = self._trainer
         config = trainer.run_config
         turn = evaluator(trainer.schedule, sync.outer_step, config.validation.freq, sync.participants)
         if turn != trainer.incarnation.slot:
             return
         began = time.monotonic()
-        self._give_up_at = began + _OF_ITS_BUDGET * config.recovery.evaluate_hang_timeout_s
+        self._give_up_at = began + _TIMEOUT_FRACTION * config.recovery.evaluate_hang_timeout_s
         try:
             with trainer.heartbeat.during(Phase.EVALUATE):
                 loss, tokens = self._evaluate()
@@ -78,15 +75,15 @@ class Evaluation:
             missed = round((time.monotonic() - began) / trainer.step_s)
             trainer.engine.leave_out(trainer.control.broadcast([missed]).wait()[0])
 
-    def _obstacle(self) -> str:
+    def _abort_reason(self) -> str:
         if self._trainer.drain_request.given:
-            return "the replica is to leave"
+            return "the replica is draining"
         if time.monotonic() > self._give_up_at:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
 
     def _evaluate(self) -> tuple[float, int]:
-        """The mean loss over the held-out tokens, and how many there were.
+        """Return the mean loss over the held-out tokens, and how many there were.
 
         Raises:
             GivenUp: on all ranks.
@@ -100,19 +97,19 @@ class Evaluation:
                 for part in trainer.model_parts:
                     part.train()
                     _shard(part)
-        knows = not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage
+        has_loss = not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage
         rows = trainer.control.gather(
-            [int(knows), float_bits(metrics.validation_loss), self._data.tokens if trainer.reads_data else 0]
+            [int(has_loss), float_bits(metrics.validation_loss), self._data.tokens if trainer.reads_data else 0]
         )
         return next(float_of(row[1]) for row in rows if row[0]), sum(row[2] for row in rows)
 
     @contextmanager
     def _at_anchor(self) -> Iterator[None]:
-        """The parameters are the anchor inside, and what they were again afterwards."""
+        """Set the parameters to the anchor for the block, then restore them."""
         trainer = self._trainer
         diloco = trainer.run_config.diloco
         if diloco.fragments == 1 and not diloco.overlap_steps:
-            # They are right after a commit.
+            # Right after a commit, the parameters equal the anchor.
             yield
             return
         shards = [local(p.detach()) for part in trainer.model_parts for p in part.parameters()]
@@ -126,8 +123,7 @@ class Evaluation:
 
 
 def _shard(part: torch.nn.Module) -> None:
-    """Drop the gathered parameters that a pass without gradients leaves behind: the next pass would use them, whatever
-    has been written to the shards since."""
+    """Drop the parameters that a pass without gradients left gathered. The next pass would use these stale copies."""
     for module in part.modules():
         if isinstance(module, FSDPModule):
             module.reshard()

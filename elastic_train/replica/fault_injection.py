@@ -1,30 +1,30 @@
-"""Faults on purpose, inside the process that they are meant for.
+"""Injects faults from inside a rank's process.
 
-A plan is checked at named points of the training loop. A fault is written to the log before it acts, so that what
-it kills cannot keep it secret, and so that a restarted incarnation knows that it has fired.
+The plan is checked at named points of the training loop. A fault is logged before it fires. So a kill cannot lose the
+event, and the next incarnation does not repeat the fault.
 """
 
 from __future__ import annotations
 
 import ctypes
-import logging
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterable
-from typing import NoReturn
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, NoReturn
 
 from elastic_train.config.fault_spec import FaultSpec
 
-logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from torch import Tensor, nn
 
 
 class InjectedError(RuntimeError):
-    """Raised by a fault of kind ``exception``, and by one that strikes before there is what it acts on."""
+    """Raised by a fault of kind ``exception``, and by a fault that fires before its target exists."""
 
 
 class FaultPlan:
-    """The faults meant for one rank; each fires once, at its first passage at or after its step."""
+    """The faults of one rank. Each fires once, when the rank first passes its point at or after its step."""
 
     def __init__(
         self,
@@ -45,23 +45,55 @@ class FaultPlan:
         self._pending = [spec for spec in specs if (spec.replica, spec.rank) == self._address]
         self._announce = announce
         self.abort_groups = _too_early("a communication fault", "communicate over")
-        """Aborts every process group of this rank, as a failing collective library does; set once there are any."""
+        """Aborts every process group of this rank, as a failing collective library does."""
         self.poison = _too_early("a NaN", "poison")
-        """Makes what this rank gives to the next average not finite; set once there are parameters."""
+        """Makes this rank's contribution to the next average non-finite."""
         self.flip_bit = _too_early("a bit flip", "flip a bit of")
-        """Changes one bit of this rank's anchor, as failing memory does; set once there is one."""
+        """Flips one bit of this rank's anchor, as failing memory does."""
         self.slow_down = _too_early("a slow rank", "slow down")
-        """Makes every further inner step of this rank take longer; set once there are any to come."""
+        """Makes every further inner step of this rank take longer."""
+        self.slowness = 0.0
+        """The trainer sleeps for this fraction of each inner step's duration."""
         self._supervisor_pid = supervisor_pid
         self._lock = threading.Lock()
 
+    def attach(
+        self,
+        model_parts: Iterable[nn.Module],
+        anchor: Callable[[], Mapping[str, Tensor]],
+        aborts: Iterable[Callable[[], None]],
+    ) -> None:
+        """Enable the faults that act on a built trainer. ``aborts`` abort its groups other than torch's own."""
+        # The ReplicaActor imports this module, and must start without torch.
+        import torch
+
+        from elastic_train.peer_ckpt.shards import local
+
+        def abort_groups() -> None:
+            for abort in aborts:
+                abort()
+            torch.distributed.distributed_c10d._abort_process_group()
+
+        def poison() -> None:
+            shards = (local(p.detach()) for part in model_parts for p in part.parameters())
+            next(shard for shard in shards if shard.numel()).view(-1)[0] = torch.nan
+
+        def flip_bit() -> None:
+            first = next(tensor for tensor in anchor().values() if tensor.numel())
+            local(first).view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 20)
+
+        def slow_down() -> None:
+            self.slowness = 1.0
+
+        self.abort_groups, self.poison, self.flip_bit, self.slow_down = abort_groups, poison, flip_bit, slow_down
+
     def arm(self, spec: FaultSpec) -> None:
-        """Add a fault to a living process. Called from another thread."""
+        """Add a fault at run time. Called from another thread."""
         with self._lock:
             self._pending.append(spec)
 
     def passing(self, point: str, step: int) -> None:
-        """The main thread passes ``point`` at nominal step ``step``; whatever is due there acts now."""
+        """Fire the fault that is due at ``point`` and nominal ``step``, if any. Called by the main thread."""
         with self._lock:
             due = next((s for s in self._pending if s.point == point and s.step <= step), None)
             if due is None:
@@ -75,7 +107,7 @@ class FaultPlan:
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
             case "stop":
-                # It stops the whole process, and this thread at once; sent to the process, this thread would run on.
+                # Signal this thread, so that it stops at once. After a signal to the process it would run on.
                 signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
             case "exit":
                 os._exit(3)
@@ -96,14 +128,14 @@ class FaultPlan:
             case "replica_actor":
                 os.kill(self._supervisor_pid, signal.SIGKILL)
             case "lighthouse" | "host":
-                # The controller ends them when it reads of the fault.
+                # The controller kills these when it reads the fault's event.
                 return
             case other:
                 raise ValueError(f"no way to inject a fault of kind {other!r} into a rank")
 
 
 def _hold_the_gil() -> NoReturn:
-    """Let no other Python thread of this process run."""
+    """Block all other Python threads of this process."""
     library = ctypes.PyDLL(None)  # unlike CDLL, it keeps the GIL while it calls
     while True:
         # A signal ends a sleep.
@@ -121,10 +153,10 @@ _installed: list[FaultPlan] = []
 
 
 def install(plan: FaultPlan) -> None:
-    """Make ``plan`` the one that faults from outside are added to. A process has one rank, so it has one plan."""
+    """Set the plan that receives faults from ``inject``. A process has one rank, so it has one plan."""
     _installed[:] = [plan]
 
 
 def installed() -> FaultPlan | None:
-    """The plan of the rank in this process; None before it is built."""
+    """Return the plan of the rank in this process; None before it is built."""
     return _installed[0] if _installed else None

@@ -1,7 +1,7 @@
 """The program that imports everything a rank needs, once on each host, and forks the host's ranks from itself.
 
-Each rank gets a parent of its own, which is a fork of the server as well and outlives it. Only a parent learns how a
-process has ended (before Linux 6.15), and tells it to the rank's proxy (``rank_proxy.py``), which Monarch has started.
+Before Linux 6.15 only a parent can read an exit status. So each rank gets its own parent, another fork that outlives
+the server. That parent sends the status to the rank's proxy (``rank_proxy.py``), which Monarch started.
 
 Nothing here may start a thread or import Monarch, whose threads would be missing in a fork.
 """
@@ -32,26 +32,26 @@ from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABL
 
 logger = logging.getLogger(__name__)
 
-_HELD_BACK = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-"""Signals that whole hosts or terminals are sent. The server ends with its parent."""
+_BLOCKED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+"""Signals sent to whole hosts or terminals. The server blocks them, and exits with its parent."""
 _ORPHANED = signal.SIGRTMIN
-"""Comes when the parent has died, which then cannot remove the socket's folder."""
+"""Sent when the parent dies. The server must then remove the socket's folder itself."""
 _REQUEST_S = 20.0
 _DRIVERS = ("/dev/nvidia", "/dev/kfd", "/dev/dri")
 
 
 def main() -> None:
-    """Import what ranks need, then fork them. In such a fork, run the rank.
+    """Import the libraries, then fork ranks on request. In each fork, run the rank.
 
-    Its arguments are the path of the socket to serve at, the pid of its parent, with which it ends, whether this host
-    has accelerators (``yes`` or ``no``), and the modules to import.
+    Arguments: the socket's path, the parent's pid, whether this host has accelerators (``yes`` or ``no``), and the
+    modules to import. The server exits with its parent.
     """
     _, path, parent, accelerators, *modules = sys.argv
     signal.signal(_ORPHANED, lambda *_: _leave(Path(path).parent))
     end_with(int(parent), _ORPHANED)
-    signal.pthread_sigmask(signal.SIG_BLOCK, _HELD_BACK)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED)
 
-    # Collections during the imports would take a quarter of their time, and one in a fork would copy what all share.
+    # Garbage collection would take a quarter of the import time. In a fork it would copy shared pages.
     gc.disable()
     if accelerators == "yes" and "rocm" in version("torch"):
         bind_triton_to_its_llvm()
@@ -65,7 +65,7 @@ def main() -> None:
     gc.freeze()
     command = _become_rank(_serve(Path(path)))
     gc.enable()
-    _settle_libraries()
+    _reset_libraries()
     if not fork_finds(device):
         os.environ[NOT_FORKED_VARIABLE] = "their accelerators cannot be used in a fork"
         os.environ[SERVER_VARIABLE] = ""
@@ -91,8 +91,8 @@ def _leave(folder: Path) -> NoReturn:
 
 
 def _serve(path: Path) -> socket.socket:
-    """Fork for each connection; returns in the forks alone."""
-    # Parents of ranks are not waited for.
+    """Fork for each connection. Return only in the forks."""
+    # Let the kernel reap the ranks' parents.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX) as listener:
@@ -102,7 +102,7 @@ def _serve(path: Path) -> socket.socket:
             connection, _ = listener.accept()
             try:
                 if held := driver_files():
-                    _tell(connection, problem=f"the fork server has opened {held[0]}, which no fork could use")
+                    _reply(connection, problem=f"the fork server has opened {held[0]}, which no fork could use")
                 elif os.fork() == 0:
                     return connection
             except OSError as error:
@@ -111,7 +111,7 @@ def _serve(path: Path) -> socket.socket:
 
 
 def driver_files(descriptors: Path = Path("/proc/self/fd")) -> list[str]:
-    """Files of accelerators' drivers that this process has open."""
+    """Return the accelerator driver files that this process has open."""
     files = []
     for descriptor in descriptors.iterdir():
         with suppress(OSError):
@@ -120,7 +120,7 @@ def driver_files(descriptors: Path = Path("/proc/self/fd")) -> list[str]:
 
 
 def _become_rank(connection: socket.socket) -> list[str]:
-    """Fork the rank that is asked for, and be its parent; returns in the rank alone, with the command of its proxy."""
+    """Fork the requested rank and stay as its parent. Return only in the rank, with its proxy's command."""
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(_ORPHANED, signal.SIG_DFL)
@@ -131,50 +131,50 @@ def _become_rank(connection: socket.socket) -> list[str]:
         if not line.endswith(b"\n"):
             # The proxy has ended already.
             os._exit(0)
-        surroundings = json.loads(line)
+        inherited = json.loads(line)
         for number, descriptor in enumerate(descriptors):
             os.dup2(descriptor, number)
             os.close(descriptor)
-        _take_over(surroundings)
+        _inherit(inherited)
         parent = os.getpid()
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         rank = os.fork()
     except Exception as error:
         logger.exception("no rank could be forked")
-        _tell(connection, problem=f"the fork server cannot make a rank: {error!r}")
+        _reply(connection, problem=f"the fork server cannot make a rank: {error!r}")
         os._exit(1)
     if rank != 0:
         _be_parent(rank, connection)
     connection.close()
     end_with(parent)
-    signal.pthread_sigmask(signal.SIG_SETMASK, surroundings["signal_mask"])
-    return [str(word) for word in surroundings["command"]]
+    signal.pthread_sigmask(signal.SIG_SETMASK, inherited["signal_mask"])
+    return [str(word) for word in inherited["command"]]
 
 
-def _take_over(surroundings: Mapping[str, Any]) -> None:
-    """Have what a child of the process that asks would have."""
+def _inherit(inherited: Mapping[str, Any]) -> None:
+    """Apply the settings that a child of the proxy would inherit."""
     os.environ.clear()
-    os.environ.update(surroundings["environment"])
-    os.chdir(surroundings["folder"])
-    sys.argv[:] = surroundings["arguments"]
-    sys.path[:] = surroundings["module_path"]
+    os.environ.update(inherited["environment"])
+    os.chdir(inherited["folder"])
+    sys.argv[:] = inherited["arguments"]
+    sys.path[:] = inherited["module_path"]
     with suppress(OSError):
         # Monarch ends a process with its group.
-        os.setpgid(0, surroundings["process_group"])
-    os.sched_setaffinity(0, surroundings["cores"])
-    for name, limits in surroundings["limits"].items():
+        os.setpgid(0, inherited["process_group"])
+    os.sched_setaffinity(0, inherited["cores"])
+    for name, limits in inherited["limits"].items():
         with suppress(ValueError, OSError):
             resource.setrlimit(getattr(resource, name), limits)
     with suppress(PermissionError):
-        os.setpriority(os.PRIO_PROCESS, 0, surroundings["priority"])
+        os.setpriority(os.PRIO_PROCESS, 0, inherited["priority"])
 
 
-def _settle_libraries() -> None:
-    """Set anew what libraries have settled when they were imported. Only in the last fork: this may start threads."""
+def _reset_libraries() -> None:
+    """Reset the state that libraries fixed at import. This may start threads, so call it only in the last fork."""
     import numpy as np
     import torch
 
-    # Python's own generator is seeded anew in each fork, and torch's begins alike in all processes.
+    # Python reseeds its generator in each fork, and torch's starts the same in all processes.
     np.random.seed()
     threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     if threads.isdecimal() and int(threads) != torch.get_num_threads():
@@ -182,9 +182,9 @@ def _settle_libraries() -> None:
 
 
 def _be_parent(rank: int, connection: socket.socket) -> NoReturn:
-    """Tell how the rank ends, and end it if its proxy has ended."""
+    """Report the rank's exit status. Kill the rank if its proxy exits first."""
     ended = os.pidfd_open(rank)
-    _tell(connection, pid=rank)
+    _reply(connection, pid=rank)
     waiting = select.poll()
     waiting.register(ended, select.POLLIN)
     waiting.register(connection, select.POLLIN)
@@ -194,11 +194,11 @@ def _be_parent(rank: int, connection: socket.socket) -> NoReturn:
     if (path := exit_file(rank)) is not None:
         with suppress(OSError), path.open("r+") as file:
             file.write(str(status))
-    _tell(connection, status=status)
+    _reply(connection, status=status)
     os._exit(0)
 
 
-def _tell(connection: socket.socket, **answer: object) -> None:
+def _reply(connection: socket.socket, **answer: object) -> None:
     with suppress(OSError):
         connection.sendall(json.dumps(answer).encode() + b"\n")
 

@@ -1,8 +1,4 @@
-"""What one rank of one incarnation knows about its place in the run. It travels to the rank's process.
-
-How a replica that did not fail has ended its training: what becomes of its slot depends on it, so it is told and not
-guessed from the log.
-"""
+"""An incarnation of a replica: the settings sent to its ranks, its result, and the paths of its files."""
 
 from __future__ import annotations
 
@@ -17,47 +13,47 @@ from elastic_train.replica.data.run_data import RunData
 
 @dataclass(frozen=True, kw_only=True)
 class Incarnation:
-    """One life of a replica."""
+    """One start of a replica. Each restart is a new incarnation."""
 
     config: RunConfig
     run_dir: Path
     slot: int
     number: int
-    """0 for the first life."""
+    """0 for the first start."""
     joining: bool
-    """Whether it starts after the release of the cold start: then its state comes from a peer, or not at all."""
+    """Whether it starts after the start barrier opened. Then only a donor can provide its state."""
     lighthouse: str
     """Address, ``http://host:port``."""
     hosts: tuple[str, ...]
-    """Names under which peers reach the replica's hosts. Its ranks are on them in this order, as many on each."""
+    """Names under which peers reach the replica's hosts. The ranks are spread evenly, in this order."""
     host_names: tuple[str, ...] = ()
     """Names of these hosts in the log; empty: the same as ``hosts``."""
     data: RunData | None = None
-    """What the run reads, settled when it began; None: each rank finds it by the names in the config."""
+    """The run's data, resolved at its start; None: each rank resolves the names in the config."""
     skipped: frozenset[str] = frozenset()
-    """Data records at which two earlier incarnations died, and which this one passes over."""
+    """Data records to skip, because two earlier incarnations died at them."""
     part: int = 0
-    """Which of the hosts this one is."""
+    """Index of this host in ``hosts``."""
     fired: frozenset[str]
-    """Faults that have already acted in this run, as the config writes them."""
+    """Faults that have already fired in this run, in the config's notation."""
     registry: str = ""
-    """Where replicas find each other, ``http://host:port``."""
+    """Address of the registry, ``http://host:port``."""
     token: str = field(default="", repr=False)
-    """The run's secret: what a request to the registry or to a peer must show. It belongs in no log and no file."""
+    """The run's secret, required in requests to the registry and to peers. Never write it to a log or file."""
     resume: Checkpoint | None = None
-    """What the run starts from, if not from new parameters; a joiner gets its state from a peer all the same."""
+    """The checkpoint that the run starts from, if any. A joiner still gets its state from a donor."""
     restores: int = 0
-    """How often all replicas went back to a durable snapshot in this run."""
+    """How often this run was restored from a checkpoint."""
     quorums_before: int = 0
-    """The highest number of a quorum that was shown before the last of these times."""
+    """The highest quorum number logged before the last restore."""
     environment: tuple[tuple[str, str], ...] = ()
     """Variables that its processes are started with."""
     supervisor_pid: int = 0
     """Process of the ReplicaActor."""
     memory: tuple[str, ...] = ()
-    """Files in which the host copies of the ranks on this host outlive them, in their order; empty: they do not."""
+    """Shared memory files that keep host copies beyond a rank's death, one per local rank; empty: none."""
     place: str = ""
-    """Name of its part of another host, that nobody had before; empty: it runs on the controller's own."""
+    """Unique name of its allocation on a remote host; empty on the controller's host."""
 
     @property
     def host(self) -> str:
@@ -71,7 +67,7 @@ class Incarnation:
 
     @property
     def ranks(self) -> range:
-        """Those on this host, by their numbers in the replica."""
+        """The replica's ranks on this host."""
         count = self.config.orchestrator.procs_per_replica // len(self.hosts)
         return range(self.part * count, (self.part + 1) * count)
 
@@ -81,11 +77,20 @@ class Incarnation:
         return len(self.hosts) == 1
 
 
+class TrainResult(Enum):
+    """How training ended without a failure. The slot acts on it, so it is returned and not inferred from the log."""
+
+    FINISHED = "finished"
+    """It trained to the end of the run."""
+    LEFT = "left"
+    """It was drained, and holds the state of its last commit."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class SegmentPaths:
     """The files that the processes of one replica write on their own host, until the controller merges them.
 
-    Hosts may share the file system, so those on other hosts than the controller's have a folder for each allocation.
+    Hosts may share a file system, so each allocation on a remote host has its own folder.
     """
 
     events: Path
@@ -98,32 +103,32 @@ class SegmentPaths:
 
     @property
     def sizes(self) -> tuple[int, int]:
-        """Bytes that are there of each."""
+        """The sizes of both files in bytes."""
         return _size(self.events), _size(self.metrics)
 
 
 def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
-    """The beacon of one rank of one incarnation."""
+    """Return the heartbeat file of one rank of one incarnation."""
     return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.beacon"
 
 
 def stack_answer_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
-    """Where one rank of one incarnation answers when it is asked where its threads stand."""
+    """Return the file to which a rank dumps its stacks on request."""
     return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.stacks"
 
 
 def stacks_folder(run_dir: Path, slot: int, number: int) -> Path:
-    """Where the threads of an incarnation stood when it failed: a file for each rank."""
+    """Return the folder with the stack dumps of a failed incarnation, one file per rank."""
     return run_dir / "stacks" / f"replica_{slot}.{number}"
 
 
 def supervisor_log_path(run_dir: Path, slot: int) -> Path:
-    """What the ReplicaActors of a slot print."""
+    """Return the log of a slot's ReplicaActors."""
     return run_dir / "logs" / f"replica_{slot}" / "supervisor.log"
 
 
 def rank_log_path(run_dir: Path, slot: int, rank: int) -> Path:
-    """Everything that a rank prints, over all incarnations."""
+    """Return a rank's log, which all incarnations share."""
     return run_dir / "logs" / f"replica_{slot}" / f"rank_{rank}.log"
 
 
@@ -132,12 +137,3 @@ def _size(path: Path) -> int:
         return path.stat().st_size
     except FileNotFoundError:
         return 0
-
-
-class TrainResult(Enum):
-    """The answer to a request to train."""
-
-    FINISHED = "finished"
-    """It trained to the end of the run."""
-    LEFT = "left"
-    """It was asked to leave, and holds the state of its last commit."""

@@ -1,7 +1,7 @@
-"""The main program of a rank's process: Monarch's, after what only a main thread may do, which is to take a signal.
+"""The main program of a rank: installs a SIGTERM handler, which needs the main thread, then runs Monarch's.
 
-Schedulers and spot machines tell a process by SIGTERM that its host is about to be taken away. A rank that trains takes
-it as a notice; any other process of a rank ends, as it would without this.
+Schedulers and spot machines send SIGTERM before they reclaim a host. A rank that trains treats it as a drain request.
+Any other rank process exits as usual.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ def main() -> None:
 
 
 def run_here() -> None:
-    """Take SIGTERM, then do what Monarch does."""
+    """Install the SIGTERM handler, then run Monarch's bootstrap."""
     parent = os.getppid()
 
     def on_sigterm(number: int, frame: FrameType | None) -> None:
-        # Who has lost the controller is told by this signal, too, that it is not wanted any more.
+        # A process that has lost the controller gets SIGTERM too, and must exit.
         if os.getppid() == parent and drain_request.current_request().warn():
             return
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTERM)
 
     signal.signal(signal.SIGTERM, on_sigterm)
-    # What serves another host holds the signal back, and so do all that it starts.
+    # The worker on a remote host blocks SIGTERM, and its children inherit the mask.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     runpy.run_module("monarch._src.actor.bootstrap_main", run_name="__main__", alter_sys=True)
 

@@ -1,8 +1,8 @@
 """The process that Monarch starts for a rank, when the rank itself is a fork of this host's fork server.
 
 Importing PyTorch, torchtitan and torchft takes seconds of a core. The fork server (``fork_server.py``) has done it once
-for all ranks. It cannot fork a child of Monarch's, so this process stays in between: it passes signals on to the rank,
-ends as the rank ends, and the rank ends with it. It imports next to nothing.
+for all ranks, but its forks cannot be Monarch's children. So this proxy forwards signals to the rank and exits with the
+rank's status. The rank dies with its proxy. The proxy imports almost nothing.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from types import FrameType
 from typing import Any, BinaryIO, NoReturn
 
 SERVER_VARIABLE = "ELASTIC_TRAIN_FORK_SERVER"
-"""Has the path of the fork server's socket, in all processes that may start ranks."""
+"""Holds the path of the fork server's socket, in all processes that may start ranks."""
 NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
-"""Has the reason, in a rank that had to import its libraries by itself."""
+"""Holds the reason why a rank was not forked."""
 
 _IMPORT_S = 120.0
-"""How long the server's imports may take on a busy machine."""
+"""Timeout for the server's imports on a busy machine."""
 _ANSWER_S = 20.0
-_LOOK_S = 0.02
-_PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_POLL_S = 0.02
+_FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _PR_SET_PDEATHSIG = 1
 
 
 class NotForked(Exception):
-    """The fork server gave no process; the text says why."""
+    """The fork server did not provide a process; the message has the reason."""
 
 
 def server_socket() -> Path | None:
@@ -53,27 +53,27 @@ def is_importing() -> bool:
 
 
 def exit_file(pid: int) -> Path | None:
-    """Return the file that gets the wait status of a forked rank, if its supervisor has made it."""
+    """Return the file for a forked rank's wait status. It is written only if the ReplicaActor created it."""
     server = server_socket()
     return None if server is None else server.with_name(f"{pid}.exit")
 
 
 def run_forked(server: Path) -> NoReturn:
-    """Have the rank of this process run as a fork of the server, and end as it ends.
+    """Run this process's rank as a fork of the server, and exit with its status.
 
     Raises:
-        NotForked: there is no rank, and this process may become it.
+        NotForked: no rank was forked; this process may run the rank itself.
     """
     end_with(os.getppid())
     connection = _connect(server)
-    # A signal that comes now waits until there is a rank to pass it on to.
-    held_back = signal.pthread_sigmask(signal.SIG_BLOCK, _PASSED_ON)
+    # Block signals until there is a rank to forward them to.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
     answers = connection.makefile("rb")
     try:
-        rank = _request(connection, answers, held_back)
+        rank = _request(connection, answers, blocked)
     except NotForked:
         connection.close()
-        signal.pthread_sigmask(signal.SIG_SETMASK, held_back)
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         raise
     _pass_signals_on(rank)
     with suppress(OSError):
@@ -90,8 +90,8 @@ def end_with(parent: int, by: int = signal.SIGKILL) -> None:
     """Let the kernel kill this process when its parent ends.
 
     Args:
-        parent: its pid, from a moment when it surely lived.
-        by: the signal that it gets.
+        parent: the parent's pid, read while it was alive.
+        by: the signal that this process gets.
     """
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, by, 0, 0, 0) != 0:
         number = ctypes.get_errno()
@@ -114,35 +114,35 @@ def _connect(server: Path) -> socket.socket:
                 raise NotForked("there is no fork server on this host any more") from error
             if time.monotonic() > deadline:
                 raise NotForked(f"the fork server was not ready within {_IMPORT_S:g} s") from error
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         else:
             return connection
 
 
-def _request(connection: socket.socket, answers: BinaryIO, held_back: Collection[int]) -> int:
-    """Have a rank forked; a file descriptor for its process.
+def _request(connection: socket.socket, answers: BinaryIO, blocked: Collection[int]) -> int:
+    """Request a fork, and return the rank's pidfd.
 
     Args:
-        held_back: signals that the rank holds back at first.
+        blocked: the rank's initial signal mask.
     """
     try:
         socket.send_fds(connection, [b"\n"], [0, 1, 2])
-        connection.sendall(json.dumps(_surroundings(held_back)).encode() + b"\n")
+        connection.sendall(json.dumps(_inherited(blocked)).encode() + b"\n")
         answer = _answer(answers)
         connection.settimeout(None)
         if "pid" in answer:
             return os.pidfd_open(answer["pid"])
     except TimeoutError as error:
-        # It would keep the next rank waiting, too. Its supervisor starts another one.
+        # A stuck server would block the next rank too. Its supervisor restarts it.
         _kill_listener(connection)
         raise NotForked(f"the fork server did not answer within {_ANSWER_S:g} s") from error
     except OSError as error:
-        raise NotForked(f"the fork server could not be asked: {error}") from error
+        raise NotForked(f"the request to the fork server failed: {error}") from error
     raise NotForked(answer.get("problem", "the fork server ended"))
 
 
-def _surroundings(held_back: Collection[int]) -> Mapping[str, Any]:
-    """What the rank gets from this process, as if it were a child of it."""
+def _inherited(blocked: Collection[int]) -> Mapping[str, Any]:
+    """Return the settings that the rank inherits from this process, as a child would."""
     names = [name for name in dir(resource) if name.startswith("RLIMIT_")]
     return {
         "environment": dict(os.environ),
@@ -150,7 +150,7 @@ def _surroundings(held_back: Collection[int]) -> Mapping[str, Any]:
         "command": [sys.executable, *sys.orig_argv[1:]],
         "arguments": sys.argv,
         "module_path": sys.path,
-        "signal_mask": sorted(held_back),
+        "signal_mask": sorted(blocked),
         "process_group": os.getpgrp(),
         "priority": os.getpriority(os.PRIO_PROCESS, 0),
         "cores": sorted(os.sched_getaffinity(0)),
@@ -159,7 +159,7 @@ def _surroundings(held_back: Collection[int]) -> Mapping[str, Any]:
 
 
 def _answer(answers: BinaryIO) -> dict[str, Any]:
-    """The next line; empty if there is none any more."""
+    """Read the next reply; empty at the end of the stream."""
     line = answers.readline()
     answer: dict[str, Any] = json.loads(line) if line.endswith(b"\n") else {}
     return answer
@@ -179,17 +179,17 @@ def _pass_signals_on(process: int) -> None:
         with suppress(ProcessLookupError):
             signal.pidfd_send_signal(process, number)
 
-    for number in _PASSED_ON:
+    for number in _FORWARDED:
         signal.signal(number, pass_on)
-    # What serves another host holds SIGTERM back, and so do all that it starts.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
+    # The worker on a remote host blocks SIGTERM, and its children inherit the mask.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _FORWARDED)
 
 
 def _end_by(status: int) -> NoReturn:
-    """End as the process did that has this wait status."""
+    """Exit with the code or signal of a wait status."""
     if os.WIFSIGNALED(status):
         number = os.WTERMSIG(status)
-        # The rank has left the core dump, if there is to be one.
+        # The rank has already written any core dump.
         resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
         if number != signal.SIGKILL:
             signal.signal(number, signal.SIG_DFL)

@@ -1,12 +1,13 @@
-"""What a replica writes down about quorums, syncs and heals: one voice for all its ranks.
+"""Logs the quorums, syncs and heals of a replica, once for all its ranks.
 
-Rank 0 writes. Where it needs the other ranks' part (hashes, donors), every rank calls, in the same order.
+Rank 0 writes the events. All ranks must call the methods that gather hashes or donors, in the same order.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.diloco.engine import StateSource, Sync
@@ -16,105 +17,99 @@ from elastic_train.peer_ckpt.shards import combine_hashes
 from elastic_train.replica.health.wait_log import WaitLog
 
 PROGRESS_S = 1.0
-"""Between two words on a transfer."""
+"""Minimum time between two progress events of a transfer."""
 _DONORS = 16
-"""As many, of one rank, are named by what they gave."""
+"""Maximum number of donors per rank that are listed with their bytes."""
 
 
 class SyncEvents:
-    """The events of one incarnation's membership (``diloco.trainee.SyncListener``, and what the trainer adds)."""
+    """The events of one incarnation: those of ``diloco.engine.SyncListener``, and the trainer's."""
 
     def __init__(self, events: EventWriter, control: ReplicaGroup) -> None:
         self._events = events
         self._control = control
         self._waits = WaitLog(events, SystemClock())
-        self._speaks = control.rank == 0
+        self._is_rank_0 = control.rank == 0
         self._last_quorum: tuple[int, list[int]] | None = None
         self._failures = 0
         self._next_progress = 0.0
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
-        """A quorum came; written if it is another than the last."""
+        """Log a quorum if it differs from the last."""
         quorum = (number, sorted(participants))
-        if self._speaks and quorum != self._last_quorum:
-            self._events.emit("quorum_changed", quorum_id=number, participants=quorum[1])
+        if quorum != self._last_quorum:
+            self.emit("quorum_changed", quorum_id=number, participants=quorum[1])
         self._last_quorum = quorum
 
     def waits(self, what: str, explain: Callable[[], str]) -> None:
-        """The replica waits, or still does; written once, if it lasts."""
-        if self._speaks:
+        """Begin or continue a wait. It is logged once, if it lasts."""
+        if self._is_rank_0:
             self._waits.begin(what, explain)
 
     def wait_ended(self) -> None:
-        """It does not wait any more, if it did."""
+        """End the current wait, if any."""
         self._waits.end()
 
     def committed(self, sync: Sync, *, step: int, anchor_hash: str) -> None:
-        """An outer step was committed."""
+        """Log a committed outer step."""
         self._failures = 0
-        if self._speaks:
-            self._events.emit(
-                "sync_committed",
-                outer_step=sync.outer_step,
-                inner_step=step,
-                participants=list(sync.participants),
-                tokens=sync.tokens,
-                all_tokens=sync.all_tokens,
-                wait_s=round(sync.wait_s, 4),
-                reduce_s=round(sync.reduce_s, 4),
-                bytes=sync.bytes,
-                loss=sync.loss,
-                grad_norm=sync.grad_norm,
-                anchor_hash=anchor_hash,
-            )
+        self.emit(
+            "sync_committed",
+            outer_step=sync.outer_step,
+            inner_step=step,
+            participants=list(sync.participants),
+            tokens=sync.tokens,
+            all_tokens=sync.all_tokens,
+            wait_s=round(sync.wait_s, 4),
+            reduce_s=round(sync.reduce_s, 4),
+            bytes=sync.bytes,
+            loss=sync.loss,
+            grad_norm=sync.grad_norm,
+            anchor_hash=anchor_hash,
+        )
 
     def failed(self, sync: Sync) -> None:
-        """A sync of stock DiLoCo failed; the next interval ends in another."""
+        """Log a failed sync of the torchft engine, which retries after the next interval."""
         self._failures += 1
         self.retried(sync.outer_step + 1, self._failures, str(sync.cause), sync.wait_s + sync.reduce_s)
 
     def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
-        """An attempt at ``outer_step`` failed, and is made again."""
-        if self._speaks:
-            self._events.emit(
-                "sync_retried",
-                outer_step=outer_step,
-                attempt=attempt,
-                cause="comm_error",
-                error=cause,
-                duration_s=round(duration_s, 4),
-            )
+        """Log that an attempt at ``outer_step`` failed and is retried."""
+        self.emit(
+            "sync_retried",
+            outer_step=outer_step,
+            attempt=attempt,
+            cause="comm_error",
+            error=cause,
+            duration_s=round(duration_s, 4),
+        )
 
     def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
-        """The replica had voted yes and did not see the vote pass; it asked its peers."""
-        if self._speaks:
-            self._events.emit("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=round(duration_s, 4))
+        """Log how peers resolved an attempt in doubt: this replica voted yes but missed the result."""
+        self.emit("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=round(duration_s, 4))
 
     def fenced(self, cause: str, outer_step: int) -> None:
-        """This replica is kept out of the average, and takes a peer's state."""
-        if self._speaks:
-            self._events.emit("fenced", cause=cause, outer_step=outer_step)
+        """Log that this replica is excluded from the average and loads a donor's state."""
+        self.emit("fenced", cause=cause, outer_step=outer_step)
 
     def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
-        """It took the outer state of a peer that was ahead; ``tokens`` of its own are already in it."""
-        if self._speaks:
-            self._events.emit("caught_up", outer_step=outer_step, tokens=tokens, donor=donor)
+        """Log that it loaded a newer outer state, which already includes ``tokens`` of its own."""
+        self.emit("caught_up", outer_step=outer_step, tokens=tokens, donor=donor)
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        """A state is being fetched from those slots."""
+        """Log the start of a state transfer from ``donors``."""
         self._next_progress = time.monotonic() + PROGRESS_S
-        if self._speaks:
-            self._events.emit("donor_selected", donors=list(donors), outer_step=outer_step)
-            self._events.emit("heal_started")
+        self.emit("donor_selected", donors=list(donors), outer_step=outer_step)
+        self.emit("heal_started")
 
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
-        """So many bytes of it have come to this rank; written for rank 0, now and then while it takes long."""
-        if self._speaks and total and time.monotonic() >= self._next_progress:
+        """Log the bytes that rank 0 has received, at most every ``PROGRESS_S``."""
+        if self._is_rank_0 and total and time.monotonic() >= self._next_progress:
             self._next_progress = time.monotonic() + PROGRESS_S
             self._events.emit("transfer_progress", bytes=received, total_bytes=total, donor_bytes=donors)
 
     def served(self, outer_step: int, state_hash: int) -> None:
-        """This rank gave its state to a joiner. Each rank speaks for itself."""
+        """Log that this rank sent its state to a joiner. Each rank writes its own event."""
         self._events.emit("state_served", outer_step=outer_step, state_hash=f"{state_hash:x}")
 
     def heal_finished(
@@ -126,7 +121,7 @@ class SyncEvents:
         rank_hash: int,
         source: StateSource = StateSource.PEERS,
     ) -> None:
-        """The state is in place. ``donors`` gave this rank so many bytes each. Every rank calls."""
+        """Log a completed heal. ``donors`` maps slots to bytes sent to this rank. All ranks must call this."""
         given = [number for donor in donors.items() for number in donor][: 2 * _DONORS]
         mine = [primary, sum(donors.values()), round(duration_s * 1000), rank_hash, len(given)]
         rows = self._control.gather(mine + given + [0] * (2 * _DONORS - len(given)))
@@ -135,63 +130,59 @@ class SyncEvents:
             numbers = row[5 : 5 + row[4]]
             for slot, size in zip(numbers[::2], numbers[1::2], strict=True):
                 bytes_of[slot] = bytes_of.get(slot, 0) + size
-        if self._speaks:
-            self._events.emit(
-                "heal_finished",
-                source=source.value,
-                donors=sorted(bytes_of),
-                donor_bytes=dict(sorted(bytes_of.items())),
-                rank_donors=[row[0] for row in rows],
-                outer_step=outer_step,
-                bytes=sum(row[1] for row in rows),
-                duration_s=max(row[2] for row in rows) / 1000,
-                state_hash=combine_hashes(row[3] for row in rows),
-                rank_hashes=[f"{row[3]:x}" for row in rows],
-            )
+        self.emit(
+            "heal_finished",
+            source=source.value,
+            donors=sorted(bytes_of),
+            donor_bytes=dict(sorted(bytes_of.items())),
+            rank_donors=[row[0] for row in rows],
+            outer_step=outer_step,
+            bytes=sum(row[1] for row in rows),
+            duration_s=max(row[2] for row in rows) / 1000,
+            state_hash=combine_hashes(row[3] for row in rows),
+            rank_hashes=[f"{row[3]:x}" for row in rows],
+        )
 
     def heal_failed(self, cause: str, error: str) -> None:
-        """A joiner (cause heal_failed), or one that is kept out of the average for that cause, got no state."""
-        if self._speaks:
-            self._events.emit("heal_failed", cause=cause, error=error)
+        """Log that a joiner (cause heal_failed), or a replica fenced for ``cause``, got no state."""
+        self.emit("heal_failed", cause=cause, error=error)
 
     def joined(self, outer_step: int, step: int) -> None:
-        """The replica is in its first quorum since it took a donor's state."""
-        if self._speaks:
-            self._events.emit("joined", outer_step=outer_step, inner_step=step)
+        """Log the replica's first quorum after a heal."""
+        self.emit("joined", outer_step=outer_step, inner_step=step)
 
     def saved(self, outer_step: int, path: str, duration_s: float) -> None:
-        """A durable snapshot is in place."""
-        if self._speaks:
-            self._events.emit("checkpoint_saved", outer_step=outer_step, path=path, duration_s=round(duration_s, 3))
+        """Log a complete checkpoint."""
+        self.emit("checkpoint_saved", outer_step=outer_step, path=path, duration_s=round(duration_s, 3))
 
     def validated(self, outer_step: int, step: int, loss: float, tokens: int, duration_s: float) -> None:
-        """This replica evaluated the global model on so many held-out tokens."""
-        if self._speaks:
-            self._events.emit(
-                "validated",
-                outer_step=outer_step,
-                inner_step=step,
-                loss=loss,
-                tokens=tokens,
-                duration_s=round(duration_s, 3),
-            )
+        """Log an evaluation of the global model on ``tokens`` held-out tokens."""
+        self.emit(
+            "validated",
+            outer_step=outer_step,
+            inner_step=step,
+            loss=loss,
+            tokens=tokens,
+            duration_s=round(duration_s, 3),
+        )
 
     def first_step(self, step: int) -> None:
-        """This incarnation completed its first inner step."""
-        if self._speaks:
-            self._events.emit("first_step", inner_step=step)
+        """Log that this incarnation completed its first inner step."""
+        self.emit("first_step", inner_step=step)
 
     def note(self, text: str) -> None:
-        """Something that a reader of the log should know."""
-        if self._speaks:
-            self._events.emit("note", text=text)
+        """Log a note for the user."""
+        self.emit("note", text=text)
 
     def left(self, step: int, outer_step: int) -> None:
-        """The replica was asked to leave, and has left with the state of its last commit."""
-        if self._speaks:
-            self._events.emit("replica_left", inner_step=step, outer_step=outer_step)
+        """Log that the replica was drained, and holds the state of its last commit."""
+        self.emit("replica_left", inner_step=step, outer_step=outer_step)
 
     def finished(self, step: int, outer_step: int, tokens: int | None) -> None:
-        """The replica trained to the end; ``tokens`` it trained in this incarnation, where none can have been lost."""
-        if self._speaks:
-            self._events.emit("replica_finished", inner_step=step, outer_step=outer_step, tokens=tokens)
+        """Log the end of training. ``tokens`` counts this incarnation's; None if some may have been lost."""
+        self.emit("replica_finished", inner_step=step, outer_step=outer_step, tokens=tokens)
+
+    def emit(self, event: str, **fields: Any) -> None:
+        """Write an event on rank 0 only."""
+        if self._is_rank_0:
+            self._events.emit(event, **fields)

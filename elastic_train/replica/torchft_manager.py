@@ -1,7 +1,7 @@
-"""A replica's membership in the quorum: torchft's Manager, made explicitly and observed.
+"""A replica's quorum membership: builds torchft's Manager and records its quorums.
 
-torchft reads a dozen settings from the environment and keeps what a quorum decided to itself. Here every setting
-is an argument, and the last quorum is a value that can be logged.
+torchft reads a dozen settings from the environment and does not expose a quorum's result. Here every setting is an
+argument, and the last quorum is a value that can be logged.
 """
 
 from __future__ import annotations
@@ -35,14 +35,13 @@ from elastic_train.replica.incarnation import Incarnation
 logger = logging.getLogger(__name__)
 
 _NEVER = timedelta(days=30)
-_ASK_AGAIN = timedelta(seconds=0.5)
-"""Between two requests for a quorum, when there is a Lighthouse again. As long as there is none, each waits for the
-connection, for up to diloco.connect_timeout_s."""
+_RETRY_PAUSE = timedelta(seconds=0.5)
+"""Pause between quorum retries. While the Lighthouse is down, each also waits up to diloco.connect_timeout_s."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ManagerQuorum:
-    """What the last quorum decided, as this rank saw it."""
+    """The result of the last quorum on this rank."""
 
     quorum_id: int
     participants: tuple[int, ...]
@@ -54,13 +53,13 @@ class ManagerQuorum:
 
 
 def slot_of(replica_id: str) -> int:
-    """The slot in a torchft replica id (``replica_<slot>:<what tells the run, or the Manager>``)."""
+    """Return the slot in a torchft replica id (``replica_<slot>:<id of the run or Manager>``)."""
     return int(replica_id.partition(":")[0].removeprefix("replica_"))
 
 
-def ended_among(directory: RegistryClient, replica_ids: Sequence[str]) -> list[str]:
-    """Return the ids of those replicas that the registry knows to have ended."""
-    vacant = {_name_of(slot) for slot in directory.vacant()}
+def ended_among(registry: RegistryClient, replica_ids: Sequence[str]) -> list[str]:
+    """Return the ids of the replicas that the registry lists as ended."""
+    vacant = {_name_of(slot) for slot in registry.vacant()}
     return [replica_id for replica_id in replica_ids if replica_id.partition(":")[0] in vacant]
 
 
@@ -69,7 +68,7 @@ def _name_of(slot: int) -> str:
 
 
 class _QuorumRecorder:
-    """Stands before torchft's ManagerClient and keeps its last answer, which the Manager does not."""
+    """Wraps torchft's ManagerClient to keep its last quorum, which the Manager discards."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -153,7 +152,7 @@ def make_group(
 
 @dataclass(frozen=True, kw_only=True)
 class ManagerAddress:
-    """Where a rank sits: its slot, its place in the replica, and the addresses it needs."""
+    """A rank's slot, its position in the replica, and the addresses that its Manager needs."""
 
     slot: int
     rank: int
@@ -162,8 +161,8 @@ class ManagerAddress:
     host: str
     """Name under which peers reach this replica's manager."""
     run: str = ""
-    """What tells the run from others that ask the same Lighthouse, and from itself before it went back to a durable
-    snapshot: of what the Lighthouse knows of those who died then, nothing may count for those who begin anew."""
+    """Identifies the run attempt at the Lighthouse, which other runs may share. The Lighthouse's records of an earlier
+    run attempt must not apply to the new replicas."""
 
     @property
     def replica_id(self) -> str:
@@ -184,7 +183,7 @@ class ManagerAddress:
 
 @dataclass(frozen=True, kw_only=True)
 class HealingHooks:
-    """How stock DiLoCo heals a replica that is behind, inside the quorum."""
+    """Settings with which torchft heals a lagging replica inside the quorum."""
 
     transport: CheckpointTransport[Any]
     transfer_timeout_s: float
@@ -195,36 +194,36 @@ class HealingHooks:
 
 
 def make_manager(
-    seat: ManagerAddress, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
+    address: ManagerAddress, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
 ) -> Manager:
-    """This rank's Manager for the elastic engine: it asks for quorums, and heals nobody.
+    """Build this rank's Manager for the elastic engine. It requests quorums and never heals.
 
-    A request stays pending until it is answered, also by a Lighthouse that was started again meanwhile: one that timed
-    out would stay with the Lighthouse, and give the next caller a quorum with an absent member.
+    A request stays pending until it is answered, even across a Lighthouse restart. The Lighthouse would keep a
+    timed-out request, and give the next caller a quorum with an absent member.
 
     Args:
         store: the replica's own store, new in every incarnation (rank 0 hosts it).
 
     Raises:
-        RuntimeError: the Lighthouse is away.
+        RuntimeError: the Lighthouse is down.
     """
-    with _id_for_the_run(seat.run), _listening_at(seat.host):
+    with _id_for_the_run(address.run), _listening_at(address.host):
         return Manager(
-            lighthouse_addr=seat.lighthouse,
+            lighthouse_addr=address.lighthouse,
             load_state_dict=None,
             state_dict=None,
             use_async_quorum=True,
             timeout=timedelta(seconds=config.timeout_s),
             quorum_timeout=_NEVER,
             checkpoint_transport=_NoTransport(),
-            # torchft spreads them over the time that a request may take.
-            quorum_retries=_NEVER // _ASK_AGAIN,
-            **_common(seat, config, min_replicas, store, group),
+            # torchft spreads the retries over the request's timeout.
+            quorum_retries=_NEVER // _RETRY_PAUSE,
+            **_common(address, config, min_replicas, store, group),
         )
 
 
 def make_stock_manager(
-    seat: ManagerAddress,
+    address: ManagerAddress,
     *,
     config: DilocoConfig,
     min_replicas: int,
@@ -234,12 +233,12 @@ def make_stock_manager(
     hook: FaultHook,
     on_quorum: Callable[[ManagerQuorum], None],
 ) -> ReplicaManager:
-    """This rank's Manager for stock DiLoCo. From here on the replica heartbeats, and survivors may wait for it."""
-    with _listening_at(seat.host):
+    """Build this rank's Manager for the torchft engine. It starts heartbeats, so survivors may wait for it."""
+    with _listening_at(address.host):
         manager = ReplicaManager(
             hook=hook,
             on_quorum=on_quorum,
-            lighthouse=seat.lighthouse,
+            lighthouse=address.lighthouse,
             load_state_dict=healing.load_state,
             state_dict=healing.export_state,
             use_async_quorum=False,
@@ -247,26 +246,26 @@ def make_stock_manager(
             quorum_timeout=timedelta(seconds=config.quorum_timeout_s),
             checkpoint_transport=healing.transport,
             quorum_retries=config.quorum_retries,
-            **_common(seat, config, min_replicas, store, group),
+            **_common(address, config, min_replicas, store, group),
         )
     manager.load_state_dict({"step": healing.first_step, "batches_committed": 0})
-    _introduce(seat, config, store)
+    _send_first_heartbeat(address, config, store)
     return manager
 
 
 def _common(
-    seat: ManagerAddress, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
+    address: ManagerAddress, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
 ) -> dict[str, Any]:
     return {
         "pg": group,
         "min_replica_size": min_replicas,
         "connect_timeout": timedelta(seconds=config.connect_timeout_s),
-        "rank": seat.rank,
-        "world_size": seat.ranks,
+        "rank": address.rank,
+        "world_size": address.ranks,
         "store_addr": store.host,
         "store_port": store.port,
-        "replica_id": _name_of(seat.slot),
-        "hostname": seat.host,
+        "replica_id": _name_of(address.slot),
+        "hostname": address.host,
         "port": config.manager_port,
         "init_sync": False,
     }
@@ -274,12 +273,11 @@ def _common(
 
 @contextmanager
 def _id_for_the_run(run: str) -> Iterator[None]:
-    """Let a Manager that is made inside have the id of the slot's last incarnation.
+    """Give a Manager built in this block the id of the slot's previous incarnation.
 
-    torchft gives each Manager an id of its own. But the Lighthouse forms no quorum without somebody who had a heartbeat
-    a moment ago, so that the survivors would wait for the ghost of a replica that is back already. Under the old id the
-    new incarnation takes the ghost's place. What torchft wants the ids for is done by others: the first request of an
-    incarnation asks for new groups, and processes of an older one are gone before a new one starts.
+    torchft gives each Manager a new id, but the Lighthouse waits for every id with a recent heartbeat. Survivors would
+    wait for the dead incarnation although the replica is back. Reusing the id replaces the dead entry. This is safe: an
+    incarnation's first request forces new groups, and the old processes are gone before it starts.
     """
     given = torchft.manager.uuid
     torchft.manager.uuid = SimpleNamespace(uuid4=lambda: run)
@@ -291,12 +289,12 @@ def _id_for_the_run(run: str) -> Iterator[None]:
 
 @contextmanager
 def _listening_at(host: str) -> Iterator[None]:
-    """Let a Manager that is made inside listen at one address of this host; torchft would have it listen at all."""
+    """Bind a Manager built in this block to one address. torchft would bind it to all."""
     made = torchft.manager.ManagerServer
 
     def serve(*, bind: str, **settings: Any) -> Any:
-        address = f"[{host}]" if ":" in host else host
-        return made(bind=f"{address}:{bind.rpartition(':')[2]}", **settings)
+        bind_host = f"[{host}]" if ":" in host else host
+        return made(bind=f"{bind_host}:{bind.rpartition(':')[2]}", **settings)
 
     torchft.manager.ManagerServer = serve
     try:
@@ -305,14 +303,14 @@ def _listening_at(host: str) -> Iterator[None]:
         torchft.manager.ManagerServer = made
 
 
-def send_heartbeat(seat: ManagerAddress, config: DilocoConfig) -> bool:
-    """Let the Lighthouse hear of a replica whose managers are made next; False if it does not answer.
+def send_heartbeat(address: ManagerAddress, config: DilocoConfig) -> bool:
+    """Send one heartbeat before the Managers are built. Return False if the Lighthouse does not answer.
 
-    It forms a quorum of whoever has asked and is more than half of those that it has heard of. A heartbeat by hand
-    makes sure that it has heard of this replica before anybody is released.
+    The Lighthouse forms a quorum once more than half of the replicas with a heartbeat request one. This heartbeat makes
+    it count this replica before the start barrier opens.
     """
     try:
-        _heartbeat(seat, config, seat.replica_id)
+        _heartbeat(address, config, address.replica_id)
     except Exception as error:
         logger.debug("the Lighthouse does not answer: %s", error)
         return False
@@ -320,12 +318,12 @@ def send_heartbeat(seat: ManagerAddress, config: DilocoConfig) -> bool:
 
 
 class RegistryHeartbeat:
-    """Keeps a replica alive in the registry, which passes that on to the Lighthouse (``lighthouse/actor.py``)."""
+    """Sends heartbeats to the registry, which relays them to the Lighthouse (``lighthouse/actor.py``)."""
 
     _PER_TIMEOUT = 5
 
-    def __init__(self, directory: RegistryClient, seat: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
-        self._beat = partial(directory.heartbeat, seat.slot, incarnation, seat.replica_id)
+    def __init__(self, registry: RegistryClient, address: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
+        self._beat = partial(registry.heartbeat, address.slot, incarnation, address.replica_id)
         self._timeout_ms = timeout_ms
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)
@@ -336,7 +334,7 @@ class RegistryHeartbeat:
         self._thread.start()
 
     def stop(self) -> None:
-        """Tell the registry that the replica has left; nothing if it was not started."""
+        """Report to the registry that the replica has left. Do nothing if not started."""
         self._stopped.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -347,28 +345,28 @@ class RegistryHeartbeat:
         self._beat(0)
 
 
-def _introduce(seat: ManagerAddress, config: DilocoConfig, store: dist.TCPStore) -> None:
-    """The same for managers that are there, whose id torchft has drawn. Every rank calls."""
-    if seat.rank == 0:
-        _heartbeat(seat, config, store.get(REPLICA_ID_KEY).decode())
+def _send_first_heartbeat(address: ManagerAddress, config: DilocoConfig, store: dist.TCPStore) -> None:
+    """Send one heartbeat under the id that torchft chose for an existing Manager. All ranks call this."""
+    if address.rank == 0:
+        _heartbeat(address, config, store.get(REPLICA_ID_KEY).decode())
 
 
-def _heartbeat(seat: ManagerAddress, config: DilocoConfig, replica_id: str) -> None:
-    bound = timedelta(seconds=config.connect_timeout_s)
-    LighthouseClient(seat.lighthouse, connect_timeout=bound).heartbeat(replica_id, bound)
+def _heartbeat(address: ManagerAddress, config: DilocoConfig, replica_id: str) -> None:
+    timeout = timedelta(seconds=config.connect_timeout_s)
+    LighthouseClient(address.lighthouse, connect_timeout=timeout).heartbeat(replica_id, timeout)
 
 
 class _NoTransport(CheckpointTransport[Any]):
-    """States do not travel through torchft."""
+    """A transport that is never used: the elastic engine transfers states itself."""
 
     def metadata(self) -> str:
         return ""
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
-        raise AssertionError("this manager heals nobody")
+        raise AssertionError("this manager never heals")
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        raise AssertionError("this manager heals nobody")
+        raise AssertionError("this manager never heals")
 
     def disallow_checkpoint(self) -> None:
         return

@@ -1,13 +1,12 @@
 """One rank's training loop: torchtitan's trainer between elastic outer syncs.
 
 torchtitan does the inner step (forward and backward under FSDP, clipping, optimizer, LR schedule, metrics). This
-module decides what happens around it: who is in the quorum, what a joiner takes over, which step it is.
+module does the rest: joining, outer syncs, the step number, and leaving on a drain request.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import time
 from collections.abc import Iterator
@@ -18,9 +17,7 @@ from typing import Any
 from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import torch
-import torch.distributed as dist
 from torchtitan.components.dataloader import DataloaderExhaustedError
-from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
@@ -30,21 +27,14 @@ from elastic_train.diloco.outer_state import outer_lr_hint
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter, LineFile
-from elastic_train.exchange.group import Group
-from elastic_train.exchange.store import open_store
-from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.shards import local
-from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
-from elastic_train.replica.checkpoint.content import OuterContent, parameters, read, whole_state
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, training_identity
-from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
+from elastic_train.replica.checkpoint.content import OuterContent, read
+from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due
 from elastic_train.replica.data.loader import DataError
-from elastic_train.replica.data.run_data import DATA_FILE
 from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines import make_elastic_engine, make_torchft_engine
+from elastic_train.replica.engines import make_engine, make_peer_group, make_store
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
@@ -53,7 +43,7 @@ from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
-from elastic_train.replica.torchft_manager import make_group
+from elastic_train.replica.trainer_state import anchor_hash
 from elastic_train.replica.weights.loading import load_weights
 
 logger = logging.getLogger(__name__)
@@ -70,9 +60,9 @@ _AUTO_IS_GLOO = (
 
 
 class ElasticTrainer(Trainer):
-    """A rank that trains, syncs with its peers, and gives or takes state.
+    """A rank that trains, syncs with its peers, and acts as donor or joiner.
 
-    Building it does everything that needs no peer. ``run`` then trains to the end of the run.
+    The constructor does all that needs no peer. ``run`` then trains to the end of the run.
     """
 
     step: int
@@ -97,9 +87,9 @@ class ElasticTrainer(Trainer):
         if config.diloco.backend == "nccl":
             # NCCL would connect replicas of one host by shared memory, which a death leaves broken.
             os.environ.setdefault("NCCL_HOSTID", f"{incarnation.host}-replica-{incarnation.slot}")
-        # torchtitan warns if the log of the rank that has a pipeline's loss is not kept: all are.
+        # torchtitan warns unless the rank with the pipeline's loss keeps its log. All ranks keep theirs.
         os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
-        # A peer, a snapshot or a file has the weights that replace these.
+        # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
         super().__init__(
             translate(
@@ -126,11 +116,11 @@ class ElasticTrainer(Trainer):
         self.sync_events = SyncEvents(events, self.control)
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
         if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
-            self.metrics_processor.sink = lambda record: self._logged(record, metrics)
+            self.metrics_processor.sink = lambda record: self._write_metrics(record, metrics)
 
         batch_rank = self.parallel_dims.get_mesh("batch").get_local_rank() if self.parallel_dims.dp_enabled else 0
         batch_ranks = [row[0] for row in self.control.gather([batch_rank])]
-        # Ranks that share a batch (tensor, context, pipeline parallel) read the same; one of them counts.
+        # Ranks that share a batch (tensor, context, pipeline parallel) read the same data. Count only one.
         self.reads_data = batch_ranks.index(batch_rank) == self.rank
         if config.training.dataloader.log_samples and self.reads_data:
             self.dataloader.log_to(
@@ -146,9 +136,8 @@ class ElasticTrainer(Trainer):
         self._first_step_done = False
         self._losses: list[torch.Tensor] = []
         self._grad_norm: float | None = None
-        self._slowness = 0.0
         self.step_s = 0.0
-        """What an inner step of the last interval took, on average."""
+        """Mean duration of an inner step in the last interval."""
         self.has_state = not incarnation.joining
         """Whether the parameters are those of the run."""
 
@@ -167,25 +156,24 @@ class ElasticTrainer(Trainer):
             if hint is not None:
                 self.sync_events.note(hint)
         self._evaluation = Evaluation(self) if config.validation.enable else None
-        self._writer = self._make_writer()
+        self._writer = make_writer(self)
         self.restored: OuterContent | None = None
-        """The outer state of a durable snapshot, until the engine has it."""
+        """The outer state from a checkpoint, until the engine has loaded it."""
         if incarnation.resume is not None and not incarnation.joining:
             self.restored = read(self, incarnation.resume)
         elif config.checkpoint.initial_load_path is not None and not incarnation.joining:
-            self._begin_from(Path(config.checkpoint.initial_load_path))
-        self._store = self._make_store()
-        self._group = self._make_group()
+            self._load_initial_weights(Path(config.checkpoint.initial_load_path))
+        self._store = make_store(self)
+        self._group = make_peer_group(self)
         self._engine: OuterSync | None = None
         for optimizer in self.optimizers:
             optimizer.register_step_pre_hook(self._before_optimizer)
-        faults.abort_groups = self._abort_groups
-        faults.poison = self._poison
-        faults.flip_bit = self._flip_bit
-        faults.slow_down = self._slow_down
+        # A joiner has no engine yet, so the anchor is looked up later.
+        aborts = (self.control.abort, self._group.abort)
+        faults.attach(self.model_parts, lambda: self.engine.anchor(), aborts)  # noqa: PLW0108
         if not incarnation.joining:
-            # Before the release, so that the Lighthouse knows everybody when the first one asks for a quorum.
-            self._make_engine()
+            # Before the start barrier opens, so that the Lighthouse has all replicas at the first quorum request.
+            self.engine = make_engine(self, self._group, self._store)
             self.restored = None
             self.engine.open_membership()
         heartbeat.record_progress(Phase.IDLE)
@@ -205,10 +193,10 @@ class ElasticTrainer(Trainer):
         self._engine = engine
 
     def run(self, late: bool = False) -> TrainResult:
-        """Train from wherever the quorum stands to the last step of the run, or until this replica is to leave.
+        """Train from the quorum's current step until the run ends or this replica is drained.
 
         Args:
-            late: it was built for a cold start that went on without it, so it takes a peer's state.
+            late: the cold start went ahead without this replica, so it must load a donor's state.
 
         Raises:
             NoPeerState: a joiner could not get a peer's state.
@@ -219,7 +207,7 @@ class ElasticTrainer(Trainer):
         if self.incarnation.joining:
             if self.control.any(needs_warm_up(self)):
                 self._warm_up()
-            self._make_engine()
+            self.engine = make_engine(self, self._group, self._store)
         if self.incarnation.joining or late:
             self._join()
         else:
@@ -234,51 +222,30 @@ class ElasticTrainer(Trainer):
                     stays = self._train_interval(batches, profiler)
                 except DrainNow:
                     stays = False
-                    # What is left is the state after a commit, which can be written and gone on from.
+                    # Return to the last commit: that state can be saved and resumed.
                     self.engine.rewind()
         if self.outer_step < self.schedule.outer_steps:
             self.engine.leave()
             self.sync_events.left(self.step, self.outer_step)
             self.heartbeat.record_progress(Phase.IDLE)
             return TrainResult.LEFT
-        # Stock DiLoCo throws tokens away when a sync fails.
+        # The torchft engine discards tokens when a sync fails.
         exact = self.run_config.diloco.engine == "elastic"
         self.sync_events.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
         self.heartbeat.record_progress(Phase.IDLE)
         return TrainResult.FINISHED
 
     def save(self, *, whole: bool, wait: bool) -> None:
-        """Write a snapshot that torchtitan's tools read, beside the training; every rank of the replica calls it.
+        """Write a checkpoint in torchtitan's format, in the background. All ranks must call this.
 
         Args:
-            whole: all that a run can go on from; else the parameters alone, in ``checkpoint.export_dtype``.
-            wait: until it is there.
+            whole: save all that a resume needs; otherwise only the parameters, in ``checkpoint.export_dtype``.
+            wait: block until the checkpoint is complete.
 
         Raises:
-            NotWritten: one that is waited for could not be written.
+            NotWritten: the write failed; only with ``wait``.
         """
-        settings = self.run_config.checkpoint
-        model_only = not whole
-        with self.heartbeat.during(Phase.SAVE):
-            facts = CheckpointInfo(
-                step=self.step,
-                outer_step=self.outer_step,
-                state_hash=self.engine.anchor_hash(self._gathered),
-                whole=not model_only,
-                origin=training_identity(self.run_config),
-            )
-            # So that there is one copy on the host at a time.
-            self._writer.join()
-            state = self._copied(TORCH_DTYPE_MAP[settings.export_dtype] if model_only else None)
-            if state is None:
-                failure = f"no snapshot of step {self.step}: a rank could not copy its state, and its log says why"
-                self.sync_events.note(failure)
-                if wait:
-                    raise NotWritten(failure)
-                return
-            self._writer.start(state, facts)
-            if wait:
-                self._writer.wait()
+        save_checkpoint(self, self._writer, whole=whole, wait=wait)
 
     def close(self) -> None:
         self._writer.close()
@@ -287,13 +254,13 @@ class ElasticTrainer(Trainer):
             self._engine.close()
         self._group.abort()
 
-    def _begin_from(self, folder: Path) -> None:
-        """Take over the weights that the config names."""
+    def _load_initial_weights(self, folder: Path) -> None:
+        """Load the weights of ``checkpoint.initial_load_path``."""
         spec, in_hf = self.config.model_spec, self.run_config.checkpoint.initial_load_in_hf
         load_weights(self.model_parts, folder, spec.state_dict_adapter(self.model_config, None) if in_hf else None)
 
     def _before_optimizer(self, *_: object) -> None:
-        # The throw-away step comes before the engine.
+        # The throw-away step runs before the engine exists.
         if self._engine is not None:
             self._engine.before_optimizer()
 
@@ -310,45 +277,41 @@ class ElasticTrainer(Trainer):
         except NoPeerState as error:
             self.sync_events.heal_failed("heal_failed", str(error))
             raise
-        self.settle(sync)
+        self.apply_sync(sync)
         self.has_state = True
 
     def _train_interval(self, batches: Iterator[Any], profiler: Any) -> bool:
-        """Inner steps and the sync after them; whether this replica stays.
+        """Run the inner steps of one interval and its sync. Return whether this replica stays.
 
         Raises:
-            DrainNow: it does not, and there is no time for the sync.
+            DrainNow: a drain request leaves no time for the sync.
         """
         began, steps = time.monotonic(), 0
         while not self.engine.due:
-            # Said before the step and heard after it, it costs nothing.
-            word = self.control.broadcast(
+            # Start the broadcast before the step and read it after, so that it overlaps with compute.
+            drain_now = self.control.broadcast(
                 [int(self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s))]
             )
             self.inner_step(batches)
             steps += 1
             self.step_s = (time.monotonic() - began) / steps
             profiler.step()
-            if word.wait()[0]:
+            if drain_now.wait()[0]:
                 raise DrainNow
         sync = self.engine.sync()
-        self.settle(sync)
-        # What it carries over is not lost: one more sync takes it in.
+        self.apply_sync(sync)
+        # Stay for one more sync if work was carried over, so that it is not lost.
         return sync.carried > 0 or not self.control.broadcast([int(self.drain_request.given)]).wait()[0]
 
     def check_drain(self) -> None:
-        """Called while a quorum is waited for; every rank calls.
-
-        Raises:
-            DrainNow: there is no time to wait for it.
-        """
+        """Raise ``DrainNow`` if the drain deadline has passed. All ranks call this while they wait for a quorum."""
         if self.control.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
             raise DrainNow
 
     # -- one inner step ------------------------------------------------------------------------------------------
 
     def inner_step(self, batches: Iterator[Any]) -> None:
-        """Train one inner step, whichever step of the run the engine says it is."""
+        """Train one inner step. The engine sets its number."""
         began = time.monotonic()
         self.step = self.engine.next_step
         self._put_lr_at(self.step - 1)
@@ -362,19 +325,19 @@ class ElasticTrainer(Trainer):
             self.train_step(batches)
         except DataloaderExhaustedError as error:
             raise DataError(
-                f"the dataset ended at step {self.step} of {self.schedule.steps}: lower training.steps or give more"
+                f"the dataset ended at step {self.step} of {self.schedule.steps}: lower training.steps or add data"
             ) from error
         tokens = (self.ntokens_seen - seen) * self._data_ranks
         self._tokens_trained += tokens
         time.sleep(max(0.0, self.run_config.debug.min_step_s - (time.monotonic() - began)))
-        time.sleep(self._slowness * (time.monotonic() - began))
+        time.sleep(self.faults.slowness * (time.monotonic() - began))
         if not self._first_step_done:
             self._first_step_done = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))
             self.sync_events.first_step(self.step)
-        # What a rank's loss lacks to the mean over the replica is what its other data ranks add.
+        # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(
             Trained(tokens=tokens, seconds=time.monotonic() - began, loss=loss, grad_norm=self._grad_norm)
@@ -382,19 +345,19 @@ class ElasticTrainer(Trainer):
         self.heartbeat.record_progress(Phase.STEP)
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
-        """torchtitan's, with its loss kept where it is: reading it would wait for an accelerator."""
+        """Run torchtitan's step and keep the loss on the device: reading it would wait for the accelerator."""
         loss = super().forward_backward_step(**batch)
         if not self.parallel_dims.pp_enabled or self.pp_has_last_stage:
             self._losses.append(loss.detach().clone())
         return loss
 
     def _put_lr_at(self, steps: int) -> None:
-        """The LR follows the nominal step, which a commit can move."""
+        """Move the LR schedule to the nominal step, which a commit can change."""
         if lr_step(self.lr_schedulers) != steps:
             set_lr_step(self.lr_schedulers, steps)
 
-    def _logged(self, record: dict[str, Any], metrics: LineFile) -> None:
-        """A logged step becomes a line of metrics.jsonl. ``train_step`` logs before its tokens are counted."""
+    def _write_metrics(self, record: dict[str, Any], metrics: LineFile) -> None:
+        """Append a logged step to metrics.jsonl. ``train_step`` logs before its tokens are counted."""
         self._grad_norm = record["grad_norm"]
         metrics.append(
             {
@@ -416,18 +379,18 @@ class ElasticTrainer(Trainer):
     # -- the outer sync ------------------------------------------------------------------------------------------
 
     def at_point(self, point: str) -> None:
-        """The outer sync has come to a named point; a fault that waits there acts."""
+        """Handle a named point of the outer sync: fire any fault that is due there."""
         if point == "quorum":
             self.heartbeat.record_progress(Phase.QUORUM)
         self.faults.passing(point, self.step)
 
     def progress(self) -> torch.Tensor:
-        """int64 ``[virtual_shards, 7]``: what this replica read since the last commit, on all ranks that read."""
+        """Return how far the replica's ranks have read since the last commit, as int64 ``[virtual_shards, 7]``."""
         mine = self.dataloader.positions().delta(self.dataloader.committed)
         return self.control.sum(mine if self.reads_data else torch.zeros_like(mine))
 
-    def settle(self, sync: Sync) -> None:
-        """Bring step, LR and data to where the sync left the run."""
+    def apply_sync(self, sync: Sync) -> None:
+        """Update step, LR and data positions after a sync. Save and evaluate if due."""
         self.step = self.schedule.start(sync.outer_step)
         self._put_lr_at(self.step)
         match sync.kind:
@@ -435,96 +398,13 @@ class ElasticTrainer(Trainer):
                 assert sync.progress is not None
                 self.dataloader.commit(self.dataloader.committed.plus(sync.progress))
                 self.dataloader.retire(sync.retired)
-                self.sync_events.committed(sync, step=self.step, anchor_hash=self.engine.anchor_hash(self._gathered))
+                self.sync_events.committed(sync, step=self.step, anchor_hash=anchor_hash(self))
             case SyncKind.FAILED:
                 self.sync_events.failed(sync)
                 self.dataloader.restore(self.dataloader.committed)
         self.engine.settled()
         self.heartbeat.record_progress(Phase.STEP, self.step)
         if sync.committed:
-            self._save_if_due(sync)
+            save_if_due(self, self._writer, sync)
             if self._evaluation is not None:
                 self._evaluation.after(sync)
-
-    def _save_if_due(self, sync: Sync) -> None:
-        """One replica writes, the lowest slot in the quorum, at the first commit after each interval of steps."""
-        settings = self.run_config.checkpoint
-        due = settings.enable and self.schedule.passes(self.outer_step, settings.interval)
-        if not due or self.step >= self.schedule.steps or min(sync.participants) != self.incarnation.slot:
-            return
-        if self._writer.is_busy():
-            self.sync_events.note(f"no snapshot of step {self.step}: the one before is still being written")
-            return
-        self.save(whole=True, wait=False)
-
-    def _copied(self, model_as: torch.dtype | None) -> dict[str, Any] | None:
-        """What a snapshot holds, the whole state or the parameters alone in a type; None if any rank cannot copy it."""
-        state: dict[str, Any] | None = None
-        try:
-            state = whole_state(self) if model_as is None else parameters(self, model_as)
-        except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
-            logger.exception("the state of step %d could not be copied to the host", self.step)
-        return state if self.control.all(state is not None) else None
-
-    def _gathered(self, value: int) -> list[int]:
-        return [row[0] for row in self.control.gather([value])]
-
-    # -- membership, and faults that strike it -------------------------------------------------------------------
-
-    def _make_group(self) -> Group:
-        config, incarnation = self.run_config, self.incarnation
-        if config.diloco.engine == "torchft":
-            # Its replicas do not register, so the registry cannot tell that one has returned.
-            return make_group(config.diloco, fixes.DEVICE, self.device)
-        directory = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
-        return make_group(config.diloco, fixes.DEVICE, self.device, directory.vacant)
-
-    def _make_writer(self) -> CheckpointWriter:
-        settings, incarnation = self.run_config.checkpoint, self.incarnation
-
-        def saved(snapshot: Checkpoint, duration_s: float) -> None:
-            self.sync_events.saved(snapshot.facts.outer_step, str(snapshot.path), duration_s)
-
-        return CheckpointWriter(
-            incarnation.run_dir / settings.folder,
-            slot=incarnation.slot,
-            incarnation=incarnation.number,
-            keep=settings.keep_latest_k,
-            device=self.device,
-            control=self.control,
-            on_saved=saved,
-            on_failed=self.sync_events.note,
-            enclosed=(incarnation.run_dir / DATA_FILE,),
-        )
-
-    def _make_engine(self) -> None:
-        make = make_elastic_engine if self.run_config.diloco.engine == "elastic" else make_torchft_engine
-        self.engine = make(self, self._group, self._store)
-
-    def _poison(self) -> None:
-        shards = (local(p.detach()) for part in self.model_parts for p in part.parameters())
-        next(shard for shard in shards if shard.numel()).view(-1)[0] = math.nan
-
-    def _flip_bit(self) -> None:
-        """One bit of the anchor, as failing memory would."""
-        anchor = next(tensor for tensor in self.engine.anchor().values() if tensor.numel())
-        local(anchor).view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 20)
-
-    def _slow_down(self) -> None:
-        self._slowness = 1.0
-
-    def _abort_groups(self) -> None:
-        """What a failing collective library does to this rank: nothing that it is a member of works any more."""
-        self.control.abort()
-        self._group.abort()
-        dist.distributed_c10d._abort_process_group()
-
-    def _make_store(self) -> dist.TCPStore:
-        """The replica's own store, hosted by rank 0, new in every incarnation: peers rendezvous in it."""
-        host, timeout = self.incarnation.hosts[0], timedelta(seconds=self.run_config.comm.init_timeout_seconds)
-        if self.rank == 0:
-            store = open_store(host, timeout)
-            self.control.gather([store.port])
-            return store
-        port = self.control.gather([0])[0][0]
-        return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)

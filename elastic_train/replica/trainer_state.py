@@ -1,18 +1,22 @@
-"""The state of one rank that a joiner takes over from its donor.
+"""The trainer's interface for other modules, and the state of one rank that a joiner loads from its donor.
 
-Under the elastic engine it is what ``diloco.publication`` shows: the outer state, and from here the inner optimizer's
-moments and the counters. Under stock DiLoCo it is exported whole, when torchft asks for it.
+With the elastic engine, ``diloco.publisher`` publishes the outer state, and this module adds the inner optimizer's
+moments and the counters. With the torchft engine, the whole state is exported on torchft's request.
 """
 
 from __future__ import annotations
 
 import base64
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 import xxhash
 
+from elastic_train.config import RunConfig
+from elastic_train.diloco.engine import OuterSync
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.torchft_engine import TorchftEngine
 from elastic_train.peer_ckpt.shards import (
     StateMismatch,
@@ -24,14 +28,40 @@ from elastic_train.peer_ckpt.shards import (
     raw_bytes,
 )
 from elastic_train.replica.data.loader import PositionTable
+from elastic_train.replica.drain_request import DrainRequest
+from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.health.heartbeat import Heartbeat
+from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.steps import lr_step, set_lr_step
 
-if TYPE_CHECKING:
-    from elastic_train.replica.trainer import ElasticTrainer
+
+class RankTrainer(Protocol):
+    """The part of ``ElasticTrainer`` that engines, checkpoints and evaluation use."""
+
+    incarnation: Incarnation
+    run_config: RunConfig
+    schedule: OuterSchedule
+    control: ReplicaGroup
+    engine: OuterSync
+    heartbeat: Heartbeat
+    sync_events: SyncEvents
+    faults: FaultPlan
+    drain_request: DrainRequest
+    step: int
+    ntokens_seen: int
+
+    def __getattr__(self, name: str) -> Any:
+        """Leave the other members untyped. Most are torchtitan's, which has no type information."""
 
 
-def moments(trainer: ElasticTrainer) -> dict[str, torch.Tensor]:
-    """The inner optimizers' live tensors, this rank's shards: ``<optimizer>.<parameter>.<key>``."""
+def anchor_hash(trainer: RankTrainer) -> str:
+    """Return the hash of the outer state over all ranks. All ranks must call this."""
+    return trainer.engine.anchor_hash(lambda value: [row[0] for row in trainer.control.gather([value])])
+
+
+def moments(trainer: RankTrainer) -> dict[str, torch.Tensor]:
+    """Return the inner optimizers' live tensors, this rank's shards: ``<optimizer>.<parameter>.<key>``."""
     return {
         f"{number}.{index}.{key}": local(value)
         for number, optimizer in enumerate(trainer.optimizers)
@@ -41,8 +71,8 @@ def moments(trainer: ElasticTrainer) -> dict[str, torch.Tensor]:
     }
 
 
-def load_moments(trainer: ElasticTrainer, tensors: Mapping[str, torch.Tensor]) -> None:
-    """Take over what a peer's same rank has as ``moments``.
+def load_moments(trainer: RankTrainer, tensors: Mapping[str, torch.Tensor]) -> None:
+    """Load the ``moments`` of the donor's same rank.
 
     Raises:
         StateMismatch: they do not fit this rank's shards.
@@ -59,8 +89,8 @@ def load_moments(trainer: ElasticTrainer, tensors: Mapping[str, torch.Tensor]) -
         load_optimizer(optimizer, source)
 
 
-def counters(trainer: ElasticTrainer) -> dict[str, Any]:
-    """What a joiner takes over besides tensors, as JSON has it.
+def counters(trainer: RankTrainer) -> dict[str, Any]:
+    """Return the state other than tensors, as JSON values.
 
     ``step`` nominal step, ``lr`` steps of its schedule, ``tokens`` seen by this rank, ``rng`` state (base64),
     ``positions`` committed data positions of all shards.
@@ -74,19 +104,23 @@ def counters(trainer: ElasticTrainer) -> dict[str, Any]:
     }
 
 
-def load_counters(trainer: ElasticTrainer, source: Mapping[str, Any]) -> None:
-    """Take over a peer's ``counters``, and read on from its data positions."""
+def load_counters(trainer: RankTrainer, source: Mapping[str, Any]) -> None:
+    """Load a donor's ``counters``, and continue reading at its data positions."""
+    _load_counters(trainer, source, torch.frombuffer(bytearray(base64.b64decode(source["rng"])), dtype=torch.uint8))
+
+
+def _load_counters(trainer: RankTrainer, source: Mapping[str, Any], rng: torch.Tensor) -> None:
     trainer.step = source["step"]
     set_lr_step(trainer.lr_schedulers, source["lr"])
     trainer.ntokens_seen = source["tokens"]
-    torch.set_rng_state(torch.frombuffer(bytearray(base64.b64decode(source["rng"])), dtype=torch.uint8))
+    torch.set_rng_state(rng)
     positions = PositionTable.from_list(source["positions"])
     trainer.dataloader.commit(positions)
     trainer.dataloader.restore(positions)
 
 
-def export_state(trainer: ElasticTrainer) -> dict[str, Any]:
-    """Everything of this rank that training needs, as host clones, and the hash of it all.
+def export_state(trainer: RankTrainer) -> dict[str, Any]:
+    """Return host copies of this rank's whole training state, with their hash.
 
     ``theta`` model shards, ``inner`` optimizer moments, ``outer`` anchor and outer momentum, ``step`` nominal step
     (the LR schedule follows it), ``tokens`` seen, ``rng``, ``positions`` committed data positions of all shards.
@@ -94,7 +128,7 @@ def export_state(trainer: ElasticTrainer) -> dict[str, Any]:
     state: dict[str, Any] = {
         "theta": export_tensors(_parameters(trainer)),
         "inner": [export_optimizer(optimizer) for optimizer in trainer.optimizers],
-        "outer": _stock(trainer).export_state(),
+        "outer": _torchft_engine(trainer).export_state(),
         "step": trainer.step,
         "lr": lr_step(trainer.lr_schedulers),
         "tokens": trainer.ntokens_seen,
@@ -104,8 +138,8 @@ def export_state(trainer: ElasticTrainer) -> dict[str, Any]:
     return {**state, "hash": _hash(state)}
 
 
-def load_state(trainer: ElasticTrainer, state: Mapping[str, Any]) -> None:
-    """Take over what a peer's same rank exported.
+def load_state(trainer: RankTrainer, state: Mapping[str, Any]) -> None:
+    """Load the result of ``export_state`` on the donor's same rank.
 
     Raises:
         StateMismatch: the state does not fit this rank's shards.
@@ -113,28 +147,22 @@ def load_state(trainer: ElasticTrainer, state: Mapping[str, Any]) -> None:
     load_tensors(_parameters(trainer), state["theta"])
     for optimizer, source in zip(trainer.optimizers, state["inner"], strict=True):
         load_optimizer(optimizer, source)
-    _stock(trainer).load_state(state["outer"])
-    trainer.step = state["step"]
-    set_lr_step(trainer.lr_schedulers, state["lr"])
-    trainer.ntokens_seen = state["tokens"]
-    torch.set_rng_state(state["rng"])
-    positions = PositionTable.from_list(state["positions"])
-    trainer.dataloader.commit(positions)
-    trainer.dataloader.restore(positions)
+    _torchft_engine(trainer).load_state(state["outer"])
+    _load_counters(trainer, state, state["rng"])
 
 
-def _stock(trainer: ElasticTrainer) -> TorchftEngine:
+def _torchft_engine(trainer: RankTrainer) -> TorchftEngine:
     engine = trainer.engine
     assert isinstance(engine, TorchftEngine)
     return engine
 
 
 def _states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
-    """The state of each parameter, in the order of the groups."""
+    """Return the state of each parameter, in the order of the groups."""
     return [optimizer.state.get(p, {}) for group in optimizer.param_groups for p in group["params"]]
 
 
-def _parameters(trainer: ElasticTrainer) -> list[tuple[str, torch.Tensor]]:
+def _parameters(trainer: RankTrainer) -> list[tuple[str, torch.Tensor]]:
     return [
         (f"{part}.{name}", parameter)
         for part, module in enumerate(trainer.model_parts)

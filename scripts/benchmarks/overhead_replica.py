@@ -1,7 +1,6 @@
-"""A replica that trains the same way under no coordination, under our own outer sync and under stock DiLoCo.
+"""A replica that trains the same way without syncs, with the elastic engine and with the torchft engine.
 
-One process on one core holds the trainer and both engines, so that whatever differs between two stretches of inner
-steps is what happens at their end.
+One process on one core holds the trainer and both engines. So two intervals differ only in their sync.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _ANSWER_S = 600.0
 
 
 class Places:
-    """The services that the replicas meet at: a Lighthouse for each engine, and a registry."""
+    """The services that the replicas use: a Lighthouse for each engine, and a registry."""
 
     def __init__(self) -> None:
         import secrets
@@ -63,7 +62,7 @@ class Places:
 
 
 class Replica:
-    """The benchmark's end of a replica."""
+    """The benchmark's handle on a replica process."""
 
     def __init__(self, slot: int, core: int, config: RunConfig, folder: Path, places: Places) -> None:
         context = multiprocessing.get_context("spawn")
@@ -77,10 +76,10 @@ class Replica:
         self._connection.send(order)
 
     def answer(self) -> Any:
-        """What it says to the last order.
+        """Return the reply to the last command.
 
         Raises:
-            RuntimeError: it is gone, or says nothing for long; its output tells why.
+            RuntimeError: the process died or timed out; its log has the reason.
         """
         try:
             if self._connection.poll(_ANSWER_S):
@@ -97,7 +96,7 @@ class Replica:
 
 @contextlib.contextmanager
 def replicas(count: int, config: RunConfig, folder: Path, places: Places) -> Iterator[list[Replica]]:
-    """Replicas that are built and members of both quorums, each on a core of its own; ended whatever comes."""
+    """Start replicas, one per core, and enter both quorums. Always kill them on exit."""
     cores = sorted(os.sched_getaffinity(0))
     started = [Replica(slot, cores[slot % len(cores)], config, folder, places) for slot in range(count)]
     try:
@@ -124,9 +123,9 @@ def _serve(
     from elastic_train.exchange.store import open_store
     from elastic_train.replica.trainer_actor import use_agent_store
 
-    meeting = open_store(_HOST)
+    store = open_store(_HOST)
     use_agent_store()
-    os.environ["MASTER_PORT"] = str(meeting.port)
+    os.environ["MASTER_PORT"] = str(store.port)
     stage = _Stage(slot, config, folder, *where)
     connection.send("built")
     while True:
@@ -139,7 +138,7 @@ def _serve(
 
 
 class _Stage:
-    """The replica's end: one trainer, whose engine is exchanged."""
+    """Runs in the replica process: one trainer with interchangeable engines."""
 
     def __init__(
         self, slot: int, config: RunConfig, folder: Path, registry: str, token: str, lighthouses: tuple[str, str]
@@ -184,8 +183,8 @@ class _Stage:
         self._trainer.incarnation = replace(incarnation, lighthouse=lighthouses[1])
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
         group = make_group(config.diloco, fixes.DEVICE, self._trainer.device)
-        stock = make_torchft_engine(self._trainer, group, self._store)
-        self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: stock, PLAIN: _alone(self._trainer.schedule)}
+        torchft = make_torchft_engine(self._trainer, group, self._store)
+        self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: torchft, PLAIN: _alone(self._trainer.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)
 
     def enter(self) -> None:
@@ -193,8 +192,7 @@ class _Stage:
             self._engines[arm].enter()
 
     def stretch(self, arm: str) -> tuple[float, float]:
-        """Train one interval and what ends it; seconds of it all, and of what came after the last inner step, without
-        the wait for the slower replica."""
+        """Train one interval and sync. Return the total seconds, and the sync's without the wait for peers."""
         trainer, engine = self._trainer, self._engines[arm]
         trainer.engine = engine
         began = time.monotonic()
@@ -204,15 +202,15 @@ class _Stage:
         sync = engine.sync()
         if arm != PLAIN:
             if not sync.committed:
-                raise RuntimeError(f"a sync of {arm} ended otherwise: {sync}")
-            trainer.settle(sync)
-            # The copy of the moments would go on beside the first step of the next stretch.
+                raise RuntimeError(f"a sync of {arm} did not commit: {sync}")
+            trainer.apply_sync(sync)
+            # Otherwise the copy of the moments would overlap with the next interval's first step.
             engine.before_optimizer()
         return time.monotonic() - began, time.monotonic() - trained - sync.wait_s
 
 
 def _alone(schedule: OuterSchedule) -> OuterSync:
-    """An engine that ends its intervals as the others do, and syncs with nobody."""
+    """Return an engine that has the same intervals but never syncs."""
     from elastic_train.diloco.engine import Interval, OuterSync, Sync, SyncKind, Trained
 
     class Alone(OuterSync):
@@ -237,7 +235,7 @@ def _alone(schedule: OuterSchedule) -> OuterSync:
             return
 
         def join(self) -> Sync:
-            raise AssertionError("there is nobody to join")
+            raise AssertionError("there is no peer to join")
 
         def step_ended(self, trained: Trained) -> None:
             self.interval.add(trained)

@@ -1,1 +1,6 @@
-"""The last resort: the state of the run on disk, written beside the training and read when every replica is gone."""
+"""Checkpoints: the run's state on disk, written in the background and read when all replicas are lost.
+
+- ``storage``: checkpoint folders, their checksums, and finding the newest valid one
+- ``content``: copies the trainer's state for a checkpoint, and loads it again
+- ``writer``: when to save, and the background write
+"""

@@ -1,9 +1,7 @@
-"""The folders of durable snapshots: complete or not there at all, and whoever reads one can tell that it is whole.
+"""Checkpoint folders: written atomically, and verified by checksums.
 
-A snapshot is written into a staging folder beside its place. What it holds is listed last, with sizes and checksums,
-then the folder is renamed. Nothing here knows what the files mean.
-
-What the numbers of a durable snapshot mean, as far as the config of the run that wrote it says so.
+A checkpoint is written into a staging folder. Its manifest, with sizes and checksums, comes last; then the folder is
+renamed. The manifest also has the config keys that a resume must match. This module does not interpret the files.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ _STEP_FOLDER = re.compile(r"step-(\d+)")
 _PIECE = 1 << 24
 _READERS = 4
 
-# What a position in the data counts: documents of this dataset, cut by this tokenizer into these sequences.
+# A data position is valid only for the same dataset, tokenizer and sequence length.
 _PATHS = ("model.hf_assets_path", "training.dataset", "training.dataset_path")
 _KEYS = (
     "diloco.engine",
@@ -43,54 +41,53 @@ _KEYS = (
 
 
 class CorruptCheckpoint(ValueError):
-    """A snapshot is not as it was written; the message names the file."""
+    """A checkpoint has a missing or changed file, which the message names."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointInfo:
-    """What can be said of a snapshot without reading its tensors."""
+    """The metadata of a checkpoint, available without reading its tensors."""
 
     step: int
     """Nominal inner step."""
     outer_step: int
     state_hash: str
-    """Of the outer state over all ranks of the replica that wrote it, as in ``sync_committed``."""
+    """Hash of the outer state over all ranks of the writing replica, as in ``sync_committed``."""
     whole: bool
-    """Whether a run can go on from it; else it holds the parameters alone."""
+    """Whether a run can resume from it; otherwise it holds only the parameters."""
     origin: Mapping[str, Any]
-    """Keys of the config of the run that wrote it, without which the numbers mean nothing (``origin``)."""
+    """The ``training_identity`` of the run that wrote it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint:
-    """A snapshot in its place."""
+    """A complete checkpoint on disk."""
 
     path: Path
     facts: CheckpointInfo
 
 
 def staging_folder(folder: Path, slot: int, incarnation: int) -> Path:
-    """Where an incarnation writes a snapshot that belongs below ``folder``: nobody else writes there."""
+    """Return the staging folder below ``folder`` that only this incarnation writes to."""
     return folder / f"{_staging_prefix(slot)}{incarnation}"
 
 
 def place_of(folder: Path, step: int) -> Path:
-    """Where the snapshot of a step lies below ``folder``."""
+    """Return the path of a step's checkpoint below ``folder``."""
     return folder / f"step-{step}"
 
 
 def clear_stagings(folder: Path, slot: int) -> None:
-    """Remove what this and earlier incarnations of a slot left half written."""
+    """Remove the staging folders of all incarnations of a slot."""
     for path in folder.glob(f"{_staging_prefix(slot)}*"):
         shutil.rmtree(path, ignore_errors=True)
 
 
 def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
-    """List what lies in ``staging``, and put it in its place beside it. One of the same step that is there stays, if
-    it is sound.
+    """Write the manifest and rename ``staging``. Keep an existing valid checkpoint of the same step instead.
 
     Args:
-        keep: how many snapshots that a run can go on from stay, the newest; 0: all.
+        keep: number of resumable checkpoints to keep, newest first; 0: all.
 
     Raises:
         OSError: the disk is full, or fails.
@@ -108,7 +105,7 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
     except OSError:
         if not target.is_dir():
             raise
-        if _is_sound(target):
+        if _is_valid(target):
             shutil.rmtree(staging)
         else:
             damaged = target.rename(staging.with_name(f"{staging.name}.damaged"))
@@ -121,15 +118,15 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
 
 
 def check(path: Path) -> Checkpoint:
-    """Read every byte of a snapshot, and say what it is.
+    """Verify every byte of a checkpoint, and return it.
 
     Raises:
-        CorruptCheckpoint: something of it is missing or differs from what was written.
+        CorruptCheckpoint: a file is missing or has changed.
     """
     facts, files = _manifest(path)
     for name, wanted in files.items():
         try:
-            # Far sooner seen than a wrong checksum.
+            # Compare sizes first: that is far faster than checksums.
             size = (path / name).stat().st_size
         except OSError as error:
             raise CorruptCheckpoint(f"{path / name} cannot be read: {error.strerror}") from error
@@ -141,51 +138,67 @@ def check(path: Path) -> Checkpoint:
         raise CorruptCheckpoint(f"{error.filename or path} cannot be read: {error.strerror}") from error
     for name, wanted in files.items():
         if found[name] != wanted:
-            raise CorruptCheckpoint(f"{path / name} is not as it was written")
+            raise CorruptCheckpoint(f"{path / name} has a wrong checksum")
     return Checkpoint(path=path, facts=facts)
 
 
 def newest_sound(folder: Path) -> tuple[Checkpoint | None, list[str]]:
-    """The newest snapshot below ``folder`` that a run can go on from, and why newer ones were passed over."""
+    """Return the newest valid, resumable checkpoint below ``folder``, and the reasons for skipping newer ones."""
     passed: list[str] = []
     return next(valid_checkpoints(folder, passed), None), passed
 
 
 def valid_checkpoints(folder: Path, passed: list[str], *, whole: bool = True) -> Iterator[Checkpoint]:
-    """The sound snapshots below ``folder``, the newest first; each is read when its turn comes.
+    """Yield the valid checkpoints below ``folder``, newest first. Each is verified lazily.
 
     Args:
-        passed: why others were passed over is added to it.
-        whole: only those that a run can go on from.
+        passed: receives the reason for each skipped checkpoint.
+        whole: yield only resumable checkpoints.
     """
-    for path in _snapshots(folder):
+    for path in _step_folders(folder):
         try:
             found = check(path)
         except CorruptCheckpoint as damaged:
-            passed.append(f"the snapshot {path.name} was passed over: {damaged}")
+            passed.append(f"the checkpoint {path.name} was passed over: {damaged}")
             continue
         if found.facts.whole or not whole:
             yield found
         else:
-            passed.append(f"the snapshot {path.name} was passed over: it holds the parameters alone")
+            passed.append(f"the checkpoint {path.name} was passed over: it holds the parameters alone")
 
 
 def has_whole(folder: Path) -> bool:
-    """Whether there is a snapshot below ``folder`` that says of itself that a run can go on from it. Reads no
-    tensors."""
-    return any(map(_is_whole, _snapshots(folder)))
+    """Return whether ``folder`` has a resumable checkpoint. Only the manifests are read."""
+    return any(map(_is_whole, _step_folders(folder)))
+
+
+def training_identity(config: RunConfig) -> dict[str, Any]:
+    """Return the config values that must not change when a run resumes from a checkpoint."""
+    return {key: value_of(config, key) for key in _KEYS}
+
+
+def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: bool = False) -> list[str]:
+    """Return the keys that differ between ``origin`` and ``config``, each with both values.
+
+    With ``by_content``, ignore the paths of data and tokenizer. The caller compares their recorded content instead.
+    """
+    return [
+        f"{key} was {origin.get(key)!r} and is {value!r}"
+        for key, value in training_identity(config).items()
+        if (key not in origin or origin[key] != value) and not (by_content and key in _PATHS)
+    ]
 
 
 def _prune(folder: Path, keep: int) -> None:
-    """Remove what is older than the newest ``keep`` snapshots that a run can go on from."""
-    for path in _snapshots(folder):
+    """Remove all checkpoints older than the newest ``keep`` resumable ones."""
+    for path in _step_folders(folder):
         if keep <= 0:
             shutil.rmtree(path, ignore_errors=True)
         elif _is_whole(path):
             keep -= 1
 
 
-def _is_sound(path: Path) -> bool:
+def _is_valid(path: Path) -> bool:
     try:
         check(path)
     except CorruptCheckpoint:
@@ -201,15 +214,15 @@ def _is_whole(path: Path) -> bool:
 
 
 def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
-    """What a snapshot says of itself, and of its files.
+    """Return a checkpoint's metadata and file list.
 
     Raises:
-        CorruptCheckpoint: it does not, or not as it was written.
+        CorruptCheckpoint: the manifest is unreadable or has changed.
     """
     try:
         content = json.loads((path / MANIFEST).read_text())
         if content.pop("checksum") != _checksum_of(content):
-            raise CorruptCheckpoint(f"{path / MANIFEST} is not as it was written")
+            raise CorruptCheckpoint(f"{path / MANIFEST} has a wrong checksum")
         return CheckpointInfo(**content["facts"]), content["files"]
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         if isinstance(error, CorruptCheckpoint):
@@ -217,8 +230,8 @@ def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
         raise CorruptCheckpoint(f"{path / MANIFEST} cannot be read: {error}") from error
 
 
-def _snapshots(folder: Path) -> list[Path]:
-    """The newest first."""
+def _step_folders(folder: Path) -> list[Path]:
+    """Return the checkpoint folders, newest first."""
     if not folder.is_dir():
         return []
     steps = {int(match[1]): path for path in folder.iterdir() if (match := _STEP_FOLDER.fullmatch(path.name))}
@@ -230,7 +243,7 @@ def _staging_prefix(slot: int) -> str:
 
 
 def _measured(folder: Path, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-    """Size and checksum of files, several at a time."""
+    """Compute sizes and checksums of files in parallel."""
     with ThreadPoolExecutor(_READERS) as pool:
         return dict(zip(names, pool.map(lambda name: _measure(folder / name), names), strict=True))
 
@@ -249,27 +262,9 @@ def _checksum_of(content: Any) -> str:
 
 
 def _sync(folder: Path) -> None:
-    """Make what was created or renamed in a folder outlive a loss of power."""
+    """Flush a folder, so that new and renamed entries survive a power loss."""
     handle = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(handle)
     finally:
         os.close(handle)
-
-
-def training_identity(config: RunConfig) -> dict[str, Any]:
-    """The keys that a run which goes on from a snapshot must have in common with the one that wrote it."""
-    return {key: value_of(config, key) for key in _KEYS}
-
-
-def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: bool = False) -> list[str]:
-    """Return the keys of ``config`` that are something else in ``origin``, each with both values.
-
-    With ``by_content`` the paths of data and tokenizer may differ: the snapshot says what was in them, and that is
-    compared instead.
-    """
-    return [
-        f"{key} was {origin.get(key)!r} and is {value!r}"
-        for key, value in training_identity(config).items()
-        if (key not in origin or origin[key] != value) and not (by_content and key in _PATHS)
-    ]

@@ -1,10 +1,12 @@
-"""Writes durable snapshots beside the training: one at a time, in a thread of its own.
+"""Decides when to save a checkpoint, and writes one at a time in a background thread.
 
-What is written was copied before, so training goes on meanwhile. A write that fails costs the snapshot and nothing
-else: the disk is the last resort of a run whose replicas live on.
+The state is copied first, so training continues during the write. A failed write loses only that checkpoint: the
+replicas still hold the state.
 """
 
 from __future__ import annotations
+
+from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import contextlib
 import logging
@@ -19,21 +21,33 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.device import side_stream
+from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.checkpoint.content import what_failed
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, clear_stagings, finish, staging_folder
+from elastic_train.replica.checkpoint.content import parameters, what_failed, whole_state
+from elastic_train.replica.checkpoint.storage import (
+    Checkpoint,
+    CheckpointInfo,
+    clear_stagings,
+    finish,
+    staging_folder,
+    training_identity,
+)
+from elastic_train.replica.data.run_data import DATA_FILE
+from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.trainer_state import RankTrainer, anchor_hash
 
 logger = logging.getLogger(__name__)
 
 _WRITE_S = 3600.0
-"""How long a rank waits for the others' files: the disk may be slow, and nothing else waits for it."""
+"""Timeout for the other ranks' files. It is long, as the disk may be slow and training does not wait."""
 _CLOSE_S = 10.0
 
 
 class NotWritten(RuntimeError):
-    """A snapshot could not be written; the message says why."""
+    """A checkpoint could not be written; the message has the reason."""
 
 
 class CheckpointWriter:
@@ -54,13 +68,12 @@ class CheckpointWriter:
     ) -> None:
         """
         Args:
-            folder: where the snapshots go.
-            keep: how many that a run can go on from stay, the newest; 0: all.
-            device: this rank's. torch's writer looks at it even if all tensors are on the host.
-            on_saved: called on rank 0, from another thread, with a snapshot that is in its place and the seconds
-                that it took.
-            on_failed: called on rank 0, from another thread, with a sentence.
-            enclosed: files that each snapshot gets a copy of, those that are there.
+            folder: parent folder of the checkpoints.
+            keep: number of resumable checkpoints to keep, newest first; 0: all.
+            device: this rank's device. torch's writer uses it even if all tensors are on the host.
+            on_saved: called on rank 0, from another thread, with the complete checkpoint and the seconds it took.
+            on_failed: called on rank 0, from another thread, with the error message.
+            enclosed: files to copy into each checkpoint, if they exist.
         """
         self._folder = folder
         self._slot = slot
@@ -75,23 +88,23 @@ class CheckpointWriter:
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
         if control.rank == 0:
-            # What earlier incarnations left; if it cannot be removed now, the first snapshot says so.
+            # Clean up after earlier incarnations. If that fails, the first write reports it.
             with contextlib.suppress(OSError):
                 clear_stagings(folder, slot)
 
     def is_busy(self) -> bool:
-        """Whether any rank still writes the last snapshot."""
+        """Return whether any rank still writes the last checkpoint."""
         return self._control.any(self._thread is not None and self._thread.is_alive())
 
     def start(self, state: Mapping[str, Any], facts: CheckpointInfo) -> None:
-        """Write ``state``, host tensors that nobody changes any more; waits for the last snapshot, if need be."""
+        """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more."""
         self.join()
         if self._control.any(self._error is not None):
-            # Some ranks may have failed within an exchange that others never came to.
+            # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
             self._group = _new_group()
         self._error = None
-        self._thread = threading.Thread(target=self._write, args=(state, facts), name="durable", daemon=True)
+        self._thread = threading.Thread(target=self._write, args=(state, facts), name="checkpoint", daemon=True)
         self._thread.start()
 
     def join(self) -> None:
@@ -100,17 +113,13 @@ class CheckpointWriter:
             self._thread.join()
 
     def wait(self) -> None:
-        """Wait until the last snapshot is in its place.
-
-        Raises:
-            NotWritten: it is not.
-        """
+        """Wait for the last write. Raise ``NotWritten`` if it failed."""
         self.join()
         if self._error is not None:
-            raise NotWritten(f"the snapshot could not be written: {what_failed(self._error)}") from self._error
+            raise NotWritten(f"the checkpoint could not be written: {what_failed(self._error)}") from self._error
 
     def close(self) -> None:
-        """Give what is being written a moment to end."""
+        """Wait briefly for a running write."""
         if self._thread is not None:
             self._thread.join(_CLOSE_S)
 
@@ -119,20 +128,20 @@ class CheckpointWriter:
         try:
             with side_stream(self._device):
                 with self._all_fail_together():
-                    # Nobody may write before what was there is cleared away.
+                    # No rank may write before the staging folder is cleared.
                     if leads:
                         clear_stagings(self._folder, self._slot)
                 dcp.save(dict(state), storage_writer=dcp.FileSystemWriter(self._staging), process_group=self._group)
                 with self._all_fail_together():
-                    snapshot = self._finished(facts) if leads else None
-            if snapshot is not None:
-                self._on_saved(snapshot, time.monotonic() - began)
+                    checkpoint = self._finished(facts) if leads else None
+            if checkpoint is not None:
+                self._on_saved(checkpoint, time.monotonic() - began)
         except BaseException as error:  # torch's CheckpointException is no Exception
             self._error = error
-            logger.exception("the snapshot of step %d could not be written", facts.step)
+            logger.exception("the checkpoint of step %d could not be written", facts.step)
             if leads:
                 shutil.rmtree(self._staging, ignore_errors=True)
-                self._on_failed(f"the snapshot of step {facts.step} could not be written: {what_failed(error)}")
+                self._on_failed(f"the checkpoint of step {facts.step} could not be written: {what_failed(error)}")
 
     def _finished(self, facts: CheckpointInfo) -> Checkpoint:
         for file in self._enclosed:
@@ -142,7 +151,7 @@ class CheckpointWriter:
 
     @contextlib.contextmanager
     def _all_fail_together(self) -> Iterator[None]:
-        """What ranks do inside, each by itself; a rank that fails would leave the others waiting for it.
+        """Raise on all ranks if the block fails on one. Otherwise the others would wait for that rank.
 
         Raises:
             NotWritten: another rank failed.
@@ -157,9 +166,76 @@ class CheckpointWriter:
         if error is not None:
             raise error
         if not done.item():
-            raise NotWritten("another rank failed; its log says why")
+            raise NotWritten("another rank failed; see its log")
+
+
+def make_writer(trainer: RankTrainer) -> CheckpointWriter:
+    """Build a rank's writer, which reports to the event log. All ranks must call this."""
+    settings, incarnation = trainer.run_config.checkpoint, trainer.incarnation
+
+    def saved(checkpoint: Checkpoint, duration_s: float) -> None:
+        trainer.sync_events.saved(checkpoint.facts.outer_step, str(checkpoint.path), duration_s)
+
+    return CheckpointWriter(
+        incarnation.run_dir / settings.folder,
+        slot=incarnation.slot,
+        incarnation=incarnation.number,
+        keep=settings.keep_latest_k,
+        device=trainer.device,
+        control=trainer.control,
+        on_saved=saved,
+        on_failed=trainer.sync_events.note,
+        enclosed=(incarnation.run_dir / DATA_FILE,),
+    )
+
+
+def save_if_due(trainer: RankTrainer, writer: CheckpointWriter, sync: Sync) -> None:
+    """Save at the first commit after each ``checkpoint.interval``, if this is the lowest slot in the quorum."""
+    settings = trainer.run_config.checkpoint
+    due = settings.enable and trainer.schedule.passes(trainer.outer_step, settings.interval)
+    if not due or trainer.step >= trainer.schedule.steps or min(sync.participants) != trainer.incarnation.slot:
+        return
+    if writer.is_busy():
+        trainer.sync_events.note(f"no checkpoint of step {trainer.step}: the previous one is still being written")
+        return
+    save_checkpoint(trainer, writer, whole=True, wait=False)
+
+
+def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bool, wait: bool) -> None:
+    """Copy the trainer's state and start the write. ``ElasticTrainer.save`` describes the arguments."""
+    settings = trainer.run_config.checkpoint
+    with trainer.heartbeat.during(Phase.SAVE):
+        facts = CheckpointInfo(
+            step=trainer.step,
+            outer_step=trainer.outer_step,
+            state_hash=anchor_hash(trainer),
+            whole=whole,
+            origin=training_identity(trainer.run_config),
+        )
+        # Keep only one copy on the host at a time.
+        writer.join()
+        state = _copy_state(trainer, None if whole else TORCH_DTYPE_MAP[settings.export_dtype])
+        if state is None:
+            failure = f"no checkpoint of step {trainer.step}: a rank could not copy its state; see its log"
+            trainer.sync_events.note(failure)
+            if wait:
+                raise NotWritten(failure)
+            return
+        writer.start(state, facts)
+        if wait:
+            writer.wait()
+
+
+def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None) -> dict[str, Any] | None:
+    """Copy the whole state, or only the parameters as ``model_as``, to the host. Return None if any rank fails."""
+    state: dict[str, Any] | None = None
+    try:
+        state = whole_state(trainer) if model_as is None else parameters(trainer, model_as)
+    except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
+        logger.exception("the state of step %d could not be copied to the host", trainer.step)
+    return state if trainer.control.all(state is not None) else None
 
 
 def _new_group() -> dist.ProcessGroup:
-    """The writers' own: what goes on in their thread must not come between the exchanges of those who train."""
+    """Create a group for the writer threads. Their collectives must not interleave with those of training."""
     return dist.new_group(backend="gloo", timeout=timedelta(seconds=_WRITE_S))

@@ -1,1 +1,10 @@
-"""Whether the processes of a replica live and get anywhere, and why one failed."""
+"""Detects dead and hung ranks, and finds the cause of a failure.
+
+- ``failure``: the record of a failure, and how a process exited
+- ``failure_detector``: finds the rank that failed first, and the root cause
+- ``heartbeat``: a rank's progress in shared memory, and the hang timeouts
+- ``process_watch``: detects process exits and out-of-memory kills
+- ``causes``: maps exceptions to the causes of the event log
+- ``stacks``: stack dumps of hung ranks
+- ``wait_log``: logs long waits and skipped data records
+"""

@@ -1,4 +1,4 @@
-"""Why a rank failed: from the exception that ends it to the causes of the event log."""
+"""Maps the exception that ended a rank to a cause of the event log."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _DEVICE_WORDS = re.compile(r"cuda error|hip error|device-side assert|uncorrectab
 
 
 def of_exception(error: BaseException, *, proven: bool = False) -> str:
-    """The cause (an entry of ``elastic_train.event_types.CAUSES``) that an exception in a rank stands for.
+    """Return the cause (an entry of ``elastic_train.event_types.CAUSES``) for an exception in a rank.
 
     Args:
-        proven: the config has already trained in this run, so it cannot be what is wrong: a mount that is away for
-            a moment must not end a run that others carry on.
+        proven: the config has already trained in this run, so it is not at fault. A briefly missing mount
+            must not end a run that other replicas continue.
     """
     if isinstance(error, ConfigError | EnvironmentProblem):
         return "exception" if proven else "config_error"

@@ -1,8 +1,6 @@
-"""Why an incarnation of a replica failed, as its supervisor tells it.
+"""The record of a failed incarnation, and how a process exited according to its wait status or to Monarch.
 
-How a process ended, from a wait status or from what Monarch's supervision says about it.
-
-Apart from ``causes``, because supervisors need it and start without torch.
+Separate from ``causes``, because ReplicaActors need it and start without torch.
 """
 
 from __future__ import annotations
@@ -14,13 +12,13 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 PREEMPTED = "a process of it was told to end, by SIGTERM"
-"""What the error of a replica with the cause ``preempted`` begins with."""
+"""Prefix of the error of a replica with the cause ``preempted``."""
 
 ASKED_TO_LEAVE = "it was asked to leave, from outside"
-"""The same of one that a person has drained."""
+"""That prefix for a replica that the user drained."""
 
 TOLD_S = 10.0
-"""How long it may take on a busy machine until the exit status of a process that has ended is known."""
+"""Timeout for the exit status of a dead process to arrive on a busy machine."""
 
 _KILLED = re.compile(r"Killed\(sig=(\d+)\)")
 _EXITED = re.compile(r"exited with non-zero code (-?\d+)")
@@ -38,21 +36,21 @@ class ReplicaFailure:
     """One line."""
     signal: str | None = None
     out_of_memory: bool | None = None
-    """True if the kernel sent the signal for want of memory."""
+    """True if the kernel's out-of-memory killer sent the signal."""
     traceback: str | None = None
     detect_s: float = 0.0
     """Seconds from the last sign of life to the detection."""
     host: str | None = None
-    """Name of the host on which it failed; None: it cannot be said, as the replica has several."""
+    """Name of the failing host; None if the replica has several and it is unknown."""
     record: str = ""
     """The data record that the rank was reading; empty: none."""
     stacks: str | None = None
-    """Folder in the run folder that tells where the threads of all ranks stood."""
+    """Folder with the stack dumps of all ranks, in the run folder."""
     doubt: int = 0
-    """How much speaks for another failure as the cause of this one; 0: nothing."""
+    """Higher if this is more likely a consequence of another failure; 0: a root cause."""
 
     def fields(self) -> dict[str, Any]:
-        """The fields of the event ``failure_detected``."""
+        """Return the fields of the event ``failure_detected``."""
         fields = asdict(self)
         del fields["doubt"]
         return fields
@@ -60,7 +58,7 @@ class ReplicaFailure:
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessEnd:
-    """How a process ended, as its supervisor reported it."""
+    """How a process exited."""
 
     cause: str
     """``signal`` or ``proc_exit``."""
@@ -70,20 +68,20 @@ class ProcessEnd:
 
 
 def of_status(status: int) -> ProcessEnd:
-    """How a process ended, from its wait status (``os.waitpid``)."""
+    """Return how a process ended, from its wait status (``os.waitpid``)."""
     if os.WIFSIGNALED(status):
         return _by_signal(os.WTERMSIG(status))
     return _by_exit(os.WEXITSTATUS(status))
 
 
 def crashed_ranks(report: str) -> list[int]:
-    """The ranks that a report of Monarch's supervision speaks of."""
+    """Return the crashed ranks in a Monarch supervision report."""
     found = _CRASHED.search(report)
     return [int(rank) for rank in found[1].split(",") if rank.strip()] if found else []
 
 
 def of_process(report: str) -> ProcessEnd | None:
-    """How a process ended according to Monarch's supervision; None if the report speaks of no process's end."""
+    """Parse a process exit from a Monarch supervision report; None if it has none."""
     if killed := _KILLED.search(report):
         return _by_signal(int(killed[1]))
     if exited := _EXITED.search(report):

@@ -1,4 +1,4 @@
-"""What shows on one host of how the ranks of an incarnation fare, and which failure explains the others."""
+"""Detects failures of the ranks on one host, and picks the root cause among them."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeout
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
 from elastic_train.replica.incarnation import Incarnation, heartbeat_path
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 _SETTLE_S = 1.5
-"""A rank that lost a peer says so before the peer's own death is known; the cause is worth a moment's wait."""
+"""Time to wait for the root cause. A rank reports a lost peer before that peer's death is detected."""
 _ENDED_UNSEEN = "its process ended with an unknown exit status"
 
 
 class FailureDetector:
-    """Of one incarnation's ranks on this host: their beacons, how their processes end, and what they report."""
+    """Watches the heartbeats, process exits and error reports of one incarnation's ranks on this host."""
 
     def __init__(self, incarnation: Incarnation) -> None:
         self._ranks = incarnation.ranks
-        self._budgets = PhaseTimeouts.of(incarnation.config)
+        self._timeouts = PhaseTimeouts.of(incarnation.config)
         self._heartbeats = {
             rank: HeartbeatReader(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
             for rank in incarnation.ranks
@@ -42,14 +42,14 @@ class FailureDetector:
         self._ends: dict[int, ProcessEnd] = {}
         self._memory = OomWatch(SystemClock())
         self.reported = asyncio.Event()
-        """That a rank has said that it fails."""
+        """Set when a rank has reported an exception."""
 
     def watch(self, processes: Sequence[ProcessWatch]) -> None:
-        """The ranks run in these processes, in their order."""
+        """Watch these processes, given in rank order."""
         self._processes = processes
 
     def report(self, rank: int, cause: str, traceback: str) -> None:
-        """A rank has said that it is about to end because of an exception."""
+        """Record the exception that is about to end a rank."""
         lines = [line for line in traceback.splitlines() if line.strip()]
         error = lines[-1] if lines else cause
         self._reports.append(
@@ -58,14 +58,14 @@ class FailureDetector:
         self.reported.set()
 
     def on_supervision_report(self, report: str) -> None:
-        """Monarch's supervision has said how a process ended; that it has is found out elsewhere, and sooner."""
+        """Record an exit status from Monarch's supervision. ``first_failure`` detects the exit itself sooner."""
         if end := of_process(report):
             for place in crashed_ranks(report):
                 if place < len(self._processes) and self._processes[place].ended:
                     self._ends[self._ranks.start + place] = end
 
     async def first_failure(self) -> ReplicaFailure:
-        """Returns once a process has ended, or gets nowhere."""
+        """Wait until a process exits or hangs."""
         began = time.monotonic()
         while True:
             for rank, process in zip(self._ranks, self._processes, strict=False):
@@ -74,21 +74,21 @@ class FailureDetector:
             now = time.monotonic()
             for rank, heartbeat in self._heartbeats.items():
                 sample = heartbeat.read()
-                if sample is not None and (words := hang_reason(sample, now, self._budgets)):
-                    return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=words)
-                if sample is None and now - began > self._budgets.build_s:
-                    return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process does not even begin")
+                if sample is not None and (reason := hang_reason(sample, now, self._timeouts)):
+                    return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
+                if sample is None and now - began > self._timeouts.build_s:
+                    return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
             self._memory.look()
-            await until_exit(self._processes, _LOOK_S)
+            await until_exit(self._processes, _POLL_S)
 
     async def cause(
         self, calls: Mapping[asyncio.Task[Any], int], first: asyncio.Future[ReplicaFailure]
     ) -> ReplicaFailure:
-        """The failure that explains the others, as far as it shows within a moment.
+        """Return the most likely root cause, after a short wait for more evidence.
 
         Args:
-            calls: of the ranks, by rank; at least one has failed, or something else shows that a rank has.
-            first: what :meth:`first_failure` has found or will find.
+            calls: the calls to the ranks, each with its rank. A call or a rank must have failed.
+            first: the result of :meth:`first_failure`, possibly pending.
         """
         began = time.monotonic()
         while True:
@@ -104,19 +104,19 @@ class FailureDetector:
                     end = of_process(str(error))
                     found.append((0, self._of_end(rank, end)) if end else (3, self._of_call(rank, error)))
             doubt, best = min(found, key=lambda weighed: weighed[0])
-            everybody_spoke = {report.rank for report in self._reports} == set(calls.values())
-            patience_s = TOLD_S if best.error == _ENDED_UNSEEN else _SETTLE_S
-            if doubt == 0 or everybody_spoke or time.monotonic() - began >= patience_s:
+            all_reported = {report.rank for report in self._reports} == set(calls.values())
+            timeout_s = TOLD_S if best.error == _ENDED_UNSEEN else _SETTLE_S
+            if doubt == 0 or all_reported or time.monotonic() - began >= timeout_s:
                 return replace(best, doubt=doubt)
-            await asyncio.sleep(_LOOK_S / 10)
+            await asyncio.sleep(_POLL_S / 10)
 
     def last_step(self) -> int:
-        """The furthest that a rank was seen at."""
+        """Return the highest step in any rank's heartbeat."""
         samples = [heartbeat.read() for heartbeat in self._heartbeats.values()]
         return max((sample.step for sample in samples if sample is not None), default=0)
 
     def silence_s(self, rank: int | None) -> float:
-        """Seconds since a rank, or the most silent of all, ran any code."""
+        """Return the seconds since ``rank`` last ran code; for an unknown rank, the maximum over all."""
         samples = {number: heartbeat.read() for number, heartbeat in self._heartbeats.items()}
         now = time.monotonic()
         silences = {number: now - sample.alive_at for number, sample in samples.items() if sample is not None}
@@ -125,12 +125,12 @@ class FailureDetector:
         return max(silences.values(), default=0.0)
 
     def record(self, rank: int | None) -> str:
-        """The data record that a rank was reading, or if that is not known, any rank here; empty: none."""
+        """Return the data record that ``rank`` (if unknown, any local rank) was reading; empty: none."""
         heartbeats = [self._heartbeats[rank]] if rank in self._heartbeats else self._heartbeats.values()
         return next(filter(None, (heartbeat.record() for heartbeat in heartbeats)), "")
 
     def forget(self) -> None:
-        """Remove the beacons, of ranks that are gone or of a run that had this folder before."""
+        """Remove the heartbeat files of dead ranks, or of an earlier run in this folder."""
         for heartbeat in self._heartbeats.values():
             heartbeat.remove()
 
@@ -147,6 +147,6 @@ class FailureDetector:
 
 
 def one_line(error: BaseException) -> str:
-    """An exception as the log has it."""
+    """Format an exception as one line for the log."""
     lines = [line for line in str(error).splitlines() if line.strip()]
     return f"{type(error).__name__}: {lines[-1].strip() if lines else ''}"

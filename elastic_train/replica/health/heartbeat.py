@@ -1,8 +1,8 @@
-"""The beacon of a rank: a little shared memory that tells, from outside, whether the rank gets anywhere.
+"""A rank's heartbeat: a small shared memory file that shows whether the rank makes progress.
 
-A process that holds the GIL or was stopped cannot answer a message, and no supervision reports it. So each rank
-maps a small file; its main thread writes where it is and which data record it reads, a background thread writes that
-Python still runs, and the ReplicaActor reads all of it from another process, also after the rank's death.
+A process that holds the GIL or was stopped cannot answer a message, and no supervision reports it. So the rank's main
+thread writes its phase, step and data record to the file. A background thread records that Python still runs. The
+ReplicaActor reads the file from another process, also after the rank's death.
 CLOCK_MONOTONIC is one clock for all processes of a host.
 """
 
@@ -28,30 +28,30 @@ _SAMPLE_BYTES = _LAYOUT.size + _CHECKSUM.size
 _RECORD_HEAD = struct.Struct("=IH")
 """Checksum and length of the record's name, which follows."""
 _LONGEST_RECORD = 4096 + 64
-"""Bytes: the longest path of Linux, and the number."""
+"""In bytes: Linux's longest path, plus the record number."""
 _SIZE = _SAMPLE_BYTES + _RECORD_HEAD.size + _LONGEST_RECORD
 _PULSE_S = 0.25
-_START_PATIENCE = 4
-"""Loading a large library holds the GIL, for long when many processes start on few cores, and so may compiling."""
+_START_FACTOR = 4
+"""Factor on the silence timeout. Imports and compiling hold the GIL for long when many processes share few cores."""
 
 
 class Phase(IntEnum):
-    """What the main thread of a rank is doing; each phase has its own time budget."""
+    """The activity of a rank's main thread. Each phase has its own timeout."""
 
     BUILD = 0
-    """Imports, model and data; in a joiner also its peers' state."""
+    """Loading libraries, model and data; in a joiner also the donor's state."""
     STEP = 1
     """An inner step after the first."""
     SYNC = 2
-    """The data phase of an outer sync: bounded by the timeouts of its operations."""
+    """The data phase of an outer sync. Its operations have their own timeouts."""
     QUORUM = 3
-    """Waiting for peers, however long they take; but the rank goes on looking for them."""
+    """Waiting for peers. This may take any time, as long as the rank keeps polling."""
     IDLE = 4
-    """Between two calls of the supervisor: built and waiting for the release, or trained to the end."""
+    """Between two calls from the ReplicaActor: at the start barrier, or after training."""
     SAVE = 5
-    """Writing a durable snapshot."""
+    """Writing a checkpoint."""
     EVALUATE = 6
-    """Passing over the validation data."""
+    """Evaluating on the validation data."""
     FIRST_STEP = 7
     """The first inner step of the incarnation, which may have to compile the model."""
     DATA = 8
@@ -60,19 +60,19 @@ class Phase(IntEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class HeartbeatSample:
-    """One reading of a beacon. Times are seconds of CLOCK_MONOTONIC."""
+    """One reading of a heartbeat. Times are seconds of CLOCK_MONOTONIC."""
 
     phase: Phase
     step: int
     progress_at: float
-    """When the main thread last moved on."""
+    """When the main thread last made progress."""
     alive_at: float
     """When any Python code last ran."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PhaseTimeouts:
-    """Seconds that a rank may spend without moving on."""
+    """Seconds that a rank may spend without progress."""
 
     build_s: float
     first_step_s: float
@@ -87,11 +87,11 @@ class PhaseTimeouts:
 
     @classmethod
     def of(cls, config: RunConfig) -> PhaseTimeouts:
-        """What a config allows."""
+        """Return the timeouts of a config."""
         recovery, diloco = config.recovery, config.diloco
         quorum_s = recovery.hang_timeout_s
         if diloco.engine == "torchft":
-            # Its wait is one call, in which a joiner also gets its state; ours looks around several times a second.
+            # torchft waits and heals in one blocking call. The elastic engine polls several times a second.
             quorum_s += diloco.quorum_timeout_s + max(diloco.timeout_s, config.peer_ckpt.timeout_s)
         return cls(
             build_s=recovery.start_hang_timeout_s,
@@ -105,7 +105,7 @@ class PhaseTimeouts:
         )
 
     def of_phase(self, phase: Phase) -> float | None:
-        """From one step forward to the next; None where a rank has nothing to do."""
+        """Return the progress timeout of a phase; None for an idle rank."""
         match phase:
             case Phase.BUILD:
                 return self.build_s
@@ -125,20 +125,20 @@ class PhaseTimeouts:
                 return None
 
     def of_silence(self, phase: Phase) -> float:
-        """Without a word of Python."""
+        """Return how long a rank may run no Python code in a phase."""
         # The first read from a hub loads libraries as well.
-        return self.silence_s * (_START_PATIENCE if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.DATA) else 1)
+        return self.silence_s * (_START_FACTOR if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.DATA) else 1)
 
 
-def hang_reason(sample: HeartbeatSample, now: float, budgets: PhaseTimeouts) -> str | None:
-    """Why this rank counts as hung, in words; None while it does not."""
+def hang_reason(sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts) -> str | None:
+    """Return why this rank counts as hung, or None."""
     silent, stuck = now - sample.alive_at, now - sample.progress_at
     where = f"in phase {sample.phase.name.lower()} at step {sample.step}"
-    if silent > budgets.of_silence(sample.phase):
+    if silent > timeouts.of_silence(sample.phase):
         return f"ran no Python code for {silent:.1f} s {where} (stopped, or something holds the GIL)"
-    budget = budgets.of_phase(sample.phase)
-    if budget is not None and stuck > budget:
-        return f"did not move on for {stuck:.1f} s {where}"
+    timeout = timeouts.of_phase(sample.phase)
+    if timeout is not None and stuck > timeout:
+        return f"made no progress for {stuck:.1f} s {where}"
     return None
 
 
@@ -157,11 +157,11 @@ class Heartbeat:
         finally:
             os.close(descriptor)
         self._stop = threading.Event()
-        self._pulse = threading.Thread(target=self._beat, name="beacon", daemon=True)
+        self._pulse = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
         self._pulse.start()
 
     def record_progress(self, phase: Phase, step: int | None = None) -> None:
-        """The main thread has moved on, to ``phase``."""
+        """Record that the main thread made progress and is now in ``phase``."""
         with self._lock:
             self._phase = phase
             self._step = self._step if step is None else step
@@ -170,7 +170,7 @@ class Heartbeat:
 
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
-        """``phase`` inside, the phase before it again afterwards."""
+        """Set ``phase`` for the block, then restore the previous one."""
         before = self._phase
         self.record_progress(phase)
         try:
@@ -179,7 +179,7 @@ class Heartbeat:
             self.record_progress(before)
 
     def reading(self, record: str) -> None:
-        """The main thread reads this data record; empty: none. Called for each record, so it does little."""
+        """Store the name of the data record being read; empty: none. Called per record, so it must be cheap."""
         name = record.encode(errors="surrogateescape")
         if len(name) > _LONGEST_RECORD:
             name = b""
@@ -197,7 +197,7 @@ class Heartbeat:
                 self._memory[:_SAMPLE_BYTES] = self._sample(time.monotonic())
 
     def _sample(self, alive_at: float) -> bytes:
-        """The sample with its checksum: a reader in another process may meet half of a write."""
+        """Pack a sample with its checksum, since a reader in another process may see a partial write."""
         body = _LAYOUT.pack(self._phase, self._step, self._progress_at, alive_at)
         return body + _CHECKSUM.pack(zlib.crc32(body))
 
@@ -210,7 +210,7 @@ class HeartbeatReader:
         self._last: HeartbeatSample | None = None
 
     def read(self) -> HeartbeatSample | None:
-        """The beacon's last whole sample; None while there is no beacon yet."""
+        """Return the last complete sample; None before the first."""
         data = self._bytes(0, _SAMPLE_BYTES)
         body, checksum = data[: _LAYOUT.size], data[_LAYOUT.size :]
         if len(data) == _SAMPLE_BYTES and _CHECKSUM.pack(zlib.crc32(body)) == checksum:
@@ -228,7 +228,7 @@ class HeartbeatReader:
         return name.decode(errors="surrogateescape") if zlib.crc32(name) == checksum else ""
 
     def _bytes(self, begin: int, count: int) -> bytes:
-        """Return that part of the file, as far as it is there."""
+        """Read up to ``count`` bytes at offset ``begin``."""
         try:
             with self._path.open("rb", buffering=0) as file:
                 file.seek(begin)
@@ -237,5 +237,5 @@ class HeartbeatReader:
             return b""
 
     def remove(self) -> None:
-        """Remove the beacon of a rank that is gone."""
+        """Remove the heartbeat file of a dead rank."""
         self._path.unlink(missing_ok=True)

@@ -1,10 +1,10 @@
-"""Sees how processes of this host end, also those of other parents.
+"""Detects how processes on this host exit, including those of other parents.
 
-Trainer processes are children of Monarch's host agent, so nobody here may wait for them. A pidfd tells at once that a
-process has ended, and Linux 6.15 and later also how. On older kernels the parent of a forked rank writes that into a
-file; of other processes Monarch's supervision has to tell.
+Ranks are children of Monarch's host agent, so the ReplicaActor cannot wait for them. A pidfd signals an exit at once,
+and from Linux 6.15 also gives the status. On older kernels a forked rank's parent writes the status to a file. For
+other processes it comes from Monarch's supervision.
 
-Sees whether the kernel has just killed a process for want of memory. To its parent that is a SIGKILL like others.
+An out-of-memory kill looks like any SIGKILL, so ``OomWatch`` reads the kernel's counter.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ _EXIT_OFFSET = 60
 
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
-_LOOK_S = 0.005
+_POLL_S = 0.005
 
 ProcessId = tuple[int, float]
-"""Pid and creation time (unix seconds): together they name a process for good."""
+"""Pid and creation time (unix seconds), which together identify a process uniquely."""
 
 _RECENT_S = 10.0
 """The kernel counts a kill before the process is gone, which takes seconds if it is large."""
 
 
 def is_alive(process: ProcessId) -> bool:
-    """Whether that very process runs; a zombie does not, and neither does another one with its pid."""
+    """Return whether the process runs. A zombie or a reused pid does not count."""
     pid, created = process
     try:
         found = psutil.Process(pid)
@@ -51,7 +51,7 @@ def is_alive(process: ProcessId) -> bool:
 
 
 def kill_process(process: ProcessId) -> None:
-    """SIGKILL for that very process, if it still runs."""
+    """Send SIGKILL to the process if it still runs."""
     if is_alive(process):
         try:
             os.kill(process[0], signal.SIGKILL)
@@ -60,7 +60,7 @@ def kill_process(process: ProcessId) -> None:
 
 
 async def end_all(processes: Collection[ProcessId]) -> None:
-    """Kill processes of this host and see them gone.
+    """Kill processes of this host and wait until they are gone.
 
     Raises:
         RuntimeError: one survives SIGKILL.
@@ -71,16 +71,16 @@ async def end_all(processes: Collection[ProcessId]) -> None:
     while any(is_alive(process) for process in processes):
         if time.monotonic() > deadline:
             raise RuntimeError(f"processes survive SIGKILL: {processes}")
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
 
 
 class ProcessWatch:
-    """Watches one process from when it is known until ``close``."""
+    """Watches one process until ``close``."""
 
     def __init__(self, process: ProcessId, exit_file: Path | None = None) -> None:
         """
         Args:
-            exit_file: in which the process's parent leaves the wait status; it is made and removed here.
+            exit_file: the process's parent writes the wait status there. This class creates and removes it.
         """
         self.process = process
         self._exit_file = exit_file
@@ -97,7 +97,7 @@ class ProcessWatch:
         return not is_alive(self.process)
 
     def status(self) -> int | None:
-        """How the process ended, as ``os.waitpid`` gives it; None if it runs or that is not known yet."""
+        """Return the wait status, as from ``os.waitpid``; None while the process runs or the status is unknown."""
         if self._exit_file is not None:
             with suppress(OSError, ValueError):
                 return int(self._exit_file.read_bytes())
@@ -109,8 +109,8 @@ class ProcessWatch:
             fcntl.ioctl(self.descriptor, _GET_INFO, info)
         except OSError:
             return None
-        told = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
-        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if told else None
+        has_status = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
+        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if has_status else None
 
     def close(self) -> None:
         """Stop watching; a second call does nothing."""
@@ -139,7 +139,7 @@ async def until_exit(watches: Collection[ProcessWatch], timeout_s: float) -> Non
 
 
 class OomWatch:
-    """Follows the kernel's count of such kills in this process's cgroup; without one, on the whole host."""
+    """Polls the count of out-of-memory kills in this process's cgroup, or else on the whole host."""
 
     def __init__(self, clock: Clock, root: Path = Path("/")) -> None:
         self._clock = clock

@@ -1,8 +1,8 @@
-"""Where the threads of a replica's ranks stand, written down before a rank that gets nowhere is killed.
+"""Dumps the stacks of a replica's ranks before a hung rank is killed.
 
-A rank that hangs answers no message and runs no Python code, but a signal reaches it: each rank has a handler of
-faulthandler's, which is written in C and needs no GIL. A process that was stopped, or that waits inside the kernel,
-runs no handler either; of that one there is only what the kernel says.
+A hung rank runs no Python code, but still receives signals. So each rank registers faulthandler, which is written in C
+and needs no GIL. A process that is stopped or blocked in the kernel runs no handler. Its dump has only the kernel's
+view.
 """
 
 from __future__ import annotations
@@ -24,58 +24,58 @@ from elastic_train.replica.health.process_watch import ProcessId, is_alive
 STACK_SIGNAL = signal.SIGRTMIN + 2
 """A real-time signal: torch and many tools use SIGUSR1 or SIGUSR2, and schedulers send them."""
 
-_PATIENCE_S = 3.0
-_LOOK_S = 0.02
+_TIMEOUT_S = 3.0
+_POLL_S = 0.02
 _STOPPED = ("T", "t")
 
 
 def answer_in(path: Path) -> None:
-    """Let this process write where its threads stand to ``path`` whenever it gets ``STACK_SIGNAL``."""
+    """Make this process dump its stacks to ``path`` on each ``STACK_SIGNAL``."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    # It stays open, as the handler can open nothing.
+    # Keep the file open: the handler cannot open files.
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
     faulthandler.register(STACK_SIGNAL, file=file, all_threads=True, chain=False)
 
 
 def stacks_tell_of(failure: ReplicaFailure, ranks: int) -> bool:
-    """Whether it shows in the stacks of a replica of so many ranks why it failed."""
+    """Return whether stack dumps can explain this failure of a replica with ``ranks`` ranks."""
     if failure.cause == "hang":
         return True
-    # Of ranks that wait for one that hangs, the first may lose its patience: gloo raises an error, NCCL aborts.
+    # A rank that waits for a hung one may time out first: gloo raises an error, NCCL aborts.
     return ranks > 1 and (failure.cause == "comm_error" or failure.signal == "SIGABRT")
 
 
 @dataclass(frozen=True, kw_only=True)
 class RankProcess:
-    """One that is to be asked."""
+    """A rank to request a stack dump from."""
 
     rank: int
     process: ProcessId
     answer: Path
-    """What it gave to ``answer_in``."""
+    """The path that the rank passed to ``answer_in``."""
 
 
-def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patience_s: float = _PATIENCE_S) -> None:
-    """Write where the threads of each rank stand to ``rank_<n>.txt`` in ``folder``.
+def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patience_s: float = _TIMEOUT_S) -> None:
+    """Write the stacks of each rank to ``rank_<n>.txt`` in ``folder``.
 
     Args:
         why: the first line of each file.
-        patience_s: how long all of them together have to answer.
+        patience_s: timeout for all ranks together.
 
     Raises:
         OSError: it could not be written.
     """
-    asked = [_Asked(rank) for rank in ranks]
+    asked = [_StackRequest(rank) for rank in ranks]
     deadline = time.monotonic() + patience_s
     while any(each.may_answer for each in asked) and time.monotonic() < deadline:
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     folder.mkdir(parents=True, exist_ok=True)
     for each in asked:
-        (folder / f"rank_{each.rank}.txt").write_text(f"{why}\n{each.told(patience_s)}")
+        (folder / f"rank_{each.rank}.txt").write_text(f"{why}\n{each.text(patience_s)}")
 
 
-class _Asked:
-    """A rank from the question on."""
+class _StackRequest:
+    """A pending stack dump of one rank."""
 
     def __init__(self, rank: RankProcess) -> None:
         self.rank = rank.rank
@@ -83,9 +83,9 @@ class _Asked:
         self._answer = rank.answer
         self._began = _size(rank.answer)
         self._asked_at = datetime.now().astimezone()
-        # Before it is asked, for the question wakes it up.
+        # Read this first, since the signal wakes the process.
         self._kernel = KernelView.of(rank.process)
-        self._deaf = _deaf_threads(rank.process[0])
+        self._blocking = _blocking_threads(rank.process[0])
         self._was_asked = self._kernel is not None and self._kernel.handles and not self._kernel.is_stopped
         if self._was_asked:
             try:
@@ -95,31 +95,31 @@ class _Asked:
 
     @property
     def may_answer(self) -> bool:
-        """Whether more is to be expected of it."""
+        """Whether more output may follow."""
         if not self._was_asked or not is_alive(self._process):
             return False
-        # Nothing in an answer says where it ends; but the thread that gives it takes no second question meanwhile.
-        return _size(self._answer) == self._began or _deaf_threads(self._process[0]) != self._deaf
+        # A dump has no end marker, but the thread that writes it blocks the signal meanwhile.
+        return _size(self._answer) == self._began or _blocking_threads(self._process[0]) != self._blocking
 
-    def told(self, patience_s: float) -> str:
-        """The rest of its file."""
+    def text(self, patience_s: float) -> str:
+        """Return the text of the rank's file after the first line."""
         head = f"rank {self.rank}, process {self._process[0]}, at {self._asked_at.isoformat(timespec='milliseconds')}"
         kernel = self._kernel.text if self._kernel is not None else "The process is gone."
-        return f"{head}\n\nPython's threads\n\n{self._python(patience_s)}\n\nWhat the kernel says\n\n{kernel}\n"
+        return f"{head}\n\nPython's threads\n\n{self._python(patience_s)}\n\nKernel state\n\n{kernel}\n"
 
     def _python(self, patience_s: float) -> str:
         answer = _read(self._answer)[self._began :].decode(errors="replace").strip()
         if answer:
             return answer
         if self._kernel is None:
-            return "None: the process was gone before it could be asked."
+            return "None: the process was gone before the stack request."
         if self._kernel.is_stopped:
             return (
                 f"None: the process is in state {self._kernel.state}, by SIGSTOP or by a debugger. Until it is "
-                "continued it runs nothing, so it cannot say where it stands."
+                "continued it runs nothing, so it cannot dump its stacks."
             )
         if not self._kernel.handles:
-            return "None: the process has not begun to build its trainer, and would not understand the question."
+            return "None: the process has not begun to build its trainer, so it has no stack dump handler."
         if not is_alive(self._process):
             return "None: the process ended before it answered."
         return f"None: the process did not answer within {patience_s:g} s; it may be waiting inside the kernel."
@@ -127,18 +127,18 @@ class _Asked:
 
 @dataclass(frozen=True, kw_only=True)
 class KernelView:
-    """What the kernel says about a process (proc(5))."""
+    """The kernel's view of a process (proc(5))."""
 
     state: str
     """``S (sleeping)``, ``T (stopped)``, ``D (disk sleep)`` and so on."""
     handles: bool
     """Whether it has a handler for ``STACK_SIGNAL``; without one, the signal would end it."""
     threads: tuple[str, ...]
-    """For each its name, state, and where in the kernel it waits; the main thread first."""
+    """Name, state and kernel wait channel of each thread, the main thread first."""
 
     @classmethod
     def of(cls, process: ProcessId) -> KernelView | None:
-        """None: the process has ended."""
+        """Read the view from /proc; None if the process has ended."""
         status = _status(Path(f"/proc/{process[0]}"))
         if not status or not is_alive(process):
             return None
@@ -154,27 +154,27 @@ class KernelView:
 
     @property
     def text(self) -> str:
-        """Lines for a person; threads that are alike are counted."""
+        """The view as text, with identical threads counted."""
         main, *others = self.threads or ("unknown",)
         counted = [f"{count:>11} x {thread}" for thread, count in Counter(others).most_common()]
         return "\n".join([f"state: {self.state}", f"main thread: {main}", *counted])
 
 
 def _tasks(pid: int) -> list[Path]:
-    """Its threads, the main one first."""
+    """Return the threads' folders in /proc, the main thread first."""
     try:
         return sorted(Path(f"/proc/{pid}/task").iterdir(), key=lambda task: int(task.name))
     except OSError:
         return []
 
 
-def _deaf_threads(pid: int) -> set[str]:
-    """Those that hold ``STACK_SIGNAL`` back, as each does that handles it."""
+def _blocking_threads(pid: int) -> set[str]:
+    """Return the threads that block ``STACK_SIGNAL``, as a thread does inside the handler."""
     return {task.name for task in _tasks(pid) if _holds(_status(task), "SigBlk")}
 
 
 def _holds(status: str, signals: str) -> bool:
-    """Whether ``STACK_SIGNAL`` is in that set of signals."""
+    """Return whether ``STACK_SIGNAL`` is in that set of signals."""
     return bool(int(_field(status, signals) or "0", 16) >> (STACK_SIGNAL - 1) & 1)
 
 
@@ -195,7 +195,7 @@ def _field(status: str, name: str) -> str:
 
 
 def _read(path: Path) -> bytes:
-    """What is there; nothing if it has gone, or may not be read."""
+    """Read a file; empty if it is missing or unreadable."""
     try:
         return path.read_bytes()
     except OSError:

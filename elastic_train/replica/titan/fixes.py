@@ -1,4 +1,4 @@
-"""Makes torchtitan 0.3.0 run on the torch and the device at hand. Import it before anything else of torchtitan.
+"""Patches torchtitan 0.3.0 for the installed torch and device. Import it before any torchtitan module.
 
 Other torchtitan modules bind the device's name and module when they are imported, so both are set here first.
 """
@@ -31,7 +31,7 @@ if not hasattr(dist, "set_timeout"):
 
 
 def _import_without_compiler(module: str) -> None:
-    """Import a module whose ``torch.compile`` calls wait until their functions are used."""
+    """Import a module, deferring its ``torch.compile`` calls until their functions are used."""
     compile_now = torch.compile
 
     def compile_later(function: Callable[..., Any], **options: Any) -> Callable[..., Any]:
@@ -56,7 +56,7 @@ if DEVICE.kind == "cpu":
 
 
 def _takes_microbatches(step: Callable[..., Any]) -> Callable[..., Any]:
-    """A schedule's ``step`` that also takes a batch that is split already, as torch's does from 2.14 on."""
+    """Wrap a schedule's ``step`` to accept a batch that is already split, as torch does from 2.14 on."""
 
     @functools.wraps(step)
     def stepped(
@@ -89,7 +89,7 @@ for _schedule in (PipelineScheduleSingle, PipelineScheduleMulti):
 
 
 def _only_with_backward(pass_on: Callable[..., Any]) -> Callable[..., Any]:
-    """A stage's method that hands gradients to another stage of its rank, for evaluations too, which have none."""
+    """Wrap a method that passes gradients between local stages, to skip it in evaluations, which have none."""
 
     @functools.wraps(pass_on)
     def passed_on(stage: _PipelineStageBase, *args: Any) -> Any:

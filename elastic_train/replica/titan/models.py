@@ -1,9 +1,7 @@
-"""The Llama 3 models that a config can name: torchtitan's flavors and one that is smaller than all of them.
+"""The Llama 3 flavors (torchtitan's, and a smaller ``tiny``) and their random initial weights.
 
-The random weights that a new model begins with.
-
-Each number follows from the run's seed, the parameter's name and the place in the parameter alone. So a model begins
-the same on any device and in any sharding, and each rank draws no more than its own shards.
+Each weight depends only on the run's seed, the parameter's name and its position in the parameter. So a model starts
+the same on any device and in any sharding, and each rank draws only its own shards.
 """
 
 from __future__ import annotations
@@ -44,16 +42,106 @@ from elastic_train.peer_ckpt.shards import local
 Initialiser = Callable[[torch.Tensor], object]
 
 _TILE = (128, 1024)
-"""Rows and columns that one generator draws. Part of what a seed means: another size gives other weights."""
+"""Rows and columns that one generator draws. Changing it changes the weights of every seed."""
 
 _CONSTANT: tuple[Initialiser, ...] = (nn.init.ones_, nn.init.zeros_, skip_param_init)
 
 TINY_VOCABULARY = 2048
 
 
+def model_spec(flavor: str, *, seed: int | None = 0) -> ModelSpec:
+    """Return the model of a flavor, ready for this process's device.
+
+    On CPU only scaled-dot-product attention trains: flex attention has no backward there, varlen no kernel. It has no
+    document mask, so attention crosses the borders of packed documents.
+
+    Args:
+        seed: for the initial weights; None: they are NaN until weights are loaded.
+
+    Raises:
+        ConfigError: no such flavor.
+    """
+    if flavor == "tiny":
+        spec = dataclasses.replace(model_registry("debugmodel"), flavor="tiny", model=_tiny())
+    elif flavor in llama3_configs:
+        spec = model_registry(flavor)
+    else:
+        raise ConfigError(f"model.flavor: no Llama 3 flavor {flavor!r}; there are tiny, {', '.join(llama3_configs)}")
+    for layer in spec.model.layers:
+        # torchtitan has the factor of Llama 3.1 everywhere, and the weights of 1B and 3B are Llama 3.2's.
+        layer.attention.rope.scaling_factor = SHAPES[flavor].rope_factor
+        if fixes.DEVICE.kind == "cpu":
+            layer.attention.inner_attention = ScaledDotProductAttention.Config()
+        # The same distribution as torchtitan's initialiser of the fused projection, which draws all of it on each rank.
+        layer.attention.qkv_linear.wqkv.param_init = layer.feed_forward.w1.param_init
+    return dataclasses.replace(spec, parallelize_fn=_adapted(spec.parallelize_fn, seed))
+
+
+def _adapted(parallelize: Callable[..., nn.Module], seed: int | None) -> Callable[..., nn.Module]:
+    """Wrap ``parallelize`` to also set the initial weights and gloo's averaging, for a model or pipeline stage."""
+
+    def parallelized(model: nn.Module, **settings: Any) -> nn.Module:
+        model = parallelize(model, **settings)
+        if seed is None:
+            leave_unset(model)
+        else:
+            draw_by_place(model, seed)
+        # gloo has no PREMUL_SUM, which FSDP uses to average: sum and divide instead.
+        if fixes.DEVICE.backend == "gloo":
+            for module in model.modules():
+                if isinstance(module, FSDPModule):
+                    module.set_force_sum_reduction_for_comms(True)
+        return model
+
+    return parallelized
+
+
+def _tiny() -> Llama3Model.Config:
+    """Two layers of width 64: a quarter of a million parameters, most of them in the embeddings."""
+    dim, heads = 64, 4
+    linear = {"weight": partial(nn.init.trunc_normal_, std=0.02), "bias": nn.init.zeros_}
+    output = {"weight": partial(nn.init.trunc_normal_, std=dim**-0.5), "bias": nn.init.zeros_}
+    norm = {"weight": nn.init.ones_}
+    layers = [
+        Llama3TransformerBlock.Config(
+            attention_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
+            ffn_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
+            attention=make_gqa_config(
+                dim=dim,
+                n_heads=heads,
+                n_kv_heads=None,
+                wqkv_param_init=linear,
+                wo_param_init=linear,
+                inner_attention=get_attention_config("flex"),
+                fuse_qkv=True,
+                rope=ComplexRoPE.Config(dim=dim // heads, max_seq_len=131072, theta=500000, scaling="llama"),
+            ),
+            feed_forward=make_ffn_config(
+                dim=dim,
+                hidden_dim=compute_ffn_hidden_dim(dim, multiple_of=64),
+                w1_param_init=linear,
+                w2w3_param_init=linear,
+            ),
+        )
+        for _ in range(2)
+    ]
+    return Llama3Model.Config(
+        dim=dim,
+        vocab_size=TINY_VOCABULARY,
+        tok_embeddings=Embedding.Config(
+            num_embeddings=TINY_VOCABULARY,
+            embedding_dim=dim,
+            param_init={"weight": partial(nn.init.normal_, std=1.0)},
+        ),
+        norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
+        lm_head=Linear.Config(in_features=dim, out_features=TINY_VOCABULARY, param_init=output),
+        layers=layers,
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class Normal:
-    """A normal distribution, without what lies outside ``low`` to ``high``."""
+    """A normal distribution, truncated to the range from ``low`` to ``high``."""
 
     mean: float
     std: float
@@ -61,7 +149,7 @@ class Normal:
     high: float = math.inf
 
     def draw(self, generator: np.random.Generator, count: int) -> np.ndarray:
-        """``count`` float32 numbers."""
+        """Draw ``count`` float32 numbers."""
         numbers = generator.standard_normal(count, dtype=np.float32)
         numbers *= np.float32(self.std)
         numbers += np.float32(self.mean)
@@ -72,10 +160,10 @@ class Normal:
 
 
 def draw_by_place(model: nn.Module, seed: int) -> None:
-    """Let ``init_weights`` of a model, or of one stage of a pipeline, draw each rank's shards by their place.
+    """Make ``init_weights`` of a model or pipeline stage draw each rank's shards by their position.
 
     Raises:
-        TypeError: an initialiser is none of those that torchtitan's Llama has.
+        TypeError: an initialiser is not one that torchtitan's Llama uses.
     """
     _set_initialisers(model, lambda name, initialiser: _by_place(initialiser, seed, name))
 
@@ -89,10 +177,10 @@ def leave_unset(model: nn.Module) -> None:
 
 
 def normal_part(distribution: Normal, key: Sequence[int], offset: Sequence[int], size: Sequence[int]) -> np.ndarray:
-    """The part of an endless matrix of random numbers that begins at ``offset``, as float32.
+    """Return the part of an endless matrix of random numbers that begins at ``offset``, as float32.
 
     Args:
-        key: tells the matrix from others.
+        key: the seed of the matrix.
     """
     part = np.empty(size, np.float32)
     if not part.size:
@@ -156,94 +244,3 @@ def _fill_by_place(distribution: Normal, key: tuple[int, int], parameter: torch.
 
 def _fill_with_nan(parameter: torch.Tensor) -> None:
     local(parameter.detach()).fill_(math.nan)
-
-
-def model_spec(flavor: str, *, seed: int | None = 0) -> ModelSpec:
-    """The model of a flavor, ready for this process's device.
-
-    On CPU only scaled-dot-product attention trains (flex attention has no backward there, varlen no kernel); it
-    knows no document mask, so attention crosses the borders of packed documents.
-
-    Args:
-        seed: of the initial weights; None: they are NaN until others take their place.
-
-    Raises:
-        ConfigError: no such flavor.
-    """
-    if flavor == "tiny":
-        spec = dataclasses.replace(model_registry("debugmodel"), flavor="tiny", model=_tiny())
-    elif flavor in llama3_configs:
-        spec = model_registry(flavor)
-    else:
-        raise ConfigError(f"model.flavor: no Llama 3 flavor {flavor!r}; there are tiny, {', '.join(llama3_configs)}")
-    for layer in spec.model.layers:
-        # torchtitan has the factor of Llama 3.1 everywhere, and the weights of 1B and 3B are Llama 3.2's.
-        layer.attention.rope.scaling_factor = SHAPES[flavor].rope_factor
-        if fixes.DEVICE.kind == "cpu":
-            layer.attention.inner_attention = ScaledDotProductAttention.Config()
-        # The same distribution as torchtitan's initialiser of the fused projection, which draws all of it on each rank.
-        layer.attention.qkv_linear.wqkv.param_init = layer.feed_forward.w1.param_init
-    return dataclasses.replace(spec, parallelize_fn=_adapted(spec.parallelize_fn, seed))
-
-
-def _adapted(parallelize: Callable[..., nn.Module], seed: int | None) -> Callable[..., nn.Module]:
-    """Parallelize a model, or one stage of a pipeline, and set what torchtitan does not: the initial weights, and how
-    gloo averages."""
-
-    def parallelized(model: nn.Module, **settings: Any) -> nn.Module:
-        model = parallelize(model, **settings)
-        if seed is None:
-            leave_unset(model)
-        else:
-            draw_by_place(model, seed)
-        # gloo has no PREMUL_SUM, which FSDP uses to average: sum and divide instead.
-        if fixes.DEVICE.backend == "gloo":
-            for module in model.modules():
-                if isinstance(module, FSDPModule):
-                    module.set_force_sum_reduction_for_comms(True)
-        return model
-
-    return parallelized
-
-
-def _tiny() -> Llama3Model.Config:
-    """Two layers of width 64: a quarter of a million parameters, most of them in the embeddings."""
-    dim, heads = 64, 4
-    linear = {"weight": partial(nn.init.trunc_normal_, std=0.02), "bias": nn.init.zeros_}
-    output = {"weight": partial(nn.init.trunc_normal_, std=dim**-0.5), "bias": nn.init.zeros_}
-    norm = {"weight": nn.init.ones_}
-    layers = [
-        Llama3TransformerBlock.Config(
-            attention_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
-            ffn_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
-            attention=make_gqa_config(
-                dim=dim,
-                n_heads=heads,
-                n_kv_heads=None,
-                wqkv_param_init=linear,
-                wo_param_init=linear,
-                inner_attention=get_attention_config("flex"),
-                fuse_qkv=True,
-                rope=ComplexRoPE.Config(dim=dim // heads, max_seq_len=131072, theta=500000, scaling="llama"),
-            ),
-            feed_forward=make_ffn_config(
-                dim=dim,
-                hidden_dim=compute_ffn_hidden_dim(dim, multiple_of=64),
-                w1_param_init=linear,
-                w2w3_param_init=linear,
-            ),
-        )
-        for _ in range(2)
-    ]
-    return Llama3Model.Config(
-        dim=dim,
-        vocab_size=TINY_VOCABULARY,
-        tok_embeddings=Embedding.Config(
-            num_embeddings=TINY_VOCABULARY,
-            embedding_dim=dim,
-            param_init={"weight": partial(nn.init.normal_, std=1.0)},
-        ),
-        norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
-        lm_head=Linear.Config(in_features=dim, out_features=TINY_VOCABULARY, param_init=output),
-        layers=layers,
-    )

@@ -1,6 +1,6 @@
-"""A joiner's throw-away step: it compiles and allocates before any peer waits for this replica.
+"""Prepares a trainer to continue at any step: a joiner's throw-away step, and moving the LR schedule.
 
-The learning rate at a given step of the schedule.
+The throw-away step compiles and allocates before any peer waits for this replica.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _LARGE_NUMEL = 10_000_000
 
 
 def needs_warm_up(trainer: Trainer) -> bool:
-    """On a CPU the first step of a small model is as fast as any, and another one would only delay the return."""
+    """Return False for a small model on a CPU. Its first step is fast, so a warm-up would only delay recovery."""
     numel = sum(local(p.detach()).numel() for part in trainer.model_parts for p in part.parameters())
     return fixes.DEVICE.kind != "cpu" or trainer.config.compile.enable or numel >= _LARGE_NUMEL
 
@@ -40,7 +40,7 @@ def throw_away_step(trainer: Trainer) -> None:
 
 
 def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
-    """Put every LR schedule at ``step`` finished inner steps, and its rate into its optimizer.
+    """Set every LR schedule to ``step`` finished inner steps, and write its rate to its optimizer.
 
     Loading a schedule's state alone leaves the old rate in the optimizer until the schedule next steps, so the
     next inner step would train with it.
@@ -52,5 +52,5 @@ def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
 
 
 def lr_step(schedulers: LRSchedulersContainer) -> int:
-    """Finished inner steps of the LR schedule."""
+    """Return the number of finished inner steps in the LR schedule."""
     return int(schedulers.state_dict()["last_epoch"])

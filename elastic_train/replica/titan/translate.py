@@ -1,9 +1,6 @@
-"""Our config in torchtitan 0.3.0's words: the one place that knows both.
+"""Converts a run's config to that of torchtitan 0.3.0.
 
-torchtitan has no TOML any more and renamed part of what its files said; what it no longer has, ``config`` has
-refused before anything gets here.
-
-Checks a pipeline schedule that the config takes from a file, before a model is built for it.
+torchtitan has dropped TOML and renamed some keys. ``config`` has already refused the keys that it removed.
 """
 
 from __future__ import annotations
@@ -38,39 +35,17 @@ from elastic_train.replica.titan.step_metrics import StepMetrics
 logger = logging.getLogger(__name__)
 
 
-def check_schedule_file(config: RunConfig) -> None:
-    """
-    Raises:
-        ConfigError: the file cannot be read, or has no schedule for this pipeline.
-    """
-    path = Path(config.parallelism.pipeline_parallel_schedule_csv)
-    ranks, stages, count = config.parallelism.pipeline_parallel_degree, stage_count(config), microbatches(config)
-    try:
-        with path.open(newline="") as file:
-            actions = {rank: [_Action.from_str(cell) for cell in row] for rank, row in enumerate(csv.reader(file))}
-        places = _validate_schedule(actions, ranks, stages, count)
-        strays = [stage for stage, rank in places.items() if rank != stage % ranks]
-        if strays:
-            raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
-    except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
-        reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        raise ConfigError(
-            f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '
-            f"{stages} stages on {ranks} ranks ({reason})"
-        ) from error
-
-
 def translate(
     config: RunConfig, *, slot: int, run_dir: Path, data: RunData | None = None, new_weights: bool = True
 ) -> Trainer.Config:
-    """The trainer's config of the replica in ``slot``. Traces, TensorBoard files and checkpoints go to ``run_dir``.
+    """Return the trainer's config for ``slot``. Traces, TensorBoard files and checkpoints go to ``run_dir``.
 
     Args:
-        data: as the run settled it; None: datasets are found by their names.
-        new_weights: draw the initial weights; else they are NaN until others take their place.
+        data: the run's resolved data; None: datasets are found by their names.
+        new_weights: draw the initial weights; otherwise they are NaN until weights are loaded.
 
     Raises:
-        ConfigError: the config asks for a model that does not exist, or for what this rank's device cannot do.
+        ConfigError: the model does not exist, or this rank's device does not support a setting.
     """
     spec = model_spec(config.model.flavor, seed=(config.debug.seed or 0) if new_weights else None)
     training, parallelism, on_cpu = config.training, config.parallelism, fixes.DEVICE.kind == "cpu"
@@ -107,14 +82,14 @@ def translate(
                 training,
                 without=("dataset", "dataset_path", "dataloader", "mixed_precision_param", "enable_cpu_offload"),
             ),
-            # On a CPU all is there already, and torchtitan would make its group twice.
+            # A CPU has nothing to offload, and torchtitan would create its group twice.
             enable_cpu_offload=training.enable_cpu_offload and not on_cpu,
             mixed_precision_param="float32" if on_cpu else training.mixed_precision_param,
-            # A captured graph cannot follow state that a peer's replaces, and there is none on a CPU.
+            # A captured graph breaks when a donor's state is loaded, and a CPU has no graphs.
             disable_cuda_graphs=True,
         ),
         parallelism=_parallelism(config),
-        # Durable snapshots are written by this package, at an outer step (see replica.durable).
+        # replica.checkpoint writes the checkpoints instead, at an outer step.
         checkpoint=CheckpointManager.Config(enable=False),
         activation_checkpoint=_activation_checkpoint(config.activation_checkpoint),
         compile=CompileConfig(
@@ -165,8 +140,31 @@ def _parallelism(config: RunConfig) -> ParallelismConfig:
     return ParallelismConfig(**settings, spmd_backend="partial_dtensor")
 
 
+def check_schedule_file(config: RunConfig) -> None:
+    """Check the pipeline schedule's CSV file before a model is built for it.
+
+    Raises:
+        ConfigError: the file cannot be read, or has no schedule for this pipeline.
+    """
+    path = Path(config.parallelism.pipeline_parallel_schedule_csv)
+    ranks, stages, count = config.parallelism.pipeline_parallel_degree, stage_count(config), microbatches(config)
+    try:
+        with path.open(newline="") as file:
+            actions = {rank: [_Action.from_str(cell) for cell in row] for rank, row in enumerate(csv.reader(file))}
+        places = _validate_schedule(actions, ranks, stages, count)
+        strays = [stage for stage, rank in places.items() if rank != stage % ranks]
+        if strays:
+            raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
+    except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        raise ConfigError(
+            f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '
+            f"{stages} stages on {ranks} ranks ({reason})"
+        ) from error
+
+
 def _of_replica(file: str | None, slot: int) -> str | None:
-    """The file's name for replica 0, and one beside it for each other: their folders and data differ."""
+    """Add the slot to a file name, except for replica 0. The replicas' folders and data differ."""
     if not file or slot == 0:
         return file
     path = Path(file)
@@ -216,7 +214,7 @@ def _activation_checkpoint(config: ActivationCheckpointConfig) -> Any:
 
 
 def _fields(section: Any, without: tuple[str, ...] = ()) -> dict[str, Any]:
-    """A section's keys and values, for a torchtitan config that has the same names."""
+    """Return a section's keys and values, for a torchtitan config that has the same names."""
     return {
         field.name: getattr(section, field.name) for field in dataclasses.fields(section) if field.name not in without
     }

@@ -1,1 +1,9 @@
-"""The model's parameters leave a run in Hugging Face's format, for other tools, and enter one as its beginning."""
+"""Loads initial weights into a run, and exports its model in Hugging Face's format.
+
+- ``llama``: a flavor's ``config.json`` and weight names in Hugging Face's format
+- ``tokenizer``: reads, identifies and copies a tokenizer's files
+- ``initial``: finds and checks the initial weights before a run starts
+- ``loading``: loads them into a rank's model
+- ``export``: converts a checkpoint to a Hugging Face folder
+- ``generate``: generates text from an exported model
+"""

@@ -1,10 +1,7 @@
-"""Writes the model of a run as a folder that Hugging Face's tools read: complete or not there at all.
+"""Exports the model of a checkpoint as a Hugging Face folder, atomically.
 
-Reads the model out of a durable snapshot, a layer at a time and in Hugging Face's words.
-
-torchtitan's adapter knows the names, and in which order Hugging Face wants the rows of queries and keys. It takes
-neither process groups nor accelerators, whatever the number of ranks that wrote the snapshot, and no more memory than
-a layer and a file that is being written.
+torchtitan's adapter maps the names and reorders the rows of queries and keys. The export needs no process group or
+accelerator, however many ranks wrote the checkpoint. It holds one layer and one output file in memory.
 """
 
 from __future__ import annotations
@@ -43,28 +40,101 @@ from elastic_train.replica.weights.tokenizer import FOLDER, copy_tokenizer
 Tensors = Mapping[str, torch.Tensor]
 
 
-class SnapshotModel:
-    """The model of a snapshot: what all replicas had in common at its outer step."""
+@dataclass(frozen=True, kw_only=True)
+class Exported:
+    """The result of an export."""
 
-    def __init__(self, snapshot: Checkpoint, dtype: torch.dtype | None = None) -> None:
+    snapshot: Checkpoint
+    dtype: str
+    size: int
+    """Bytes of all weights."""
+    passed: tuple[str, ...]
+    """The reasons for skipping newer checkpoints."""
+
+
+def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | None = None) -> Exported:
+    """Write the model of a run's newest valid checkpoint, or that of ``step``, to ``out``.
+
+    Args:
+        dtype: float32, bfloat16 or float16; None: as the checkpoint has it.
+
+    Raises:
+        EnvironmentProblem: there is no valid checkpoint, or ``out`` is not empty or not writable.
+    """
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise EnvironmentProblem(f"output folder {out} is not empty: choose a new one")
+    checkpoint, passed = find_model(run_dir, step)
+    tokenizer_files = run_dir / FOLDER
+    if not tokenizer_files.is_dir():
+        raise EnvironmentProblem(f"{tokenizer_files} is missing: put the run's tokenizer there")
+    model = CheckpointModel(checkpoint, None if dtype is None else TORCH_DTYPE_MAP[dtype])
+    with _staged(out) as folder:
+        size = _write_weights(model, folder)
+        copy_tokenizer(tokenizer_files, folder)
+        tokenizer = HuggingFaceTokenizer(tokenizer_path=str(folder))
+        tokens = {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
+        name = str(model.dtype).removeprefix("torch.")
+        shape = SHAPES[checkpoint.facts.origin["model.flavor"]]
+        # transformers renamed torch_dtype in version 5, but still reads it.
+        _write_json(folder / CONFIG, {**config_of(shape), **tokens, "torch_dtype": name})
+        _write_json(folder / "generation_config.json", tokens)
+    return Exported(snapshot=checkpoint, dtype=name, size=size, passed=tuple(passed))
+
+
+def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list[str]]:
+    """Verify and return the checkpoint of ``step`` or the newest valid one, with the reasons for skipping others.
+
+    Raises:
+        EnvironmentProblem: there is none.
+    """
+    config_file = run_dir / "config.toml"
+    try:
+        folder = run_dir / tomllib.loads(config_file.read_text(encoding="utf-8"))["checkpoint"]["folder"]
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise EnvironmentProblem(
+            f"{config_file} has no readable checkpoint.folder: restore the run's config"
+        ) from error
+    passed: list[str] = []
+    if step is not None:
+        try:
+            return check(place_of(folder, step)), passed
+        except CorruptCheckpoint as damaged:
+            there = (
+                ", ".join(str(found.facts.step) for found in valid_checkpoints(folder, passed, whole=False)) or "none"
+            )
+            raise EnvironmentProblem(f"no valid checkpoint of step {step}: {damaged}; valid steps: {there}") from None
+    found = next(valid_checkpoints(folder, passed, whole=False), None)
+    if found is None:
+        why = f" ({'; '.join(passed)})" if passed else ""
+        raise EnvironmentProblem(
+            f"{folder} holds no valid checkpoint{why}: a run writes one at its end and, with checkpoint.enable = true, "
+            "every checkpoint.interval steps"
+        )
+    return found, passed
+
+
+class CheckpointModel:
+    """Reads the global model, which all replicas shared at the outer step, from a checkpoint."""
+
+    def __init__(self, checkpoint: Checkpoint, dtype: torch.dtype | None = None) -> None:
         """
         Args:
-            dtype: of the tensors that come out; None: as they are in the snapshot.
+            dtype: type of the returned tensors; None: as stored.
         """
-        spec = model_spec(snapshot.facts.origin["model.flavor"])
+        spec = model_spec(checkpoint.facts.origin["model.flavor"])
         with torch.device("meta"):
             self._model = spec.model.build()
         self._adapter = spec.state_dict_adapter(spec.model, None)
-        self._reader = dcp.FileSystemReader(snapshot.path)
-        self._is_anchored = holds(snapshot.path, OUTER_ANCHOR)
+        self._reader = dcp.FileSystemReader(checkpoint.path)
+        self._is_anchored = holds(checkpoint.path, OUTER_ANCHOR)
         self.dtype = dtype or self._stored_dtype()
 
     def layout(self) -> Tensors:
-        """Names, shapes and types, in tensors without memory."""
+        """Return names, shapes and types, as meta tensors."""
         return self._translated(self._model.state_dict())
 
     def parts(self) -> Iterator[Tensors]:
-        """All tensors, in the order of the layout."""
+        """Yield the tensors layer by layer, in the order of the layout."""
         for name, unit in self._units():
             read = self._anchor_of if self._is_anchored else self._parameters_of
             yield self._translated(read(f"{name}.", unit))
@@ -87,7 +157,7 @@ class SnapshotModel:
         return state
 
     def _anchor_of(self, prefix: str, unit: nn.Module) -> Tensors:
-        """The anchor has the parameters as the model holds them, and a checkpoint of the model has some in parts."""
+        """Read the anchor through the module. The anchor has fused parameters, which ``state_dict`` splits."""
         held = {
             name: torch.empty_like(parameter, device="cpu", requires_grad=False)
             for name, parameter in unit.named_parameters()
@@ -110,79 +180,8 @@ class SnapshotModel:
         return stored.properties.dtype
 
 
-@dataclass(frozen=True, kw_only=True)
-class Exported:
-    """What was written."""
-
-    snapshot: Checkpoint
-    dtype: str
-    size: int
-    """Bytes of all weights."""
-    passed: tuple[str, ...]
-    """Why newer snapshots were passed over."""
-
-
-def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | None = None) -> Exported:
-    """Write the model of a run's newest sound snapshot, or of that of a step, to ``out``.
-
-    Args:
-        dtype: float32, bfloat16 or float16; None: as the snapshot has it.
-
-    Raises:
-        EnvironmentProblem: there is no sound snapshot, or ``out`` holds something or cannot be written.
-    """
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise EnvironmentProblem(f"{out} holds something already: name a folder that is empty or not there")
-    snapshot, passed = find_model(run_dir, step)
-    tokenizer_files = run_dir / FOLDER
-    if not tokenizer_files.is_dir():
-        raise EnvironmentProblem(f"{tokenizer_files} is missing: put the run's tokenizer there")
-    model = SnapshotModel(snapshot, None if dtype is None else TORCH_DTYPE_MAP[dtype])
-    with _appearing(out) as folder:
-        size = _write_weights(model, folder)
-        copy_tokenizer(tokenizer_files, folder)
-        tokenizer = HuggingFaceTokenizer(tokenizer_path=str(folder))
-        tokens = {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
-        name = str(model.dtype).removeprefix("torch.")
-        shape = SHAPES[snapshot.facts.origin["model.flavor"]]
-        # Its name for the type until version 5 of transformers, which still reads it.
-        _write_json(folder / CONFIG, {**config_of(shape), **tokens, "torch_dtype": name})
-        _write_json(folder / "generation_config.json", tokens)
-    return Exported(snapshot=snapshot, dtype=name, size=size, passed=tuple(passed))
-
-
-def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list[str]]:
-    """The newest sound snapshot of a run, or that of a step, and why newer ones were passed over. Reads all of it.
-
-    Raises:
-        EnvironmentProblem: there is none.
-    """
-    told = run_dir / "config.toml"
-    try:
-        folder = run_dir / tomllib.loads(told.read_text(encoding="utf-8"))["checkpoint"]["folder"]
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise EnvironmentProblem(f"{told} does not say where the snapshots are: put the run's own there") from error
-    passed: list[str] = []
-    if step is not None:
-        try:
-            return check(place_of(folder, step)), passed
-        except CorruptCheckpoint as damaged:
-            there = (
-                ", ".join(str(found.facts.step) for found in valid_checkpoints(folder, passed, whole=False)) or "none"
-            )
-            raise EnvironmentProblem(f"no sound snapshot of step {step}: {damaged}; steps that are: {there}") from None
-    found = next(valid_checkpoints(folder, passed, whole=False), None)
-    if found is None:
-        why = f" ({'; '.join(passed)})" if passed else ""
-        raise EnvironmentProblem(
-            f"{folder} holds no sound snapshot{why}: a run writes one when it ends and, with checkpoint.enable = true, "
-            "every checkpoint.interval steps"
-        )
-    return found, passed
-
-
-def _write_weights(model: SnapshotModel, folder: Path) -> int:
-    """In files of 5 GB, as Hugging Face splits them; each is written once all that belongs into it was read."""
+def _write_weights(model: CheckpointModel, folder: Path) -> int:
+    """Write files of 5 GB, split as Hugging Face does, each as soon as its tensors are read. Return the size."""
     split = split_torch_state_dict_into_shards(dict(model.layout()))
     held: dict[str, Any] = {}
     files = dict(split.filename_to_tensors)
@@ -202,8 +201,8 @@ def _write_json(path: Path, content: dict[str, Any]) -> None:
 
 
 @contextmanager
-def _appearing(out: Path) -> Iterator[Path]:
-    """A folder to write into, which gets its name once all is in it.
+def _staged(out: Path) -> Iterator[Path]:
+    """Yield a staging folder, and rename it to ``out`` on success.
 
     Raises:
         EnvironmentProblem: it cannot be written.

@@ -1,4 +1,4 @@
-"""Lets a model write on, for a quick look at what it has learned."""
+"""Generates text, for a quick check of a trained model."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from elastic_train.device import detect
 
 
 def generate(folder: Path, prompt: str, *, max_new_tokens: int, temperature: float, top_k: int, seed: int) -> None:
-    """Print a prompt and what the model in ``folder``, one in Hugging Face's format, makes of it, as it comes.
+    """Stream a prompt and its continuation to stdout. ``folder`` has a model in Hugging Face's format.
 
     Args:
-        temperature: how freely it draws each token; 0: it takes the likeliest.
-        top_k: among how many tokens it draws; 0: among all.
+        temperature: sampling temperature; 0: take the most likely token.
+        top_k: sample from the k most likely tokens; 0: all.
 
     Raises:
         EnvironmentProblem: transformers is not installed, or cannot read the model.

@@ -1,11 +1,7 @@
-"""What a run begins from that does not begin from new parameters: the weights that ``checkpoint.initial_load_path``
-names.
+"""Finds and checks the initial weights of ``checkpoint.initial_load_path``.
 
-Found and checked before anything is started, so nothing heavy is imported.
-
-Looks whether a folder holds the weights of a flavor in Hugging Face's format, without reading them.
-
-safetensors files begin with the names, types and shapes of what is in them.
+This runs before any process starts, so it imports nothing heavy. Of safetensors files it reads only the headers, which
+have names, types and shapes.
 """
 
 from __future__ import annotations
@@ -30,21 +26,82 @@ _TYPES = ("F32", "BF16", "F16")
 
 _TOKENIZER = "tokenizer.json"
 _TORCH_INDEX = ".metadata"
-"""What torch's distributed checkpoint says of itself."""
+"""The metadata file of torch's distributed checkpoint."""
 
 
 class IncompatibleWeights(ValueError):
-    """A folder does not hold the weights that are wanted; the message says why."""
+    """A folder does not hold the required weights; the message has the reason."""
+
+
+def find_beginning(config: RunConfig) -> tuple[RunConfig, list[str]]:
+    """Return the config with the absolute path of its initial weights, and notes about them for the user.
+
+    Raises:
+        EnvironmentProblem: the weights are missing, incomplete, or for another model.
+    """
+    checkpoint = config.checkpoint
+    # As in torchtitan, the default is the tokenizer's folder.
+    named = checkpoint.initial_load_path or (config.model.hf_assets_path if checkpoint.initial_load_in_hf else "")
+    if not named:
+        return config, []
+    # Resolve links now: outputs/latest will soon point to this run.
+    folder = Path(named).expanduser().resolve()
+    try:
+        remarks = _check(folder, config.model.flavor, in_hf=checkpoint.initial_load_in_hf)
+    except (IncompatibleWeights, CorruptCheckpoint) as problem:
+        raise EnvironmentProblem(f"the run cannot begin from checkpoint.initial_load_path: {problem}") from problem
+    begins = dataclasses.replace(checkpoint, initial_load_path=str(folder))
+    notes = [f"the run begins from the weights in {folder}"]
+    if remarks:
+        notes.append(f"those weights were made for a slightly different model: {'; '.join(remarks)}")
+    if _has_another_tokenizer(folder, config):
+        notes.append(
+            f"those weights were trained with {folder / _TOKENIZER}, but the run has another tokenizer: set "
+            f'model.hf_assets_path = "{folder}", unless that is intended'
+        )
+    return dataclasses.replace(config, checkpoint=begins), notes
+
+
+def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
+    theirs = folder / _TOKENIZER
+    if not theirs.is_file():
+        return False
+    ours = tokenizer_folder(config.model.hf_assets_path) / _TOKENIZER
+    return not ours.is_file() or ours.read_bytes() != theirs.read_bytes()
+
+
+def _check(folder: Path, flavor: str, *, in_hf: bool) -> list[str]:
+    """Check the weights in ``folder``, and return the minor differences from the flavor.
+
+    Raises:
+        IncompatibleWeights: the folder has no weights of this flavor.
+        CorruptCheckpoint: the folder is a corrupt checkpoint.
+    """
+    if not folder.is_dir():
+        raise IncompatibleWeights(f"there is no folder {folder}")
+    if in_hf:
+        return check_folder(folder, flavor)
+    if not (folder / _TORCH_INDEX).is_file():
+        if (folder / CONFIG).is_file() or any(folder.glob(WEIGHTS)):
+            raise IncompatibleWeights(f"{folder} is in Hugging Face's format: set checkpoint.initial_load_in_hf = true")
+        raise IncompatibleWeights(
+            f"{folder} is not a checkpoint: name a step folder, such as outputs/latest/checkpoint/step-500"
+        )
+    if (folder / MANIFEST).is_file():
+        was = check(folder).facts.origin.get("model.flavor")
+        if was != flavor:
+            raise IncompatibleWeights(f"{folder} is of the model {was}, and model.flavor is {flavor}")
+    return []
 
 
 def check_folder(folder: Path, flavor: str) -> list[str]:
-    """See that all weights of the flavor are there, whole and in their shapes.
+    """Check that a Hugging Face folder has all weights of the flavor, complete and in the right shapes.
 
     Returns:
-        What is slightly different with the model that they were made for.
+        Minor differences between the flavor and the model that the weights were made for.
 
     Raises:
-        IncompatibleWeights: they are not.
+        IncompatibleWeights: the check failed.
     """
     files = sorted(folder.glob(WEIGHTS))
     if not files:
@@ -71,10 +128,7 @@ def check_folder(folder: Path, flavor: str) -> list[str]:
 
 
 def _refuse(reasons: Iterable[str], meaning: str) -> None:
-    """
-    Raises:
-        IncompatibleWeights: there is a reason; the first one is told.
-    """
+    """Raise ``IncompatibleWeights`` with the first of ``reasons``, if there are any."""
     found = sorted(reasons)
     if found:
         more = f", and {len(found) - 1} more" if len(found) > 1 else ""
@@ -82,7 +136,7 @@ def _refuse(reasons: Iterable[str], meaning: str) -> None:
 
 
 def _read_json(path: Path) -> dict[str, Any]:
-    """Nothing, if the file is not there: weights can do without.
+    """Read an optional JSON file; empty if it is missing.
 
     Raises:
         IncompatibleWeights: it cannot be read.
@@ -99,10 +153,10 @@ def _read_json(path: Path) -> dict[str, Any]:
 
 
 def _tensors_in(file: Path) -> dict[str, tuple[tuple[int, ...], str]]:
-    """Shape and type of each tensor.
+    """Return the shape and type of each tensor.
 
     Raises:
-        IncompatibleWeights: the file is none of this format, or is cut short.
+        IncompatibleWeights: the file is truncated or has another format.
     """
     from safetensors import SafetensorError, safe_open
 
@@ -111,64 +165,4 @@ def _tensors_in(file: Path) -> dict[str, tuple[tuple[int, ...], str]]:
             slices = {name: opened.get_slice(name) for name in opened.keys()}  # noqa: SIM118 - it is no mapping
             return {name: (tuple(part.get_shape()), part.get_dtype()) for name, part in slices.items()}
     except (OSError, SafetensorError) as error:
-        raise IncompatibleWeights(f"{file} is damaged, or was not downloaded whole ({error})") from error
-
-
-def find_beginning(config: RunConfig) -> tuple[RunConfig, list[str]]:
-    """The config with the place of its first weights as every process finds it, and what a person should know of them.
-
-    Raises:
-        EnvironmentProblem: they are not there, not whole, or of another model.
-    """
-    checkpoint = config.checkpoint
-    # As torchtitan has it: without a path, they lie beside the tokenizer.
-    named = checkpoint.initial_load_path or (config.model.hf_assets_path if checkpoint.initial_load_in_hf else "")
-    if not named:
-        return config, []
-    # Resolved, as this run will be what outputs/latest leads to.
-    folder = Path(named).expanduser().resolve()
-    try:
-        remarks = _check(folder, config.model.flavor, in_hf=checkpoint.initial_load_in_hf)
-    except (IncompatibleWeights, CorruptCheckpoint) as problem:
-        raise EnvironmentProblem(f"the run cannot begin from checkpoint.initial_load_path: {problem}") from problem
-    begins = dataclasses.replace(checkpoint, initial_load_path=str(folder))
-    notes = [f"the run begins from the weights in {folder}"]
-    if remarks:
-        notes.append(f"those weights were made for a slightly different model: {'; '.join(remarks)}")
-    if _has_another_tokenizer(folder, config):
-        notes.append(
-            f"those weights know the tokens of {folder / _TOKENIZER}, and the run has others: set "
-            f'model.hf_assets_path = "{folder}", unless that is meant'
-        )
-    return dataclasses.replace(config, checkpoint=begins), notes
-
-
-def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
-    theirs = folder / _TOKENIZER
-    if not theirs.is_file():
-        return False
-    ours = tokenizer_folder(config.model.hf_assets_path) / _TOKENIZER
-    return not ours.is_file() or ours.read_bytes() != theirs.read_bytes()
-
-
-def _check(folder: Path, flavor: str, *, in_hf: bool) -> list[str]:
-    """
-    Raises:
-        IncompatibleWeights: it does not hold the weights of this flavor.
-        CorruptCheckpoint: it does not hold them any more.
-    """
-    if not folder.is_dir():
-        raise IncompatibleWeights(f"there is no folder {folder}")
-    if in_hf:
-        return check_folder(folder, flavor)
-    if not (folder / _TORCH_INDEX).is_file():
-        if (folder / CONFIG).is_file() or any(folder.glob(WEIGHTS)):
-            raise IncompatibleWeights(f"{folder} is in Hugging Face's format: set checkpoint.initial_load_in_hf = true")
-        raise IncompatibleWeights(
-            f"{folder} is no snapshot: name one of a run, such as outputs/latest/checkpoint/step-500"
-        )
-    if (folder / MANIFEST).is_file():
-        was = check(folder).facts.origin.get("model.flavor")
-        if was != flavor:
-            raise IncompatibleWeights(f"{folder} is of the model {was}, and model.flavor is {flavor}")
-    return []
+        raise IncompatibleWeights(f"{file} is damaged, or its download is incomplete ({error})") from error

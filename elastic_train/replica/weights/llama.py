@@ -1,4 +1,4 @@
-"""A Llama 3 flavor in Hugging Face's words: its ``config.json``, and the names and shapes of its weights.
+"""A Llama 3 flavor in Hugging Face's format: its ``config.json``, and the names and shapes of its weights.
 
 Kept apart from torchtitan, so that a folder of weights can be checked in an instant.
 """
@@ -12,7 +12,7 @@ from typing import Any
 from elastic_train.config.flavors import Shape
 
 Shapes = dict[str, tuple[int, ...]]
-"""Of tensors, by name."""
+"""Tensor shapes by name."""
 
 _ARCHITECTURE = "LlamaForCausalLM"
 _POSITIONS = {"rope_theta": 500_000.0, "rms_norm_eps": 1e-5}
@@ -25,7 +25,7 @@ _SCALING = {
 
 
 def config_of(shape: Shape) -> dict[str, Any]:
-    """What ``config.json`` says of a model, but for its tokens and the type of its numbers."""
+    """Return a model's ``config.json``, without token ids and dtype."""
     return {
         "architectures": [_ARCHITECTURE],
         "model_type": "llama",
@@ -40,7 +40,7 @@ def config_of(shape: Shape) -> dict[str, Any]:
 
 
 def tensors_of(shape: Shape) -> Shapes:
-    """The weights of a model."""
+    """Return the shapes of a model's weights."""
     dim, keys, hidden = shape.dim, shape.kv_dim, shape.hidden
     embedding = (shape.vocabulary, dim)
     layer: Shapes = {
@@ -67,7 +67,7 @@ def tensors_of(shape: Shape) -> Shapes:
 
 
 def contradictions(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
-    """What a ``config.json`` says of a model that cannot be this one."""
+    """Yield the entries of a ``config.json`` that are incompatible with ``shape``."""
     wanted = {"model_type": "llama", **_sizes(shape)}
     for key, value in wanted.items():
         if config.get(key, value) not in (value, None):
@@ -75,19 +75,19 @@ def contradictions(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
 
 
 def minor_differences(config: Mapping[str, Any], shape: Shape) -> Iterator[str]:
-    """What it says of a model that this one can take the weights of, and computes slightly differently with."""
-    # Its newer form has everything about positions in one place.
-    told = {**config, **(config.get("rope_parameters") or {})}
-    yield from _differences(told, _POSITIONS)
-    scaling = {**told, **(told.get("rope_scaling") or {})}
-    # One is enough: without any scaling all of it differs.
+    """Yield the entries of a ``config.json`` that allow loading the weights, but change the results slightly."""
+    # The newer format keeps all RoPE settings in rope_parameters.
+    found = {**config, **(config.get("rope_parameters") or {})}
+    yield from _differences(found, _POSITIONS)
+    scaling = {**found, **(found.get("rope_scaling") or {})}
+    # Report only one: without scaling, all keys differ.
     yield from islice(_differences(scaling, {**_SCALING, "factor": shape.rope_factor}), 1)
 
 
-def _differences(told: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[str]:
+def _differences(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[str]:
     for key, value in wanted.items():
-        if told.get(key) != value:
-            yield f"{key} is {told.get(key)!r} there and {value!r} here"
+        if found.get(key) != value:
+            yield f"{key} is {found.get(key)!r} there and {value!r} here"
 
 
 def _sizes(shape: Shape) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Puts the weights that a run begins from into the model of one rank, which reads its own shards of them.
+"""Loads a run's initial weights into the model of one rank, which reads only its own shards.
 
 All replicas read the same files, so they begin with the same parameters, as they do from the same seed.
 """
@@ -30,13 +30,13 @@ from elastic_train.replica.checkpoint.content import (
 
 @torch.no_grad()
 def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseStateDictAdapter | None) -> None:
-    """Take over the parameters in ``folder``, and nothing else. Each rank does it by itself.
+    """Load only the parameters from ``folder``. Each rank reads independently.
 
     Args:
-        adapter: translates from Hugging Face's format; None: the folder is a snapshot.
+        adapter: translates from Hugging Face's format; None: the folder is a checkpoint.
 
     Raises:
-        ConfigError: they are of another model, or cannot be read here.
+        ConfigError: the weights are for another model, or unreadable on this host.
     """
     model = ModelWrapper(list(model_parts))
     try:
@@ -55,6 +55,6 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseSt
             model.load_state_dict(state)
     except (CheckpointException, OSError) as error:
         raise ConfigError(
-            f"the weights in {folder} cannot be taken over ({what_failed(error)}): checkpoint.initial_load_path must "
+            f"the weights in {folder} cannot be loaded ({what_failed(error)}): checkpoint.initial_load_path must "
             "name weights of model.flavor, on a file system that all hosts see"
         ) from error

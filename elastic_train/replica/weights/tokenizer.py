@@ -1,7 +1,7 @@
-"""A tokenizer's files: what identifies them, which tokens begin and end a document, and a run's own copy.
+"""A tokenizer's files: their digest, the tokens that begin and end a document, and a run's own copy.
 
 torchtitan looks for these tokens in ``tokenizer_config.json`` alone, but Hugging Face ships many tokenizers that name
-them only beside it. A copy therefore says there what the other files say.
+them only in other files. A copy therefore adds them to that file.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import xxhash
 from elastic_train.config import EnvironmentProblem
 
 FOLDER = "tokenizer"
-"""In the run's folder."""
+"""The copy's folder in the run folder."""
 
 _CONFIG = "tokenizer_config.json"
 _VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt")
-"""torchtitan reads the first that is there."""
+"""torchtitan reads the first that exists."""
 _FILES = (
     *_VOCABULARIES,
     _CONFIG,
@@ -37,12 +37,12 @@ _USUAL_ENDS = ("<|end_of_text|>", "<|endoftext|>", "</s>", "<eos>", "<|im_end|>"
 
 @dataclass(frozen=True, kw_only=True)
 class Tokenizer:
-    """A tokenizer that was found to be fit for training."""
+    """A tokenizer that passed the checks for training."""
 
     folder: str
-    """Where its files are, as an absolute path; empty: it is the embedded one, wherever a host has that."""
+    """Absolute path of its files; empty for the embedded tokenizer, whose path depends on the host."""
     digest: str
-    """xxh3 of all that decides which tokens a document becomes."""
+    """xxh3 of everything that affects tokenization."""
     size: int
     """How many tokens it has."""
     bos: str | None
@@ -53,7 +53,7 @@ class Tokenizer:
         """Read the tokenizer in a folder.
 
         Raises:
-            EnvironmentProblem: there is none, or it names no token of its vocabulary that ends a document.
+            EnvironmentProblem: the tokenizer is missing, or has no end-of-document token in its vocabulary.
         """
         folder = Path(hf_assets_path).expanduser().absolute()
         vocabulary_file = next((folder / name for name in _VOCABULARIES if (folder / name).is_file()), None)
@@ -87,7 +87,7 @@ class Tokenizer:
 
 
 def copy_tokenizer(source: Path, target: Path) -> None:
-    """Copy the files that torchtitan and transformers read, those that are there."""
+    """Copy the files that torchtitan and transformers read, if they exist."""
     target.mkdir(exist_ok=True)
     for name in _FILES:
         if (source / name).is_file():
@@ -98,10 +98,10 @@ def copy_tokenizer(source: Path, target: Path) -> None:
 
 
 def _completed_config(folder: Path) -> dict[str, Any]:
-    """Return what ``tokenizer_config.json`` says, with the tokens that only other files name."""
+    """Return ``tokenizer_config.json``, completed with the tokens that only other files name."""
     config = _json(folder / _CONFIG)
     for key in ("bos_token", "eos_token"):
-        # Many tokenizers have no beginning on purpose, and say so by a null.
+        # Many tokenizers set bos_token to null on purpose.
         if config.get(key) is None and (key == "eos_token" or key not in config):
             token = next(_named_elsewhere(folder, key), None)
             if token is not None:
@@ -169,7 +169,7 @@ def _json(file: Path) -> dict[str, Any]:
         return {}
     except (OSError, ValueError) as error:
         raise EnvironmentProblem(
-            f"{file} is no JSON that can be read (perhaps only a Git LFS pointer): download the file itself, "
+            f"{file} cannot be read as JSON (perhaps only a Git LFS pointer): download the file itself, "
             'or set model.hf_assets_path = "" for the embedded tokenizer'
         ) from error
     return content if isinstance(content, dict) else {}

@@ -1,11 +1,11 @@
-"""When a replica is to leave, and who heeds a warning."""
+"""When a replica is to leave, and when it accepts SIGTERM."""
 
 from elastic_train.replica.drain_request import DrainRequest
 
 LONG_S = 3600.0
 
 
-def test_nobody_leaves_unasked() -> None:
+def test_no_replica_leaves_without_a_request() -> None:
     drain_request = DrainRequest()
     assert not drain_request.given
     assert not drain_request.leaves_no_time_for(LONG_S)
@@ -28,7 +28,7 @@ def test_a_later_word_counts_only_if_it_is_shorter() -> None:
     assert drain_request.leaves_no_time_for(0.0)
 
 
-def test_a_warning_is_taken_only_where_somebody_heeds_it() -> None:
+def test_a_warning_is_taken_only_while_sigterm_is_accepted() -> None:
     drain_request = DrainRequest()
     assert (drain_request.warn(), drain_request.warned) == (False, False)
     drain_request.accept_sigterm(True)

@@ -1,4 +1,4 @@
-"""A trainer as the elastic engine sees it; the trainer's state itself is the matter of ``test_state``."""
+"""A trainer as the elastic engine sees it; the trainer's state itself is the matter of ``test_trainer_state``."""
 
 import threading
 from collections.abc import Collection
@@ -20,7 +20,7 @@ START = PositionTable.start(3)
 
 
 class Trainer(SimpleNamespace):
-    """What the trainee sees of a trainer: it notes what is done to it."""
+    """What the adapter sees of a trainer: it notes what is done to it."""
 
     def __init__(self, **fields: Any) -> None:
         self.phases: list[Phase] = []
@@ -28,7 +28,7 @@ class Trainer(SimpleNamespace):
         super().__init__(
             step=7,
             has_state=True,
-            heartbeat=SimpleNamespace(moved=self.phases.append),
+            heartbeat=SimpleNamespace(record_progress=self.phases.append),
             faults=SimpleNamespace(passing=lambda point, step: self.points.append((point, step))),
             **fields,
         )
@@ -107,7 +107,9 @@ class Loader:
     [(ShardPosition(), [0, 4, 0, 9, 0, 0, 0]), (ShardPosition(document=3, samples=7), [0, 1, 0, 2, 0, 0, 0])],
     ids=["nothing", "most"],
 )
-def test_who_catches_up_goes_on_counting_what_the_peers_have_not(included: ShardPosition, read: list[int]) -> None:
+def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
+    included: ShardPosition, read: list[int]
+) -> None:
     loader = Loader()
     peers = START.replace({0: ShardPosition(document=8, samples=8), 1: included})
     snapshot = Snapshot({"extra": {"positions": peers.to_list()}, "retired": [3]}, {})

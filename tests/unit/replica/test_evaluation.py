@@ -1,4 +1,4 @@
-"""Who evaluates the global model, and that it leaves no trace in the training. The trainer is torchtitan's own."""
+"""Which replica evaluates the global model, leaving no trace in the training. The trainer is torchtitan's own."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ CPU = torch.device("cpu")
 
 
 def turns(schedule: OuterSchedule, freq: int, members: list[set[int]] | None = None) -> dict[int, int]:
-    """Who evaluates after which outer step; ``members`` take part in one after the other, by default 0 1 2."""
+    """Which slot evaluates after which outer step; ``members`` take part in one after the other, by default 0 1 2."""
     found = {}
     for outer_step in range(1, schedule.outer_steps + 1):
         slot = evaluator(schedule, outer_step, freq, members[outer_step - 1] if members else {0, 1, 2})
@@ -79,14 +79,16 @@ def test_the_last_outer_steps_of_fragments_are_one_model() -> None:
 
 
 @given(st.data(), st.integers(1, 60), st.integers(1, 4))
-def test_whoever_is_missing_one_of_those_present_does_it(data: st.DataObject, freq: int, fragments: int) -> None:
+def test_whichever_replica_is_missing_one_of_those_present_does_it(
+    data: st.DataObject, freq: int, fragments: int
+) -> None:
     schedule = OuterSchedule(steps=100, sync_every=12, fragments=fragments)
-    everybody = [set(range(4))] * schedule.outer_steps
-    present = [data.draw(st.sets(st.integers(0, 3), min_size=1)) for _ in everybody]
+    all_slots = [set(range(4))] * schedule.outer_steps
+    present = [data.draw(st.sets(st.integers(0, 3), min_size=1)) for _ in all_slots]
 
     found = turns(schedule, freq, present)
 
-    assert found.keys() == turns(schedule, freq, everybody).keys()
+    assert found.keys() == turns(schedule, freq, all_slots).keys()
     assert all(slot in present[outer_step - 1] for outer_step, slot in found.items())
 
 
@@ -233,5 +235,5 @@ def test_one_that_is_to_leave_does_not_evaluate(rank: Rank, monkeypatch: pytest.
     monkeypatch.setattr(rank, "drain_request", DrainRequest())
     rank.drain_request.give(60.0)
 
-    assert rank.evaluate() == ("outer step 1 was not evaluated: the replica is to leave",)
+    assert rank.evaluate() == ("outer step 1 was not evaluated: the replica is draining",)
     assert all(part.training for part in rank.model_parts)

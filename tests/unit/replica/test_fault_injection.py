@@ -172,7 +172,10 @@ def test_a_stopped_process_stands_still_after_its_announcement() -> None:
 
 def test_a_hanging_process_lives_and_runs_no_thread(tmp_path: Path) -> None:
     path = tmp_path / "heartbeat"
-    beating = "import pathlib, sys; from elastic_train.replica.health.heartbeat import Beacon; Heartbeat(pathlib.Path(sys.argv[3]))"
+    beating = (
+        "import pathlib, sys; from elastic_train.replica.health.heartbeat import Heartbeat; "
+        "Heartbeat(pathlib.Path(sys.argv[3]))"
+    )
     with running(beating + PROGRAM, "0.0@5:hang", 0, path) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "0.0@5:hang\n"

@@ -168,7 +168,7 @@ def test_it_gets_the_signals_of_its_proxy(start: Start) -> None:
     ended = exits(begun(process))
     process.send_signal(signal.SIGUSR1)
     assert process.stdout.readline() == f"{int(signal.SIGUSR1)}\n"
-    # This one has no training yet that would take it as a notice.
+    # This one has no training yet that would take it as a drain request.
     process.send_signal(signal.SIGTERM)
     assert process.wait(GONE_S) == -signal.SIGTERM
     assert ended()

@@ -17,7 +17,7 @@ def trainer(sync: Sync, *, told: bool) -> Any:
     if told:
         drain_request.give(60.0)
     engine = SimpleNamespace(due=True, sync=lambda: sync)
-    return SimpleNamespace(engine=engine, settle=lambda sync: None, control=Alone(), drain_request=drain_request)
+    return SimpleNamespace(engine=engine, apply_sync=lambda sync: None, control=Alone(), drain_request=drain_request)
 
 
 @pytest.mark.parametrize("told", [False, True])
@@ -36,7 +36,7 @@ def test_a_joiner_that_gets_no_state_says_so() -> None:
     told: list[tuple[str, str]] = []
 
     def join() -> Sync:
-        raise NoPeerState("nobody is there")
+        raise NoPeerState("no donor available")
 
     joiner: Any = SimpleNamespace(
         engine=SimpleNamespace(join=join),
@@ -44,4 +44,4 @@ def test_a_joiner_that_gets_no_state_says_so() -> None:
     )
     with pytest.raises(NoPeerState):
         ElasticTrainer._join(joiner)
-    assert told == [("heal_failed", "nobody is there")]
+    assert told == [("heal_failed", "no donor available")]

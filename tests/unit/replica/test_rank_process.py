@@ -8,10 +8,10 @@ import os, runpy, signal
 from elastic_train.replica import drain_request, rank_process
 
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-drain_request.here().accept_sigterm(True)
+drain_request.current_request().accept_sigterm(True)
 runpy.run_module = lambda *arguments, **options: os.kill(os.getpid(), signal.SIGTERM)
 rank_process.main()
-print(drain_request.here().warned)
+print(drain_request.current_request().warned)
 """
 
 

@@ -43,7 +43,7 @@ class Control:
 
 
 class Book:
-    """A journal and what stands in it."""
+    """SyncEvents and the events that it wrote."""
 
     def __init__(self, folder: Path, rank: int = 0, others: Sequence[Sequence[int]] = ()) -> None:
         self._path = folder / "events.jsonl"
@@ -112,8 +112,8 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         [{"event": "donor_selected", "donors": [1, 3], "outer_step": 5}, {"event": "heal_started"}],
     ),
     "heal failed": (
-        lambda sync_events: sync_events.heal_failed("heal_failed", "nobody is there"),
-        [{"event": "heal_failed", "cause": "heal_failed", "error": "nobody is there"}],
+        lambda sync_events: sync_events.heal_failed("heal_failed", "no donor available"),
+        [{"event": "heal_failed", "cause": "heal_failed", "error": "no donor available"}],
     ),
     "joined": (
         lambda sync_events: sync_events.joined(5, 41),
@@ -173,8 +173,8 @@ def test_each_rank_tells_itself_what_it_served(tmp_path: Path, rank: int) -> Non
 
 def test_a_heal_is_that_of_all_ranks(tmp_path: Path) -> None:
     # The primary donor, bytes, milliseconds, hash, and the bytes of each donor, of the other two.
-    nobody = [0] * 28
-    others = [[0, 200, 1500, -2, 2, 0, 200, 0, 0, *nobody], [1, 300, 700, 3, 4, 1, 250, 0, 50, *nobody]]
+    padding = [0] * 28
+    others = [[0, 200, 1500, -2, 2, 0, 200, 0, 0, *padding], [1, 300, 700, 3, 4, 1, 250, 0, 50, *padding]]
     book = Book(tmp_path, others=others)
 
     book.sync_events.heal_finished(1, {1: 60, 2: 40}, 5, 0.9, 16)
@@ -195,7 +195,7 @@ def test_a_heal_is_that_of_all_ranks(tmp_path: Path) -> None:
     ]
 
 
-def test_a_heal_from_memory_names_who_confirmed_it(tmp_path: Path) -> None:
+def test_a_heal_from_memory_names_the_peer_that_confirmed_it(tmp_path: Path) -> None:
     book = Book(tmp_path, others=[[1, 0, 20, 3, 2, 1, 0, *[0] * 30]])
 
     book.sync_events.heal_finished(1, {1: 0}, 5, 0.01, 2, StateSource.MEMORY)

@@ -75,7 +75,7 @@ def id_of(where: ManagerAddress) -> str:
         return str(manager._store.get(REPLICA_ID_KEY), "utf-8")
 
 
-def test_a_slot_keeps_its_id_over_incarnations_and_shares_it_with_nobody() -> None:
+def test_a_slot_keeps_its_id_over_incarnations_and_shares_it_with_no_other() -> None:
     with lighthouse() as address:
         first, again = id_of(seat(address, 3)), id_of(seat(address, 3))
         other_slot, other_run = id_of(seat(address, 4)), id_of(seat(address, 3, "another"))
@@ -108,7 +108,7 @@ def test_the_runs_token_makes_the_difference_and_does_not_show(tmp_path: Path) -
     assert "secret" not in one.run
 
 
-def test_who_begins_anew_with_all_others_shares_no_id_with_those_who_died(tmp_path: Path) -> None:
+def test_a_new_run_attempt_shares_no_id_with_the_previous_one(tmp_path: Path) -> None:
     incarnation = Incarnation(
         config=RunConfig(),
         run_dir=tmp_path,
@@ -142,7 +142,7 @@ def taken(seat: QuorumRequest) -> Quorum:
 
 
 def settled(*seats: QuorumRequest) -> list[Quorum]:
-    """A quorum of these that is not their first, so that nobody asks for new groups any more."""
+    """A quorum of these that is not their first, so that no member requests new groups any more."""
     quorum_of(*seats)
     for each in seats:
         each.rebuild_group(broken=False)

@@ -56,7 +56,7 @@ def test_the_newest_that_is_sound(tmp_path: Path) -> None:
 def test_without_one_it_says_what_to_do(tmp_path: Path) -> None:
     left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
 
-    with pytest.raises(EnvironmentProblem, match=r"holds no snapshot .*parameters alone.* checkpoint\.enable"):
+    with pytest.raises(EnvironmentProblem, match=r"holds no checkpoint .*parameters alone.* checkpoint\.enable"):
         find_snapshot(config(), tmp_path)
     with pytest.raises(EnvironmentProblem, match="no_such_run: there is no such run folder to resume from"):
         find_snapshot(config(), tmp_path / "no_such_run")

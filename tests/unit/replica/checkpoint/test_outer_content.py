@@ -58,7 +58,7 @@ def test_names_are_those_of_a_checkpoint_and_numbers_are_float32() -> None:
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_who_goes_on_from_an_anchor_starts_at_it(fragments: int) -> None:
+def test_a_replica_that_resumes_from_an_anchor_starts_at_it(fragments: int) -> None:
     source, target = Model(), Model()
     anchor = by_parameter([source], fragments, flats(source, fragments))
     momentum = {name: torch.full_like(tensor, 2.0) for name, tensor in anchor.items()}

@@ -1,4 +1,4 @@
-"""Folders of durable snapshots: what is whole is found, whatever is damaged is passed over by name."""
+"""Folders of checkpoints: what is whole is found, whatever is damaged is passed over by name."""
 
 import json
 from collections.abc import Callable
@@ -146,7 +146,7 @@ def test_one_that_holds_the_parameters_alone_is_passed_over(tmp_path: Path) -> N
 
     assert found is not None
     assert found.facts.step == 30
-    assert passed == ["the snapshot step-40 was passed over: it holds the parameters alone"]
+    assert passed == ["the checkpoint step-40 was passed over: it holds the parameters alone"]
 
 
 def test_where_there_is_nothing_nothing_is_found(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Durable snapshots of a replica of one rank; everything is real but the trainer that holds it together."""
+"""Checkpoints of a replica of one rank; everything is real but the trainer that holds it together."""
 
 import contextlib
 import errno
@@ -20,7 +20,6 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica import trainer as training
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import parameters, read, whole_state
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_sound, staging_folder
@@ -36,7 +35,7 @@ END_S = 30.0
 
 
 class Positions:
-    """What a snapshot sees of a data loader."""
+    """What a checkpoint sees of a data loader."""
 
     def __init__(self) -> None:
         self.committed = PositionTable.start(SHARDS)
@@ -56,7 +55,7 @@ class Positions:
 
 
 class Outer:
-    """What a snapshot sees of the engine."""
+    """What a checkpoint sees of the engine."""
 
     def __init__(self) -> None:
         self.flats = (torch.randn(NUMEL), torch.randn(NUMEL))
@@ -69,7 +68,7 @@ class Outer:
 
 
 class Replica(SimpleNamespace):
-    """What a snapshot sees of a trainer."""
+    """What a checkpoint sees of a trainer."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"step": self.step, "ntokens_seen": 64 * self.step}
@@ -130,7 +129,7 @@ class Told:
             keep=keep,
             device=torch.device("cpu"),
             control=ReplicaGroup(END_S),
-            on_saved=lambda snapshot, duration_s: self.saved.append(snapshot),
+            on_saved=lambda checkpoint, duration_s: self.saved.append(checkpoint),
             on_failed=self.failed.append,
         )
 
@@ -208,9 +207,9 @@ def test_positions_of_the_first_release_are_the_same_places(tmp_path: Path, monk
     saved.dataloader.committed = PositionTable.start(SHARDS).replace({1: ShardPosition(1, 20, 300, 4000)})
     with monkeypatch.context() as patch:
         patch.setattr(PositionTable, "tensors", lambda table: {"positions": table.rows[:, :4].contiguous()})
-        snapshot = Told(tmp_path).write(saved)
+        checkpoint = Told(tmp_path).write(saved)
 
-    read(loaded, snapshot)
+    read(loaded, checkpoint)
 
     assert loaded.dataloader.committed == loaded.dataloader.restored == saved.dataloader.committed
 
@@ -257,7 +256,7 @@ def test_a_full_disk_costs_the_snapshot_and_nothing_else(
             told.writer.wait()
 
     assert len(told.failed) == 1
-    assert "the snapshot of step 2 could not be written: OSError: [Errno 28] No space left" in told.failed[0]
+    assert "the checkpoint of step 2 could not be written: OSError: [Errno 28] No space left" in told.failed[0]
     assert names(tmp_path) == ["step-1"]
     told.write(replica)
     assert names(tmp_path) == ["step-1", "step-2"]
@@ -286,7 +285,7 @@ def test_what_earlier_incarnations_left_half_written_is_cleared_away(tmp_path: P
 
 
 class Saving(SimpleNamespace):
-    """What writing a snapshot sees of a trainer."""
+    """What writing a checkpoint sees of a trainer."""
 
     def __init__(self, **fields: Any) -> None:
         self.notes: list[str] = []
@@ -299,8 +298,6 @@ class Saving(SimpleNamespace):
             engine=SimpleNamespace(anchor_hash=lambda gather: "00ff"),
             control=ReplicaGroup(END_S),
             sync_events=SimpleNamespace(note=self.notes.append),
-            _gathered=None,
-            _copied=lambda model_as: ElasticTrainer._copied(self, model_as),  # type: ignore[arg-type]
             _writer=SimpleNamespace(
                 join=lambda: None, wait=lambda: None, start=lambda state, facts: self.started.append(facts)
             ),
@@ -315,14 +312,14 @@ def no_memory(*args: Any, **kwargs: Any) -> Any:
 def test_without_memory_for_a_copy_the_replica_trains_on(monkeypatch: pytest.MonkeyPatch) -> None:
     trainer: Any = Saving()
     with monkeypatch.context() as patched:
-        patched.setattr(training, "whole_state", no_memory)
-        patched.setattr(training, "parameters", no_memory)
+        patched.setattr(writing, "whole_state", no_memory)
+        patched.setattr(writing, "parameters", no_memory)
         ElasticTrainer.save(trainer, whole=True, wait=False)
         with pytest.raises(NotWritten, match="could not copy its state"):
             ElasticTrainer.save(trainer, whole=False, wait=True)
 
     assert (len(trainer.notes), trainer.started) == (2, [])
-    assert "no snapshot of step 7: a rank could not copy its state" in trainer.notes[0]
+    assert "no checkpoint of step 7: a rank could not copy its state" in trainer.notes[0]
 
 
 def test_the_last_of_a_run_is_the_model_alone_in_the_type_that_was_asked_for(tmp_path: Path) -> None:
@@ -350,9 +347,9 @@ def make_with_shards(shards: int) -> Any:
 
 @pytest.mark.parametrize("words", REFUSALS)
 def test_what_does_not_fit_is_refused_with_what_to_do(words: str, tmp_path: Path) -> None:
-    snapshot = Told(tmp_path).write(make())
+    checkpoint = Told(tmp_path).write(make())
 
     with pytest.raises(ConfigError, match=f"(?i){words}.*resume with the model") as refused:
-        read(REFUSALS[words](), snapshot)
+        read(REFUSALS[words](), checkpoint)
 
     assert "\n" not in str(refused.value)

@@ -91,7 +91,7 @@ def test_a_signal_explains_why_the_other_rank_lost_its_peer(incarnation: Incarna
     assert (failure.cause, failure.rank, failure.signal, failure.doubt) == ("signal", 3, "SIGSEGV", 0)
 
 
-def test_an_exception_that_was_reported_explains_an_end_that_nobody_saw(incarnation: Incarnation) -> None:
+def test_an_exception_that_was_reported_explains_an_exit_of_unknown_status(incarnation: Incarnation) -> None:
     failure = found(
         incarnation,
         Process(ended=True),
@@ -145,7 +145,7 @@ def test_an_end_without_an_exit_status_is_one_all_the_same(
 
 
 def test_a_rank_that_runs_no_python_hangs(incarnation: Incarnation) -> None:
-    """Its beacon is the one that a process has left which was stopped long ago."""
+    """Its heartbeat is the one that a process has left which was stopped long ago."""
     heartbeat = Heartbeat(heartbeat_path(incarnation.run_dir, 1, 0, 2))
     heartbeat.record_progress(Phase.STEP, 7)
     heartbeat.close()

@@ -50,21 +50,21 @@ WAITS = "sys.stdin.read()"
     [
         (Phase.STEP, 0.0, 0.0, None),
         (Phase.STEP, 90.0, 15.0, None),
-        (Phase.STEP, 90.5, 0.2, "did not move on for 90.5 s in phase step at step 7"),
+        (Phase.STEP, 90.5, 0.2, "made no progress for 90.5 s in phase step at step 7"),
         (Phase.SYNC, 89.0, 0.2, None),
-        (Phase.SYNC, 91.0, 0.2, "did not move on for 91.0 s in phase sync at step 7"),
+        (Phase.SYNC, 91.0, 0.2, "made no progress for 91.0 s in phase sync at step 7"),
         (Phase.BUILD, 599.0, 0.2, None),
-        (Phase.BUILD, 601.0, 0.2, "did not move on for 601.0 s in phase build at step 7"),
+        (Phase.BUILD, 601.0, 0.2, "made no progress for 601.0 s in phase build at step 7"),
         (Phase.FIRST_STEP, 699.0, 0.2, None),
-        (Phase.FIRST_STEP, 701.0, 0.2, "did not move on for 701.0 s in phase first_step at step 7"),
+        (Phase.FIRST_STEP, 701.0, 0.2, "made no progress for 701.0 s in phase first_step at step 7"),
         (Phase.SAVE, 499.0, 0.2, None),
-        (Phase.SAVE, 501.0, 0.2, "did not move on for 501.0 s in phase save at step 7"),
+        (Phase.SAVE, 501.0, 0.2, "made no progress for 501.0 s in phase save at step 7"),
         (Phase.EVALUATE, 299.0, 0.2, None),
-        (Phase.EVALUATE, 301.0, 0.2, "did not move on for 301.0 s in phase evaluate at step 7"),
+        (Phase.EVALUATE, 301.0, 0.2, "made no progress for 301.0 s in phase evaluate at step 7"),
         (Phase.QUORUM, 79.0, 0.2, None),
-        (Phase.QUORUM, 81.0, 0.2, "did not move on for 81.0 s in phase quorum at step 7"),
+        (Phase.QUORUM, 81.0, 0.2, "made no progress for 81.0 s in phase quorum at step 7"),
         (Phase.DATA, 3599.0, 0.2, None),
-        (Phase.DATA, 3601.0, 0.2, "did not move on for 3601.0 s in phase data at step 7"),
+        (Phase.DATA, 3601.0, 0.2, "made no progress for 3601.0 s in phase data at step 7"),
         (Phase.IDLE, 9000.0, 0.2, None),
     ],
 )
@@ -88,7 +88,7 @@ def test_silence_is_a_hang_in_every_phase_and_a_start_gets_more_of_it(phase: Pha
     )
 
 
-def test_a_phase_that_nobody_bounds_is_that_in_which_a_rank_has_nothing_to_do() -> None:
+def test_a_phase_without_timeout_is_that_in_which_a_rank_has_nothing_to_do() -> None:
     assert [phase for phase in Phase if BUDGETS.of_phase(phase) is None] == [Phase.IDLE]
 
 
@@ -120,9 +120,9 @@ def test_a_config_gives_each_phase_its_budget() -> None:
 
 
 def test_a_wait_that_cannot_be_looked_into_may_take_as_long_as_all_that_is_done_in_it() -> None:
-    stock = RunConfig(diloco=DilocoConfig(engine="torchft"))
+    torchft = RunConfig(diloco=DilocoConfig(engine="torchft"))
 
-    assert PhaseTimeouts.of(stock).of_phase(Phase.QUORUM) == 3600.0 + 300.0 + 90.0
+    assert PhaseTimeouts.of(torchft).of_phase(Phase.QUORUM) == 3600.0 + 300.0 + 90.0
 
 
 def read(path: Path) -> HeartbeatSample:
@@ -219,7 +219,7 @@ def test_a_stopped_rank_becomes_silent_and_comes_back(path: Path) -> None:
 
 def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
     """A sample of zeros, or of an old time in a new phase, would get a healthy rank killed."""
-    busy = "while True: beacon.record_progress(Phase.STEP); beacon.record_progress(Phase.QUORUM)"
+    busy = "while True: heartbeat.record_progress(Phase.STEP); heartbeat.record_progress(Phase.QUORUM)"
     with running(PROGRAM, path, "STEP", busy) as rank:
         assert rank.stdout is not None
         assert rank.stdout.readline() == "ready\n"
@@ -235,7 +235,7 @@ def test_a_reader_never_meets_half_of_a_write(path: Path) -> None:
     assert times == sorted(times)
 
 
-def test_a_file_that_is_not_whole_yet_is_no_beacon(path: Path) -> None:
+def test_a_file_that_is_not_whole_yet_is_no_heartbeat(path: Path) -> None:
     Heartbeat(path).close()
     whole = path.read_bytes()[:_SAMPLE_BYTES]
 
@@ -247,7 +247,7 @@ def test_a_file_that_is_not_whole_yet_is_no_beacon(path: Path) -> None:
 
 @pytest.mark.parametrize("record", ["a.jsonl, record 17", "a\udcff.txt, record 1", "ü" * 2080, ""])
 def test_the_record_that_a_killed_rank_was_reading_is_known(path: Path, record: str) -> None:
-    reads = f"beacon.reading('another, record 1'); beacon.reading({record!a}); os.kill(os.getpid(), 9)"
+    reads = f"heartbeat.reading('another, record 1'); heartbeat.reading({record!a}); os.kill(os.getpid(), 9)"
     with running(PROGRAM, path, "STEP", f"import os; {reads}") as rank:
         assert rank.wait() == -signal.SIGKILL
 

@@ -1,4 +1,4 @@
-"""What a rank's data layer reports reaches the beacon and the log."""
+"""What a rank's data layer reports reaches the heartbeat and the log."""
 
 import contextlib
 from collections.abc import Iterator

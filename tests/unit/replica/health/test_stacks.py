@@ -106,7 +106,7 @@ def test_a_rank_that_holds_the_gil_says_where_it_does(replica: Replica) -> None:
     assert text.startswith(f"replica 0 failed: hang\nrank 0, process {process.pid}, at 20")
     assert " in holds_the_gil\n" in text
     assert " in a_thread_that_waits\n" in text
-    assert "\n\nWhat the kernel says\n\nstate: " in text
+    assert "\n\nKernel state\n\nstate: " in text
     assert "\nmain thread: " in text
     assert process.poll() is None
 
@@ -138,7 +138,7 @@ def test_a_stopped_rank_is_not_asked_and_its_state_is_told(replica: Replica) -> 
     assert [text.count(" in waits\n") for text in texts] == [1, 1]
 
 
-def test_a_process_that_is_gone_keeps_nobody_waiting(replica: Replica) -> None:
+def test_a_process_that_is_gone_causes_no_wait(replica: Replica) -> None:
     replica.add("waits")
     process = replica.add("waits")
     process.kill()
@@ -147,11 +147,11 @@ def test_a_process_that_is_gone_keeps_nobody_waiting(replica: Replica) -> None:
     texts = replica.write(patience_s=3600.0)
 
     assert " in waits\n" in texts[0]
-    assert "None: the process was gone before it could be asked." in texts[1]
-    assert texts[1].endswith("What the kernel says\n\nThe process is gone.\n")
+    assert "None: the process was gone before the stack request." in texts[1]
+    assert texts[1].endswith("Kernel state\n\nThe process is gone.\n")
 
 
-def test_a_process_that_ends_in_between_keeps_nobody_waiting(replica: Replica) -> None:
+def test_a_process_that_ends_in_between_causes_no_wait(replica: Replica) -> None:
     process = replica.add("is_deaf")
     pending = 1 << (signal.SIGRTMIN + 2 - 1)
 
@@ -193,7 +193,7 @@ def test_another_process_with_the_same_pid_is_not_asked(replica: Replica) -> Non
 
     (text,) = replica.write()
 
-    assert "the process was gone before it could be asked" in text
+    assert "the process was gone before the stack request" in text
     assert rank.answer.read_text() == ""
 
 

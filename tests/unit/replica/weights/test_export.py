@@ -135,7 +135,7 @@ def test_what_left_comes_back(spec: Any, tmp_path: Path) -> None:
             model_parts=[other],
             model_config=spec.model,
         )
-        ElasticTrainer._begin_from(trainer, folder)  # type: ignore[arg-type]
+        ElasticTrainer._load_initial_weights(trainer, folder)  # type: ignore[arg-type]
         assert same_weights(model, other)
 
 
@@ -193,7 +193,7 @@ def test_only_whole_folders_appear(spec: Any, tmp_path: Path, monkeypatch: pytes
 def test_a_config_that_was_damaged_is_named(tmp_path: Path) -> None:
     for text in ("[[[", "a = 1"):
         (tmp_path / "config.toml").write_text(text)
-        with pytest.raises(EnvironmentProblem, match=r"config\.toml does not say where the snapshots are"):
+        with pytest.raises(EnvironmentProblem, match=r"config\.toml has no readable checkpoint.folder"):
             exporting.find_model(tmp_path)
 
 
@@ -206,7 +206,7 @@ def test_a_folder_without_a_model_does_not_write_on(tmp_path: Path) -> None:
 
 def test_nothing_is_overwritten(tmp_path: Path) -> None:
     (tmp_path / "kept").write_text("")
-    with pytest.raises(EnvironmentProblem, match="holds something already"):
+    with pytest.raises(EnvironmentProblem, match="is not empty"):
         export(tmp_path / "run", tmp_path)
 
 
@@ -220,13 +220,13 @@ def test_which_snapshot(spec: Any, tmp_path: Path) -> None:
     found, passed = exporting.find_model(tmp_path)
     assert found.facts.step == 20
     assert "step-40 was passed over" in passed[0]
-    with pytest.raises(EnvironmentProblem, match=r"no sound snapshot of step 40: .*; steps that are: 20$"):
+    with pytest.raises(EnvironmentProblem, match=r"no valid checkpoint of step 40: .*; valid steps: 20$"):
         exporting.find_model(tmp_path, 40)
 
 
 def test_weights_of_another_model_are_no_beginning(spec: Any, tmp_path: Path) -> None:
     snapshot = write(tmp_path, build(spec, seed=0).state_dict())
-    with pytest.raises(ConfigError, match=r"cannot be taken over .* must name weights of model\.flavor"):
+    with pytest.raises(ConfigError, match=r"cannot be loaded .* must name weights of model\.flavor"):
         load_weights([model_spec("tiny").model.build()], snapshot, None)
 
 

@@ -77,7 +77,7 @@ def test_tokens_that_mean_something_else_are_told(folder: Path, tmp_path_factory
 
     assert len(find_beginning(config(folder, assets=str(folder)))[1]) == 1
     note = find_beginning(config(folder, assets=str(other)))[1][-1]
-    assert f'set model.hf_assets_path = "{folder}", unless that is meant' in note
+    assert f'set model.hf_assets_path = "{folder}", unless that is intended' in note
 
 
 def test_most_runs_begin_from_nothing() -> None:
@@ -132,7 +132,7 @@ def test_a_download_that_is_not_whole_is_refused(folder: Path) -> None:
     file = folder / "model-2.safetensors"
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
-    with pytest.raises(IncompatibleWeights, match=r"model-2\.safetensors is damaged, or was not downloaded whole"):
+    with pytest.raises(IncompatibleWeights, match=r"model-2\.safetensors is damaged, or its download is incomplete"):
         check_folder(folder, "tiny")
     file.unlink()
     with pytest.raises(IncompatibleWeights, match=r"lacks files that its index names: model-2\.safetensors"):
@@ -151,7 +151,7 @@ def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.T
     empty = tmp_path_factory.mktemp("empty")
     for path, text in {
         folder: "set checkpoint.initial_load_in_hf = true",
-        empty: "is no snapshot: name one of a run",
+        empty: "is not a checkpoint: name a step folder",
         empty / "none": "there is no folder",
     }.items():
         with pytest.raises(EnvironmentProblem, match=f"cannot begin from checkpoint.initial_load_path: .*{text}"):
