@@ -1,6 +1,6 @@
-"""The accelerator under a rank: the only module that knows cpu, cuda and rocm apart.
+"""A rank's device. This is the only module that distinguishes cpu, cuda and rocm.
 
-ROCm presents itself through ``torch.cuda``; its collective library answers to the name "nccl" (it is RCCL).
+ROCm appears as ``torch.cuda``, and torch calls its collective library (RCCL) "nccl".
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ import torch
 Kind = Literal["cpu", "cuda", "rocm"]
 
 _CACHED_NUMEL = 1 << 19
-"""For each thread. Smaller pieces lose more in Python than they gain in the cache."""
+"""Elements per thread. With smaller pieces, Python's overhead outweighs the cache's gain."""
 
 
 @dataclass(frozen=True)
 class Device:
-    """One rank's device. ``kind`` is what the machine has; ``type`` is torch's name for it."""
+    """One rank's device. ``kind`` is the hardware; ``type`` is torch's name for it."""
 
     kind: Kind
 
@@ -39,7 +39,7 @@ class Device:
 
     @property
     def module(self) -> ModuleType:
-        """What ``torch.cuda`` is for a GPU; on CPU a module of the same shape that does nothing."""
+        """``torch.cuda`` on a GPU; on a CPU, a stub with the same interface."""
         return _CpuModule() if self.kind == "cpu" else torch.cuda
 
     @property
@@ -48,7 +48,7 @@ class Device:
 
 
 def detect() -> Device:
-    """The device of this process: rocm or cuda where torch sees one, else cpu."""
+    """Return this process's device: rocm or cuda if torch finds one, else cpu."""
     if not torch.cuda.is_available():
         return Device("cpu")
     return Device("rocm" if torch.version.hip else "cuda")
@@ -56,19 +56,20 @@ def detect() -> Device:
 
 @contextmanager
 def unasked(present: bool) -> Iterator[None]:
-    """Have torch take it for granted for a while whether there is an accelerator. To find out, it starts the driver,
-    which no fork of this process could use then.
+    """Make ``torch.cuda.is_available`` return ``present`` inside the context.
+
+    The real check initializes the driver, which no fork of this process could then use.
     """
-    ask = torch.cuda.is_available
+    original = torch.cuda.is_available
     torch.cuda.is_available = lambda: present
     try:
         yield
     finally:
-        torch.cuda.is_available = ask
+        torch.cuda.is_available = original
 
 
 def fork_finds(expected: Device) -> bool:
-    """Whether this process has the device that the process took for granted of which it is a fork."""
+    """Return whether this forked process has the device that its parent assumed."""
     if torch.cuda._is_in_bad_fork() or detect() != expected:
         return False
     visible = os.environ.get("HIP_VISIBLE_DEVICES" if expected.kind == "rocm" else "CUDA_VISIBLE_DEVICES")
@@ -77,7 +78,7 @@ def fork_finds(expected: Device) -> bool:
 
 
 def numa_node_of(device: torch.device, buses: Path = Path("/sys/bus/pci/devices")) -> int | None:
-    """Return the NUMA node next to an accelerator. None for a CPU, or if the kernel knows none."""
+    """Return the NUMA node next to an accelerator. None for a CPU, or if the kernel reports none."""
     if device.type == "cpu":
         return None
     found: Any = torch.cuda.get_device_properties(device)
@@ -101,7 +102,7 @@ def page_lock(address: int, size: int) -> None:
     failure = int(runtime.cudaHostRegister(address, size, 0))
     if failure:
         with suppress(RuntimeError):
-            # It stays with this thread until a launch reports it, which must be none that matters.
+            # The error stays pending in this thread. Clear it with a dummy kernel launch.
             torch.zeros(1, device="cuda")
     torch.cuda.check_error(failure)
 
@@ -130,13 +131,13 @@ def new_stream(device: torch.device) -> torch.cuda.Stream | None:
 def side_stream(
     device: torch.device, *, after_main: bool = True, stream: torch.cuda.Stream | None = None
 ) -> Iterator[None]:
-    """Work of a thread on ``device`` beside what its main thread does there; nothing special on the CPU.
+    """Run this thread's work on a separate stream of ``device``, and wait for it on exit. No effect on a CPU.
 
-    A new thread has the first accelerator as its own. On the way out what was begun inside is finished.
+    It also selects ``device``, because a new thread defaults to the first accelerator.
 
     Args:
-        after_main: what the main thread began before is waited for; not needed for memory that it has never used.
-        stream: None: a new one.
+        after_main: first wait for the main stream's queued work. Unnecessary for memory that it never used.
+        stream: the stream to use. None: create one.
     """
     stream = stream or new_stream(device)
     if stream is None:
@@ -195,5 +196,5 @@ class _CpuModule(ModuleType):
 
 
 def host_memory() -> int:
-    """Bytes of memory that this machine has."""
+    """Return this machine's memory in bytes."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

@@ -1,1 +1,20 @@
-"""The outer sync: how replicas average what they learned every ``diloco.sync_every`` inner steps."""
+"""The outer sync: how replicas average their updates every ``diloco.sync_every`` inner steps.
+
+- ``schedule``: which inner steps belong to which outer step
+- ``engine``: the contract between the trainer and an engine
+- ``elastic``: the default engine: when to sync, retry, catch up or heal
+- ``sync_phases``: one sync of that engine: capture, quorum request, attempt, vote, commit
+- ``replica_group``: collectives between the ranks of one replica
+- ``quorum``: requests a quorum and waits for it
+- ``attempt``: one attempt, from the quorum to the candidate for the next anchor
+- ``consensus``: pure decisions: participants, votes, weights, step quotas
+- ``reduce``: collectives between replicas, the weighted mean, error feedback
+- ``compress``: codecs for pseudo-gradients
+- ``outer_state``: fragments, anchor, momentum and the outer optimizer
+- ``commit``: the two-phase commit, its guard, and the committed state
+- ``in_doubt``: how a survivor decides when a peer dies during the vote
+- ``publisher``: publishes a snapshot after each outer step
+- ``peers``: requests to and from peers outside a quorum
+- ``healing``: loads a peer's state, to heal or to catch up
+- ``torchft_engine``: the other engine, torchft's own DiLoCo
+"""

@@ -1,12 +1,11 @@
 """One attempt at an outer step on one rank: from the quorum to the candidate for the next anchor.
 
-It exchanges data with peers only, never within the replica, so it can run beside the inner steps. Whatever goes
-wrong is kept in the result; parameters, anchor and momentum are never touched.
+An attempt exchanges data only with peers, never within the replica, so it can overlap with inner steps. It records
+errors in its result, and never changes parameters, anchor or momentum.
 
-The data of an outer sync, bucket by bucket, in three stages that run side by side.
-
-While one bucket is on the wire, the next is filled with its pseudo-gradient, and the one before gets its outer step,
-finite check and hash where the anchor lies. All buffers are made in the first sync.
+The data passes through a pipeline of three stages. While one bucket is reduced, the next is filled with its
+pseudo-gradient. The previous one gets its outer step, finite check and hash on the anchor's device. The first sync
+allocates all buffers.
 """
 
 from __future__ import annotations
@@ -37,6 +36,178 @@ Stage = Callable[[torch.Tensor, int], None]
 
 _BUFFERS = 3
 _BLOCK = BLOCK_BYTES // 4
+
+
+class LiveMemberMissing(RuntimeError):
+    """The quorum lacks a live member of the last commit. A commit would split the run in two."""
+
+
+class NonFiniteMean(RuntimeError):
+    """A member's data became non-finite after its report. The next attempt identifies the member."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Contribution:
+    """A replica's input to a sync. It is captured once and reused in every attempt."""
+
+    fragment: int
+    row: MemberReport
+    """The replica's metadata, the same on all its ranks."""
+    trained: int
+    """Tokens that the replica had trained in this incarnation when it was captured."""
+    progress: torch.Tensor
+    """int64 ``[virtual_shards, 7]``: what the replica read since the last commit."""
+    stored: torch.Tensor | None = None
+    """The pseudo-gradient, float32 ``[numel]``, if inner steps overlap with the sync. None: the attempt computes it
+    from the parameters, which do not change meanwhile.
+    """
+
+
+@dataclass(kw_only=True)
+class AttemptResult:
+    """The result of an attempt on this rank, partial if the attempt failed."""
+
+    formed: Quorum | None = None
+    rows: list[MemberReport] = field(default_factory=list)
+    statuses: list[MemberStatus] = field(default_factory=list)
+    progress: torch.Tensor | None = None
+    """The sum of the participants' ``Contribution.progress``."""
+    candidate: int = 0
+    """Hash of this rank's part of the candidate."""
+    complete: bool = False
+    """Whether all data has arrived and, on a participant, the candidate is computed."""
+    error: Exception | None = None
+    wait_s: float = 0.0
+    ready_at: float = 0.0
+    """Monotonic time in seconds from which the replica waited only for this attempt."""
+
+    @property
+    def status(self) -> MemberStatus:
+        """This replica's status."""
+        assert self.formed is not None
+        return self.statuses[self.formed.rank]
+
+    @property
+    def counted(self) -> list[MemberReport]:
+        """The reports of the participants: the members that count in the average."""
+        return [row for row, status in zip(self.rows, self.statuses, strict=True) if status is MemberStatus.OK]
+
+    @property
+    def newest(self) -> int:
+        """The participants' outer step."""
+        return max(row.outer_step for row in self.rows)
+
+
+class AttemptRunner:
+    """Runs attempts with the buffers of one rank."""
+
+    def __init__(
+        self,
+        *,
+        quorum: QuorumRequest,
+        count: QuorumNumbering,
+        wire: PeerGroup,
+        reducer: Reducer,
+        outer: OuterOptimizer,
+        fragments: Sequence[FlatFragment],
+        weighting: str,
+        bucket_bytes: int,
+        at_point: FaultHook,
+        guard: Callable[[list[MemberReport]], None],
+        on_quorum: Callable[[int, Sequence[MemberReport]], None],
+    ) -> None:
+        """
+        Args:
+            fragments: in the order in which they sync, one in each outer step.
+            guard: receives the members' reports, and raises :class:`LiveMemberMissing` to prevent the commit.
+            on_quorum: receives the quorum's display number and the reports, after the guard and before any data.
+        """
+        self._quorum = quorum
+        self._count = count
+        self._wire = wire
+        self._reducer = reducer
+        self._outer = outer
+        self._fragments = fragments
+        self._weighting = weighting
+        self._bucket_numel = max(bucket_bytes // 4, 1)
+        self._at_point = at_point
+        self._guard = guard
+        self._on_quorum = on_quorum
+
+    def run(self, mine: Contribution, feedback: Feedback | None) -> AttemptResult:
+        """Take the requested quorum, exchange reports and data, and compute the candidate."""
+        attempted = AttemptResult()
+        try:
+            attempted.formed = self._quorum.take()
+            self._wire.set_members(attempted.formed.rank, len(attempted.formed.replica_ids))
+            self._exchange_metadata(mine, attempted)
+            self._reduce(mine, feedback, attempted)
+            attempted.complete = True
+        except IncompatibleReplica:
+            raise
+        except Exception as error:
+            logger.info("the attempt at outer step %d failed: %s", mine.row.outer_step + 1, error)
+            attempted.error = error
+            # Closing the connections releases the peers that wait for this rank.
+            self._wire.abort()
+        return attempted
+
+    def _exchange_metadata(self, mine: Contribution, attempted: AttemptResult) -> None:
+        assert attempted.formed is not None
+        self._count.see(attempted.formed)
+        row = replace(mine.row, id_base=self._count.base)
+        attempted.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
+        # Include the incarnation, because torchft's replica id survives a restart.
+        self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in attempted.rows)
+        number = self._count.agree([row.id_base for row in attempted.rows])
+        attempted.statuses = classify(attempted.rows)
+        foreign = [
+            row.slot for row, s in zip(attempted.rows, attempted.statuses, strict=True) if s is MemberStatus.FOREIGN
+        ]
+        if mine.row.slot in foreign:
+            raise IncompatibleReplica(
+                f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
+                f"({sorted({row.slot for row in attempted.rows} - set(foreign))}), or another kind of device or "
+                "version of torch (see its log): start all replicas from one config and one installation"
+            )
+        if foreign:
+            raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
+        self._guard(attempted.rows)
+        self._on_quorum(number, attempted.rows)
+
+    def _reduce(self, mine: Contribution, feedback: Feedback | None, attempted: AttemptResult) -> None:
+        # A member that is behind is due for another fragment. It sends zeros for the participants' fragment.
+        fragment = self._fragments[attempted.newest % len(self._fragments)]
+        counted = [status is MemberStatus.OK for status in attempted.statuses]
+        weights = averaging_weights([row.weight_tokens for row in attempted.rows], counted, self._weighting)  # type: ignore[arg-type]
+        counts = attempted.status is MemberStatus.OK
+        total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
+        self._wire.all_reduce(total, metadata=True)
+        attempted.progress = total
+        writer = CandidateWriter(self._outer, fragment)
+
+        def fill(bucket: torch.Tensor, start: int) -> None:
+            if not counts:
+                bucket.zero_()
+            elif mine.stored is not None:
+                bucket.copy_(mine.stored[start : start + bucket.numel()])
+            else:
+                fragment.pseudo_gradient(bucket, start)
+
+        def reduce(bucket: torch.Tensor, start: int) -> None:
+            self._reducer.reduce(bucket, weights, feedback=feedback, at=start)
+            if start == 0:
+                self._at_point("reduce")
+
+        step = writer.step if counts else lambda bucket, start: None
+        run_stages(self._wire, fragment, self._bucket_numel, fill, reduce, step)
+        if fragment.numel == 0:
+            self._at_point("reduce")
+        if not writer.is_finite:
+            # This replica or a peer reported finite data, and then sent non-finite data.
+            raise NonFiniteMean("the average of the pseudo-gradients is not finite")
+        if counts:
+            attempted.candidate = writer.hash
 
 
 def run_stages(
@@ -76,7 +247,7 @@ def run_stages(
 
 @cache
 def _streams(device: torch.device) -> list[torch.cuda.Stream | None]:
-    """The same for each stage in every sync, since torch keeps freed memory for the stream that used it."""
+    """Return one stream per stage, the same in every sync. torch caches freed memory per stream."""
     return [new_stream(device) for _ in range(_BUFFERS)]
 
 
@@ -93,7 +264,7 @@ class CandidateWriter:
 
     @property
     def hash(self) -> int:
-        """What ``OuterState.hash`` gives for the candidate, once it is whole."""
+        """``OuterState.hash`` of the candidate, valid after the last bucket."""
         return combine(self._hashes)
 
     def step(self, bucket: torch.Tensor, start: int) -> None:
@@ -118,194 +289,23 @@ class CandidateWriter:
             self._hashed = whole
 
 
-class LiveMemberMissing(RuntimeError):
-    """A member of the last quorum lives on at the same outer step, and is not in this one: both would go on alone."""
-
-
-class NonFiniteMean(RuntimeError):
-    """Somebody's numbers stopped being numbers after the metadata. Who it was shows when the attempt is made again."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Contribution:
-    """What a replica brings to a sync. Captured once, the same in every attempt."""
-
-    fragment: int
-    row: MemberReport
-    """The replica's metadata, the same on all its ranks."""
-    trained: int
-    """Tokens that the replica had trained in this incarnation when it was captured."""
-    progress: torch.Tensor
-    """int64 ``[virtual_shards, 7]``: what the replica read since the last commit."""
-    stored: torch.Tensor | None = None
-    """The pseudo-gradient, float32 ``[numel]``, where the inner steps go on beside the sync. Else it is computed from
-    the parameters, which stay what they are."""
-
-
-@dataclass(kw_only=True)
-class AttemptResult:
-    """How far an attempt came on this rank."""
-
-    formed: Quorum | None = None
-    rows: list[MemberReport] = field(default_factory=list)
-    standings: list[MemberStatus] = field(default_factory=list)
-    progress: torch.Tensor | None = None
-    """The sum over the members that count."""
-    candidate: int = 0
-    """Hash of this rank's part of the candidate."""
-    complete: bool = False
-    """All data is here; with it the candidate, if this replica counts."""
-    error: Exception | None = None
-    wait_s: float = 0.0
-    there_at: float = 0.0
-    """When the replica had nothing to wait for any more but this attempt (seconds of a monotonic clock)."""
-
-    @property
-    def standing(self) -> MemberStatus:
-        """This replica's own."""
-        assert self.formed is not None
-        return self.standings[self.formed.rank]
-
-    @property
-    def counted(self) -> list[MemberReport]:
-        """Of the members that count."""
-        return [row for row, standing in zip(self.rows, self.standings, strict=True) if standing is MemberStatus.OK]
-
-    @property
-    def newest(self) -> int:
-        """The outer step that the members who count are at."""
-        return max(row.outer_step for row in self.rows)
-
-
-class AttemptRunner:
-    """Flies attempts with the buffers of one rank."""
-
-    def __init__(
-        self,
-        *,
-        quorum: QuorumRequest,
-        count: QuorumNumbering,
-        wire: PeerGroup,
-        reducer: Reducer,
-        outer: OuterOptimizer,
-        fragments: Sequence[FlatFragment],
-        weighting: str,
-        bucket_bytes: int,
-        at_point: FaultHook,
-        guard: Callable[[list[MemberReport]], None],
-        on_quorum: Callable[[int, Sequence[MemberReport]], None],
-    ) -> None:
-        """
-        Args:
-            fragments: in the order in which they sync, one in each outer step.
-            guard: raises :class:`LiveMemberMissing` if the members (their rows) must not commit.
-            on_quorum: told a quorum's number (for people) and its members' rows, after the guard and before any data.
-        """
-        self._quorum = quorum
-        self._count = count
-        self._wire = wire
-        self._reducer = reducer
-        self._outer = outer
-        self._fragments = fragments
-        self._weighting = weighting
-        self._bucket_numel = max(bucket_bytes // 4, 1)
-        self._at_point = at_point
-        self._guard = guard
-        self._on_quorum = on_quorum
-
-    def run(self, mine: Contribution, feedback: Feedback | None) -> AttemptResult:
-        """Take the quorum that was announced, and go as far as the candidate."""
-        attempted = AttemptResult()
-        try:
-            attempted.formed = self._quorum.take()
-            self._wire.set_members(attempted.formed.rank, len(attempted.formed.replica_ids))
-            self._exchange_metadata(mine, attempted)
-            self._reduce(mine, feedback, attempted)
-            attempted.complete = True
-        except IncompatibleReplica:
-            raise
-        except Exception as error:
-            logger.info("the attempt at outer step %d failed: %s", mine.row.outer_step + 1, error)
-            attempted.error = error
-            # Peers that wait for this rank in the group learn it from their closed connection.
-            self._wire.abort()
-        return attempted
-
-    def _exchange_metadata(self, mine: Contribution, attempted: AttemptResult) -> None:
-        assert attempted.formed is not None
-        self._count.see(attempted.formed)
-        row = replace(mine.row, id_base=self._count.base)
-        attempted.rows = [MemberReport.from_ints(ints) for ints in self._wire.gather_rows(row.to_ints())]
-        # By incarnation, for torchft's id of a replica stays the same when it is restarted.
-        self._wire.names = tuple(f"{row.slot}.{row.incarnation}" for row in attempted.rows)
-        number = self._count.agree([row.id_base for row in attempted.rows])
-        attempted.standings = classify(attempted.rows)
-        foreign = [
-            row.slot for row, s in zip(attempted.rows, attempted.standings, strict=True) if s is MemberStatus.FOREIGN
-        ]
-        if mine.row.slot in foreign:
-            raise IncompatibleReplica(
-                f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
-                f"({sorted({row.slot for row in attempted.rows} - set(foreign))}), or another kind of device or version of "
-                "torch (see its log): start all replicas from one config and one installation"
-            )
-        if foreign:
-            raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
-        self._guard(attempted.rows)
-        self._on_quorum(number, attempted.rows)
-
-    def _reduce(self, mine: Contribution, feedback: Feedback | None, attempted: AttemptResult) -> None:
-        # Who is behind would bring another fragment; it passes on zeros for the one that the others sync.
-        fragment = self._fragments[attempted.newest % len(self._fragments)]
-        counted = [standing is MemberStatus.OK for standing in attempted.standings]
-        weights = averaging_weights([row.weight_tokens for row in attempted.rows], counted, self._weighting)  # type: ignore[arg-type]
-        counts = attempted.standing is MemberStatus.OK
-        total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
-        self._wire.all_reduce(total, metadata=True)
-        attempted.progress = total
-        writer = CandidateWriter(self._outer, fragment)
-
-        def fill(bucket: torch.Tensor, start: int) -> None:
-            if not counts:
-                bucket.zero_()
-            elif mine.stored is not None:
-                bucket.copy_(mine.stored[start : start + bucket.numel()])
-            else:
-                fragment.pseudo_gradient(bucket, start)
-
-        def reduce(bucket: torch.Tensor, start: int) -> None:
-            self._reducer.reduce(bucket, weights, feedback=feedback, at=start)
-            if start == 0:
-                self._at_point("reduce")
-
-        step = writer.step if counts else lambda bucket, start: None
-        run_stages(self._wire, fragment, self._bucket_numel, fill, reduce, step)
-        if fragment.numel == 0:
-            self._at_point("reduce")
-        if not writer.is_finite:
-            # What was finite in the metadata is not so in the data, of this replica or of a peer.
-            raise NonFiniteMean("the average of the pseudo-gradients is not finite")
-        if counts:
-            attempted.candidate = writer.hash
-
-
 class StoredGradient:
-    """The pseudo-gradient of a sync that runs beside the inner steps. One fragment is in flight at a time.
+    """The pseudo-gradient of a sync that overlaps with inner steps. It holds one fragment at a time.
 
-    It is computed beside the next forward and backward pass, which only read the parameters.
+    A thread computes it during the next forward and backward pass, which only read the parameters.
     """
 
     def __init__(self, wire: PeerGroup, numel: int, memory: SharedMemory | None = None) -> None:
         if memory is not None and wire.device.type == "cpu":
             self._buffer = memory.allocate((numel,), torch.float32)
         else:
-            # Written once, so that no peer waits for its pages in the first sync.
+            # Touch the pages now, so that no peer waits for page faults in the first sync.
             self._buffer = torch.zeros(numel, dtype=torch.float32, device=wire.device, pin_memory=wire.pin_memory)
         self._thread = ThreadPoolExecutor(1, "pseudo_gradient")
         self._computing: Future[None] | None = None
 
     def begin(self, fragment: FlatFragment) -> torch.Tensor:
-        """Return the tensor that holds it once ``finish`` has returned. The parameters must not change until then."""
+        """Start computing into the returned tensor. The parameters must not change until ``finish`` returns."""
         stored = self._buffer[: fragment.numel]
 
         def compute() -> None:
@@ -321,37 +321,37 @@ class StoredGradient:
 
 
 class BackgroundAttempt:
-    """An attempt beside the inner steps: waits for the quorum, then flies, in a thread of its own."""
+    """An attempt that overlaps with inner steps. Its thread waits for the quorum, then runs the attempt."""
 
-    _LOOK_S = 0.05
+    _POLL_S = 0.05
 
-    def __init__(self, quorum: QuorumRequest, wire: PeerGroup, fly: Callable[[], AttemptResult]) -> None:
+    def __init__(self, quorum: QuorumRequest, wire: PeerGroup, attempt: Callable[[], AttemptResult]) -> None:
         self._quorum = quorum
         self._wire = wire
-        self._fly = fly
-        self._recalled = threading.Event()
+        self._attempt = attempt
+        self._cancelled = threading.Event()
         self._attempted: AttemptResult | None = None
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self.began = False
-        """Whether the quorum was there and was taken."""
+        """Whether the quorum has arrived and the attempt has started."""
         self._thread = threading.Thread(target=self._run, name="outer_sync", daemon=True)
         self._thread.start()
 
     def cancel(self) -> bool:
-        """Stop waiting for the quorum, which stays announced. False if the attempt has begun: land it."""
+        """Stop waiting for the quorum, whose request stays pending. Return False if it is too late: call ``wait``."""
         with self._lock:
             if self.began:
                 return False
-            self._recalled.set()
+            self._cancelled.set()
         self._thread.join()
         return True
 
     def wait(self, alive: Callable[[], None]) -> AttemptResult:
-        """Wait for the end of the attempt, which has begun; ``alive`` is called as long as it gets somewhere."""
+        """Wait for the running attempt to end. Call ``alive`` whenever it makes progress."""
         seen = -1
         while self._thread.is_alive():
-            self._thread.join(self._LOOK_S)
+            self._thread.join(self._POLL_S)
             if self._wire.operations != seen:
                 seen = self._wire.operations
                 alive()
@@ -362,14 +362,14 @@ class BackgroundAttempt:
 
     def _run(self) -> None:
         try:
-            while not self._quorum.wait(self._LOOK_S):
-                if self._recalled.is_set():
+            while not self._quorum.wait(self._POLL_S):
+                if self._cancelled.is_set():
                     return
             with self._lock:
-                if self._recalled.is_set():
+                if self._cancelled.is_set():
                     return
                 self.began = True
             with side_stream(self._wire.device):
-                self._attempted = self._fly()
+                self._attempted = self._attempt()
         except BaseException as error:
             self._error = error

@@ -1,11 +1,8 @@
-"""How the ranks of a replica, and the replicas, agree that a candidate becomes the next anchor.
+"""The two-phase commit that makes a candidate the next anchor, its guard, and the committed state.
 
-First the ranks tell each other what they hold; only if all of them hold complete data does the replica vote yes. Then
-every rank votes in its own group with its peers. Any rank that sees the vote pass commits for the whole replica: all
-who voted yes hold the same candidate on all their ranks. A yes without any rank that saw the vote pass is a doubt,
-which the peers resolve (``diloco.doubt``).
-
-What the replicas have agreed on, as one rank holds it: its part of the outer state, and the proofs of it.
+First the ranks of a replica gather their results. The replica votes yes only if every rank has complete data. Then each
+rank votes in its own peer group. If any rank sees the vote pass, the whole replica commits: every yes voter holds the
+same candidate on all ranks. If the replica voted yes and no rank saw the result, ``in_doubt`` resolves the attempt.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from elastic_train.diloco.attempt import AttemptResult
+from elastic_train.diloco.attempt import AttemptResult, LiveMemberMissing
 from elastic_train.diloco.consensus import (
     MemberReport,
     MemberStatus,
@@ -37,6 +34,7 @@ from elastic_train.diloco.quorum import QuorumNumbering
 from elastic_train.diloco.reduce import PeerGroup
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.exchange.communicator import ExchangeError
+from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
@@ -51,10 +49,10 @@ class CommitOutcome(Enum):
 
     COMMITTED = "committed"
     LEFT_OUT = "left out"
-    """It took no part in the average: others may have committed."""
+    """This replica was not in the average. The others may have committed."""
     ABORTED = "aborted"
     MISMATCH = "mismatch"
-    """All held complete data and did not compute the same from it."""
+    """All participants had complete data, but computed different candidates."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,14 +69,14 @@ class CommitResult:
     unbroken: bool = False
     """Whether the group can be used again."""
     in_minority: bool = False
-    """After a mismatch: whether most others computed something else."""
+    """After a mismatch: whether the majority computed another candidate."""
     doubt: str | None = None
-    """How a doubt ended, if there was one."""
+    """The resolution, if the attempt was in doubt."""
     doubt_s: float = 0.0
 
 
 class CommitProtocol:
-    """Lands the attempts of one rank."""
+    """Decides on one rank whether an attempt commits."""
 
     def __init__(
         self,
@@ -90,7 +88,7 @@ class CommitProtocol:
         peers: Peers,
         at_point: FaultHook,
         alive: Callable[[], None],
-        doubt_bound_s: float,
+        doubt_timeout_s: float,
         combine: Callable[[list[int]], int],
     ) -> None:
         """
@@ -105,29 +103,31 @@ class CommitProtocol:
         self._at_point = at_point
         self._alive = alive
         self._pause = threading.Event()
-        self._doubt_bound_s = doubt_bound_s
+        self._doubt_timeout_s = doubt_timeout_s
         self._combine = combine
 
     def run(self, attempted: AttemptResult, part: int) -> CommitResult:
-        """Bring an attempt to its end. Every rank calls with its own part.
+        """Vote on an attempt and return the outcome. Every rank must call this.
 
         Args:
             part: hash of this rank's whole outer state, if the candidate becomes the anchor.
 
         Raises:
-            ReplicaBroken: another rank is gone, or a doubt could not be settled: the replica must restart.
+            ReplicaBroken: another rank died, or the attempt stayed in doubt. The replica must restart.
         """
-        knows = bool(attempted.standings)
-        standing = attempted.standing if knows else None
-        attempt = f"{attempted.formed.key:x}.{attempted.newest + 1}" if knows and attempted.formed is not None else None
-        if attempt is not None and standing is MemberStatus.OK and self._control.rank == 0:
+        has_reports = bool(attempted.statuses)
+        status = attempted.status if has_reports else None
+        attempt = (
+            f"{attempted.formed.key:x}.{attempted.newest + 1}" if has_reports and attempted.formed is not None else None
+        )
+        if attempt is not None and status is MemberStatus.OK and self._control.rank == 0:
             self._attempt_log.open(attempt)
         rows = self._control.gather([int(attempted.complete), part, _fingerprint(attempted)])
         whole = all(row[0] for row in rows) and len({row[2] for row in rows}) == 1
-        yes = whole and standing is MemberStatus.OK
+        yes = whole and status is MemberStatus.OK
         candidate = self._combine([row[1] for row in rows])
         if not yes:
-            self._say(attempt if standing is MemberStatus.OK else None, AttemptLog.novote)
+            self._record(attempt if status is MemberStatus.OK else None, AttemptLog.novote)
         choice = VoteChoice.YES if yes else VoteChoice.ABSTAIN if whole else VoteChoice.NO
         votes, result = self._vote(attempted, Vote(choice=choice, candidate=candidate if yes else 0))
         seen = self._control.gather(
@@ -144,26 +144,26 @@ class CommitProtocol:
         assert attempt is not None
         if passed:
             self._at_point("commit")
-            self._say(attempt, lambda attempt_log, name: attempt_log.committed(name, candidate))
+            self._record(attempt, lambda attempt_log, name: attempt_log.committed(name, candidate))
             return CommitResult(
                 commit_outcome=CommitOutcome.COMMITTED, candidate=candidate, voted=True, unbroken=unbroken
             )
         if mismatch:
-            self._say(attempt, AttemptLog.aborted)
+            self._record(attempt, AttemptLog.aborted)
             mine = bool(votes) and self._slot in minority(votes, [row.slot for row in attempted.rows])
             in_minority = any(row[0] for row in self._control.gather([int(mine)]))
             why = "replicas computed different candidates from the same data"
             return CommitResult(commit_outcome=CommitOutcome.MISMATCH, why=why, in_minority=in_minority)
         if refused:
-            self._say(attempt, AttemptLog.aborted)
+            self._record(attempt, AttemptLog.aborted)
             return CommitResult(
                 commit_outcome=CommitOutcome.ABORTED, candidate=candidate, voted=True, why="a replica voted no"
             )
         assert attempted.formed is not None
-        return self._doubt(attempt, candidate, attempted.rows, attempted.standings, attempted.formed.rank)
+        return self._resolve_in_doubt(attempt, candidate, attempted.rows, attempted.statuses, attempted.formed.rank)
 
     def _vote(self, attempted: AttemptResult, mine: Vote) -> tuple[list[Vote], VoteResult | None]:
-        """This rank's vote in its group; no result if the group broke."""
+        """Exchange votes in this rank's peer group. The result is None if the group broke."""
         if not attempted.complete:
             return [], None
         self._at_point("vote")
@@ -172,20 +172,20 @@ class CommitProtocol:
         except ExchangeError:
             self._wire.abort()
             return [], None
-        return votes, count_votes(votes, attempted.standings)
+        return votes, count_votes(votes, attempted.statuses)
 
-    def _doubt(
-        self, attempt: str, candidate: int, rows: list[MemberReport], standings: list[MemberStatus], place: int
+    def _resolve_in_doubt(
+        self, attempt: str, candidate: int, rows: list[MemberReport], statuses: list[MemberStatus], place: int
     ) -> CommitResult:
         began = time.monotonic()
         outcome = Resolution.UNSETTLED
-        # Not all at the same time: whoever gives up last is who keeps the state.
-        bound_s = self._doubt_bound_s * (1 + place / 4)
+        # Stagger the timeouts, so that the last replica to give up keeps the state.
+        timeout_s = self._doubt_timeout_s * (1 + place / 4)
         if self._control.rank == 0:
             incarnations = {
                 row.slot: row.incarnation
-                for row, standing in zip(rows, standings, strict=True)
-                if standing is MemberStatus.OK and row.slot != self._slot
+                for row, status in zip(rows, statuses, strict=True)
+                if status is MemberStatus.OK and row.slot != self._slot
             }
             outcome = resolve(
                 attempt,
@@ -194,17 +194,17 @@ class CommitProtocol:
                 self._attempt_log,
                 ask=lambda slot, name, dead: self._peers.ask(slot, incarnations[slot], name, dead),
                 is_dead=lambda slot: self._peers.is_dead(slot, incarnations[slot]),
-                bound_s=bound_s,
+                timeout_s=timeout_s,
                 monotonic=time.monotonic,
                 wait=self._wait,
             )
-        while (word := self._control.broadcast([_OUTCOMES.index(outcome)]).wait()[0]) == _NOT_YET:
+        while (code := self._control.broadcast([_OUTCOMES.index(outcome)]).wait()[0]) == _NOT_YET:
             self._alive()
-        outcome = _OUTCOMES[word]
+        outcome = _OUTCOMES[code]
         if outcome is Resolution.UNSETTLED:
             step = max(row.outer_step for row in rows) + 1
             raise ReplicaBroken(
-                f"whether outer step {step} was committed could not be settled with the peers within {bound_s:g} s"
+                f"whether outer step {step} was committed could not be settled with the peers within {timeout_s:g} s"
             )
         commit_outcome = CommitOutcome.COMMITTED if outcome is Resolution.COMMIT else CommitOutcome.ABORTED
         if commit_outcome is CommitOutcome.COMMITTED:
@@ -219,67 +219,67 @@ class CommitProtocol:
         )
 
     def _wait(self, seconds: float) -> None:
-        """Between two rounds of questions by rank 0; the others learn that it is still asking."""
+        """Pause between two polls on rank 0. The broadcast keeps the other ranks waiting."""
         self._control.broadcast([_NOT_YET]).wait()
         self._alive()
         self._pause.wait(seconds)
 
-    def _say(self, attempt: str | None, what: Callable[[AttemptLog, str], None]) -> None:
+    def _record(self, attempt: str | None, what: Callable[[AttemptLog, str], None]) -> None:
         if attempt is not None and self._control.rank == 0:
             what(self._attempt_log, attempt)
 
 
 def _fingerprint(attempted: AttemptResult) -> int:
-    """Differs between ranks that are not in the same quorum, or heard different metadata."""
+    """Return a checksum that differs between ranks with different quorums or reports."""
     key = attempted.formed.key if attempted.formed is not None else 0
     return zlib.crc32(repr((key, [row.to_ints() for row in attempted.rows])).encode())
 
 
 class CommittedState:
-    """The outer state of one rank with its hashes, and who agreed on it. Hashes are signed 64-bit integers."""
+    """One rank's outer state, its hashes (signed 64-bit integers), and the members that committed it."""
 
     def __init__(self, fragments: Sequence[FlatFragment], control: ReplicaGroup, *, quorums_before: int = 0) -> None:
-        """Every rank of a replica makes its own together.
+        """All ranks of a replica must construct it together.
 
         Args:
             fragments: of this rank's parameters, in the order in which they sync.
-            quorums_before: the highest number of a quorum that people have seen.
+            quorums_before: the highest quorum number displayed so far.
         """
         self.fragments = fragments
         self.count = QuorumNumbering(quorums_before)
         self.members: list[tuple[int, int]] = []
-        """Slot and incarnation of all who took part in the last commit."""
+        """Slot and incarnation of each participant of the last commit."""
         self.history: dict[int, int] = {}
         """Hashes of the whole replica's state after the last outer steps."""
         self.retired: tuple[int, ...] = ()
-        """Slots given up for good, as far as all who took part in a commit knew of them."""
+        """Permanently retired slots that all participants of a commit had on their lists."""
         self._hashes = [fragment.committed.hash() for fragment in fragments]
         self._staged: list[int] = []
         self.state_hash = combine([row[0] for row in control.gather([self.rank_hash])])
-        """Of the whole replica's state now, the same on all replicas."""
+        """Hash of the whole replica's current state, the same on all replicas."""
 
     @property
     def rank_hash(self) -> int:
-        """Of this rank's part."""
+        """Hash of this rank's shard."""
         return combine(self._hashes)
 
     def rank_hash_with(self, fragment: int, candidate: int) -> int:
-        """Of this rank's part, if the candidate of that hash becomes the state of a fragment."""
+        """Return the ``rank_hash`` that results if ``fragment`` commits the candidate with that hash."""
         return combine([candidate if i == fragment else agreed for i, agreed in enumerate(self._hashes)])
 
     def is_sound(self) -> bool:
-        """Whether the memory still holds what was agreed on."""
+        """Return whether the memory still matches the committed hashes."""
         return all(f.committed.hash() == agreed for f, agreed in zip(self.fragments, self._hashes, strict=True))
 
     def commit(
         self, outer_step: int, fragment: int, *, part: int, state_hash: int, members: Sequence[tuple[int, int]]
     ) -> None:
-        """The candidate of a fragment is agreed on.
+        """Make a fragment's candidate its committed state.
 
         Args:
             part: hash of this rank's candidate.
-            state_hash: of the whole replica's state with it.
-            members: slot and incarnation of all who took part.
+            state_hash: hash of the whole replica's new state.
+            members: slot and incarnation of each participant.
         """
         self.fragments[fragment].swap()
         self._hashes[fragment] = part
@@ -289,7 +289,7 @@ class CommittedState:
         self.history = dict(list(self.history.items())[-_HISTORY:])
 
     def stage(self, snapshot: Snapshot) -> int:
-        """Make the outer state of a snapshot the candidates, and return the hash of what they hold then.
+        """Load a snapshot's outer state into the candidates, and return their hash.
 
         Raises:
             StateMismatch: the sizes differ.
@@ -302,7 +302,7 @@ class CommittedState:
         return combine(self._staged)
 
     def adopt(self, header: Mapping[str, Any], *, carried: Collection[int]) -> None:
-        """Put what was staged in the place of this rank's state; ``carried`` fragments keep what they have learned."""
+        """Replace this rank's state with the staged one. ``carried`` fragments keep their local updates."""
         for index, fragment in enumerate(self.fragments):
             fragment.adopt(carry=index in carried)
         self._hashes, self._staged = self._staged, []
@@ -313,7 +313,7 @@ class CommittedState:
         self.count.follow(header["quorum_count"])
 
     def header(self, outer_step: int) -> Mapping[str, Any]:
-        """What a peer needs to know of this state, as JSON has it."""
+        """Return the snapshot header of this state, as JSON values."""
         return {
             "outer_step": outer_step,
             "rank_hash": self.rank_hash,
@@ -323,3 +323,41 @@ class CommittedState:
             "retired": self.retired,
             "quorum_count": self.count.to_list(),
         }
+
+
+class MemberGuard:
+    """Prevents a commit without a live member of the last one, which would split the run in two."""
+
+    def __init__(self, committed_state: CommittedState, peers: Peers, rank: int) -> None:
+        self._committed_state = committed_state
+        self._peers = peers
+        self._rank = rank
+
+    def check(self, rows: list[MemberReport], outer_step: int) -> None:
+        """Raise ``LiveMemberMissing`` on rank 0 if an absent member is alive at ``outer_step`` or a later one."""
+        if self._rank != 0:
+            return
+        for slot, incarnation in self._absent(rows):
+            if self._peers.is_dead(slot, incarnation):
+                continue
+            there = self._peers.lives_on_at(slot, incarnation, outer_step)
+            if there is not None:
+                raise LiveMemberMissing(f"replica {slot} is not in this quorum but is alive at outer step {there}")
+
+    def still_training(self, rows: Sequence[MemberReport]) -> list[int]:
+        """Return the slots of absent members that have not reached the sync yet."""
+        return self._peers.still_training(self._absent(rows))
+
+    def wait_reason(self) -> str:
+        """Return why the quorum has not formed yet, for the log."""
+        slots = " ".join(map(str, self.still_training(())))
+        if not slots:
+            return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
+        return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"
+
+    def _absent(self, rows: Sequence[MemberReport]) -> list[Member]:
+        """Return the last commit's members that sent no report. Before the first commit, consider all replicas."""
+        present = {row.slot for row in rows}
+        return [
+            member for member in self._committed_state.members or self._peers.registered() if member[0] not in present
+        ]

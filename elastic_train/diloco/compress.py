@@ -1,8 +1,8 @@
-"""How a pseudo-gradient is made small for the wire: pure functions from numbers to bytes and back.
+"""Codecs that compress a pseudo-gradient for the exchange.
 
-Replicas are far apart, and pseudo-gradients bear coarse rounding well: Streaming DiLoCo (arXiv 2501.18512) found no
-loss with 4 bits a number, as long as sums are made in float32. The rounding error itself is kept and sent next time,
-see :class:`elastic_train.diloco.reduce.Feedback`.
+Links between replicas are slow, and pseudo-gradients tolerate coarse rounding. Streaming DiLoCo (arXiv 2501.18512)
+found no loss at 4 bits per number, with sums in float32. :class:`elastic_train.diloco.reduce.Feedback` adds the
+rounding error to the next sync.
 """
 
 from __future__ import annotations
@@ -19,41 +19,41 @@ _ALL = slice(0, None)
 
 
 class Scratch:
-    """Memory that is used again: a flat tensor that grows to the largest size asked for and then stays."""
+    """A reusable flat tensor that grows to the largest requested size."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         self._dtype = dtype
         self._memory: torch.Tensor | None = None
 
     def take(self, numel: int, device: torch.device) -> torch.Tensor:
-        """``[numel]``, contents undefined. It is the same memory as what was taken before."""
+        """Return ``[numel]`` with undefined contents. Every call reuses the same memory."""
         if self._memory is None or self._memory.numel() < numel or self._memory.device != device:
             self._memory = torch.empty(numel, dtype=self._dtype, device=device)
         return self._memory[:numel]
 
 
 class Codec(ABC):
-    """Encodes flat float32 tensors of any size, on any device. Not for several threads at once."""
+    """Encodes flat float32 tensors of any size, on any device. Not thread-safe."""
 
     name: str
 
     @abstractmethod
     def encoded_size(self, numel: int) -> int:
-        """Bytes that ``numel`` numbers need: a multiple of 4."""
+        """Return the bytes that ``numel`` numbers need: a multiple of 4."""
 
     @abstractmethod
     def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
         """Encode ``values``, float32 ``[n]``, into ``out``, uint8 ``[encoded_size(n)]``, 4-byte aligned.
 
-        Only ``span`` of them is encoded, which begins at a block and ends at one or at the end.
+        Encode only ``span``. It starts at a block boundary, and stops at one or at the end.
         Numbers that are not finite decode to numbers that are not finite, possibly with others of their block.
         """
 
     @abstractmethod
     def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
-        """Decode what ``encode`` gave into ``out``, float32 ``[n]``: the same bits on every device.
+        """Decode the output of ``encode`` into ``out``, float32 ``[n]``. Every device gives the same bits.
 
-        If ``numel`` numbers were encoded, ``out`` gets those from ``at`` on, where a block begins.
+        Of ``numel`` encoded numbers, ``out`` receives those from ``at`` on, which is a block boundary.
         """
 
 
@@ -75,10 +75,10 @@ class Bfloat16(Codec):
 
 
 class BlockQuantizer(Codec):
-    """Whole numbers of ``bits`` bits, times one float32 scale a block: the scales first, then the numbers.
+    """Integers of ``bits`` bits with one float32 scale per block. The scales come first, then the integers.
 
-    A block's largest magnitude is mapped to the largest whole number, the others are rounded to the nearest: the
-    error of a number is at most half the scale of its block. A block of zeros stays zero.
+    A block's largest magnitude maps to the largest integer, and the rest round to nearest. So the error is at most half
+    the block's scale. A block of zeros stays zero.
     """
 
     def __init__(self, name: str, *, bits: int) -> None:
@@ -132,14 +132,14 @@ class BlockQuantizer(Codec):
             out[whole * BLOCK :].mul_(scales[whole])
 
     def _parts(self, encoded: torch.Tensor, total: int, at: int, numel: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Scales, float32 ``[blocks]``, and bytes of ``numel`` numbers from ``at`` on, out of ``total``."""
+        """Return the scales, float32 ``[blocks]``, and bytes of ``numel`` numbers from ``at`` on, out of ``total``."""
         start = 4 * _blocks(total) + at // self._per_byte
         scales = encoded[4 * _blocks(at) : 4 * _blocks(at + numel)].view(torch.float32)
         return scales, encoded[start : start - (-numel // self._per_byte)]
 
 
 def make_codec(name: str) -> Codec | None:
-    """The codec that ``diloco.compression`` names: "bf16", "int8" or "int4"; None for "none".
+    """Return the codec that ``diloco.compression`` names: "bf16", "int8" or "int4"; None for "none".
 
     Raises:
         ValueError: no such codec.
@@ -150,7 +150,7 @@ def make_codec(name: str) -> Codec | None:
         return Bfloat16()
     if name in ("int8", "int4"):
         return BlockQuantizer(name, bits=int(name[3:]))
-    raise ValueError(f"no compression is called {name!r}; there are none, bf16, int8 and int4")
+    raise ValueError(f"unknown compression {name!r}: use none, bf16, int8 or int4")
 
 
 def _blocks(numel: int) -> int:

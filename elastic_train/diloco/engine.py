@@ -1,11 +1,7 @@
-"""What a trainer sees of the outer sync, whichever engine carries it out.
+"""The contract between a trainer and an engine of the outer sync.
 
-What the elastic engine asks of the trainer that it works for, and whom it tells what happens.
-
-Where a replica is between two outer steps: inner steps done and to do, and what it has trained since.
-
-Pure bookkeeping. A replica may do more or fewer inner steps than the nominal length of an interval: because it is
-faster or slower than its peers, or because it joined in the middle.
+The trainer calls ``OuterSync``. The elastic engine calls back through ``TrainerHooks`` and reports to ``SyncListener``.
+Both engines count inner steps and tokens in an ``Interval``.
 """
 
 from __future__ import annotations
@@ -25,8 +21,7 @@ FaultHook = Callable[[str], None]
 """Called with the name of a point of the sync (quorum, reduce, vote, commit) when it is reached."""
 
 COLD_START_STEP = 1
-"""torchft's step counter at outer step 0. Under stock DiLoCo a joiner's starts at 0: it is always behind, and must
-heal."""
+"""torchft's step counter at outer step 0. With the torchft engine a joiner starts at 0, so it is behind and heals."""
 
 
 class SyncFailed(RuntimeError):
@@ -38,7 +33,7 @@ class NoPeerState(RuntimeError):
 
 
 class Diverged(RuntimeError):
-    """This replica's outer state is not what the replicas agreed on, and could not be healed in place."""
+    """This replica's outer state differs from the committed one, and could not be healed in place."""
 
 
 class NonFinite(RuntimeError):
@@ -54,11 +49,11 @@ class SyncKind(Enum):
 
     COMMITTED = "committed"
     CAUGHT_UP = "caught up"
-    """A peer was ahead: its state is in place, with what this replica had trained carried over."""
+    """This replica loaded the state of a peer that was ahead, and carried its local updates over."""
     HEALED = "healed"
-    """This replica's own state was unfit: a peer's is in place, and what it had trained is gone."""
+    """This replica replaced its invalid state with a peer's, and lost its local updates."""
     FAILED = "failed"
-    """Stock DiLoCo only: the interval is lost."""
+    """Only with the torchft engine: the interval is lost."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,10 +61,10 @@ class Trained:
     """One inner step."""
 
     tokens: int
-    """Trained by the whole replica."""
+    """Tokens that the whole replica trained."""
     seconds: float
     loss: torch.Tensor | None = None
-    """Mean over the tokens of this rank, where it is known; may still be under way on an accelerator."""
+    """Mean over this rank's tokens, if available. An accelerator may still be computing it."""
     grad_norm: float | None = None
 
 
@@ -83,16 +78,16 @@ class Sync:
     participants: tuple[int, ...] = ()
     """Slots whose parameters are in the new anchor, or that have taken it, in rising order."""
     progress: torch.Tensor | None = None
-    """int64 ``[virtual_shards, 7]``: what all read since the last commit; only if committed."""
+    """int64 ``[virtual_shards, 7]``: the data that all participants read since the last commit; only if committed."""
     retired: tuple[int, ...] = ()
-    """Slots that are given up for good from here on, and whose data the others read; only if committed."""
+    """Slots that retire permanently with this sync; only if committed. The other replicas read their data."""
     tokens: int = 0
     """Tokens of this replica that the sync settled: in the average if committed, already in the peer's state if
     caught up."""
     all_tokens: int | None = None
-    """The same of all participants together, if committed and known."""
+    """The sum of ``tokens`` over all participants, if committed and known."""
     carried: int = 0
-    """Tokens of this replica that wait for a later sync, on top of the state that it now has; only if caught up."""
+    """Tokens of this replica that are carried over to a later sync; only if caught up."""
     wait_s: float = 0.0
     """Seconds from the end of the interval to the quorum; 0 if it was announced in mid-interval."""
     reduce_s: float = 0.0
@@ -102,7 +97,7 @@ class Sync:
     loss: float | None = None
     """Mean loss of the interval over all participants, weighted by their tokens."""
     grad_norm: float | None = None
-    """The same of the gradient norm."""
+    """Mean gradient norm, weighted in the same way."""
     cause: str | None = None
     """Why it failed; None if it did not."""
 
@@ -122,7 +117,7 @@ class OuterSync(ABC):
     @property
     @abstractmethod
     def next_step(self) -> int:
-        """The nominal step (``diloco.schedule``) that the next inner step is."""
+        """The nominal step (``diloco.schedule``) of the next inner step."""
 
     @property
     @abstractmethod
@@ -131,16 +126,16 @@ class OuterSync(ABC):
 
     @property
     def steps_to_sync(self) -> int:
-        """Inner steps that this replica makes before its next sync, at the most; 0 if that is not known."""
+        """The most inner steps that this replica runs before its next sync; 0 if unknown."""
         return 0
 
     @abstractmethod
     def open_membership(self) -> None:
-        """Become known to the Lighthouse; from here on others wait for this replica at their syncs."""
+        """Register with the Lighthouse. From now on peers wait for this replica at their syncs."""
 
     @abstractmethod
     def enter(self) -> None:
-        """Begin a cold start, in which everybody has the same parameters.
+        """Begin a cold start, in which all replicas have the same parameters.
 
         Raises:
             RuntimeError: no quorum came within ``diloco.quorum_timeout_s``.
@@ -148,26 +143,25 @@ class OuterSync(ABC):
 
     @abstractmethod
     def join(self) -> Sync:
-        """Enter a running run: take a peer's state and become a member.
+        """Join a run in progress: load a peer's state and become a member.
 
         Raises:
             NoPeerState: no peer has a state, or its transfer failed.
         """
 
     def before_optimizer(self) -> None:
-        """The inner optimizer is about to step: its moments and the parameters change now."""
+        """Wait until the inner optimizer may change its moments and the parameters."""
         return
 
     @abstractmethod
     def step_ended(self, trained: Trained) -> None:
-        """An inner step has ended, with the optimizer and the LR schedule stepped."""
+        """Record an inner step, after the optimizer and the LR schedule have stepped."""
 
     @abstractmethod
     def leave_out(self, steps: int) -> None:
-        """Make the interval that has begun so many inner steps shorter; at least one stays.
+        """Shorten the current interval by ``steps`` inner steps, but keep at least one.
 
-        For a replica that has spent their time on something else, so that the others need not wait for it. The same on
-        all ranks.
+        A replica that spent time on other work calls this so that peers need not wait. All ranks pass the same value.
         """
 
     @abstractmethod
@@ -176,116 +170,116 @@ class OuterSync(ABC):
 
         Raises:
             SyncFailed: too many attempts failed in a row.
-            NonFinite, Diverged, ForeignReplica: this replica must not take part as it is.
+            NonFinite, Diverged, IncompatibleReplica: this replica must not take part in its current state.
         """
 
     @abstractmethod
     def settled(self) -> None:
-        """The trainer's counters and data positions are where the last sync left them."""
+        """Notify the engine that the trainer has applied the last sync to its counters and data positions."""
 
     @abstractmethod
     def anchor_hash(self, gather: Callable[[int], list[int]]) -> str:
-        """Hash of the outer state over all ranks of the replica. Every rank calls; ``gather`` collects by rank."""
+        """Return the hash of the replica's outer state. Every rank must call this; ``gather`` collects by rank."""
 
     @abstractmethod
     def anchor(self) -> Mapping[str, torch.Tensor]:
-        """The anchor's shards of this rank by name. Views: copy what must outlive the next sync."""
+        """Return views of this rank's anchor shards by name. Copy any that must outlive the next sync."""
 
     @abstractmethod
     def momentum(self) -> Mapping[str, torch.Tensor]:
-        """The outer momentum's shards of this rank by name; may be empty before the first outer step. Views."""
+        """Return views of this rank's outer momentum shards by name; possibly none before the first outer step."""
 
     @abstractmethod
     def write_anchor(self) -> None:
-        """Set the parameters to the anchor. What they were is gone."""
+        """Overwrite the parameters with the anchor."""
 
     def rewind(self) -> None:
-        """Go back to where the last commit left this replica, if a run can go on from there: what it has trained since
-        is gone.
-        """
+        """Discard the training since the last commit, if the engine can resume from that commit."""
         return
 
     def leave(self) -> None:
-        """Be no member any more, so that nobody waits for this replica. It commits nothing after this."""
+        """End the membership, so that no peer waits for this replica. It commits nothing after this."""
         self.close()
 
     @abstractmethod
     def close(self) -> None:
-        """Leave the quorum and end what runs in the background."""
+        """Leave the quorum and stop all background work."""
 
 
 class StateSource(StrEnum):
-    """Where a whole state came from."""
+    """The source of a heal."""
 
     PEERS = "peers"
     MEMORY = "memory"
-    """This rank's own of an earlier incarnation, left on the same host."""
+    """The snapshot that this rank's previous incarnation left on the same host."""
 
 
 class TrainerHooks(Protocol):
-    """The trainer of one rank."""
+    """The elastic engine's calls into the trainer of one rank."""
 
     def at_point(self, point: str) -> None:
-        """A named point of the sync (quorum, reduce, vote, commit, snapshot) is reached; may end the process."""
+        """Mark a point of the sync (quorum, reduce, vote, commit, snapshot). An injected fault may end the process."""
 
     def alive(self) -> None:
-        """The sync gets somewhere. May be called from another thread than the trainer's."""
+        """Record that the sync makes progress. Any thread may call this."""
 
     def waiting(self) -> None:
-        """A quorum is still being waited for, in the trainer's thread."""
+        """Record that the trainer's thread still waits for a quorum."""
 
     def progress(self) -> torch.Tensor:
-        """int64 ``[virtual_shards, 7]``: what the replica read since the last commit (``PositionTable.delta``),
-        the same on all ranks."""
+        """Return the data that the replica read since the last commit (``PositionTable.delta``).
+
+        It is int64 ``[virtual_shards, 7]``, and the same on all ranks.
+        """
 
     def moments(self) -> Mapping[str, torch.Tensor]:
-        """Live tensors of the inner optimizer, this rank's shards, by name; they change with the next inner step."""
+        """Return this rank's live shards of the inner optimizer by name. The next inner step changes them."""
 
     def counters(self) -> dict[str, Any]:
-        """Everything else that a joiner takes over, as JSON has it: step, LR, tokens, RNG, data positions."""
+        """Return the rest of a joiner's state as JSON values: step, LR, tokens, RNG, data positions."""
 
     def take(self, snapshot: Snapshot) -> None:
-        """Take over the moments and counters of a peer, and go back to its data positions; from now on those of the
-        slots that are retired in its header are read by the others.
+        """Load a peer's moments, counters and data positions. Reassign the data of the header's retired slots.
 
         Raises:
             StateMismatch: they do not fit this rank.
         """
 
     def follow(self, snapshot: Snapshot, *, included: bool) -> None:
-        """A peer was ahead: take over its committed data positions, and what it knows of retired slots.
+        """Load the committed data positions and the retired slots of a peer that was ahead.
 
         Args:
-            included: what this replica read since its last commit is in them; else it goes on counting it.
+            included: whether the positions include this replica's reads since its last commit. If not, those stay
+                pending.
         """
 
 
 class SyncListener(Protocol):
-    """Whom the engine tells. Every rank calls each in the same order; rank 0 writes."""
+    """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log."""
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
-        """A quorum and its members (slots) are known."""
+        """Report a quorum and the slots of its members."""
 
     def waits(self, what: str, explain: Callable[[], str]) -> None:
-        """The replica waits for ``what``, or still does. ``explain`` finds out why, in any thread."""
+        """Report that the replica waits, or still waits, for ``what``. Any thread may call ``explain`` for why."""
 
     def wait_ended(self) -> None:
-        """It does not wait any more, if it did. Called from any thread."""
+        """Report the end of a wait, if there was one. Any thread may call this."""
 
     def retried(self, outer_step: int, attempt: int, cause: str, duration_s: float) -> None:
-        """An attempt at ``outer_step`` failed, and is made again."""
+        """Report that an attempt at ``outer_step`` failed and is retried."""
 
     def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
-        """The replica had voted yes and did not see the vote pass; it asked its peers."""
+        """Report how the peers resolved an attempt that was in doubt."""
 
     def fenced(self, cause: str, outer_step: int) -> None:
-        """This replica is kept out of the average (cause: non_finite, diverged) and takes a peer's state."""
+        """Report that this replica is excluded from the average (cause: non_finite, diverged) and heals."""
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        """A state is being fetched from those slots."""
+        """Report the start of a transfer from the slots ``donors``."""
 
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
-        """So many bytes of it have come to this rank, and so many from each slot. Each rank speaks for itself."""
+        """Report the bytes received, in total and by slot. Each rank calls this independently."""
 
     def heal_finished(
         self,
@@ -296,24 +290,30 @@ class SyncListener(Protocol):
         rank_hash: int,
         source: StateSource = StateSource.PEERS,
     ) -> None:
-        """It is in place. ``donors`` gave this rank so many bytes each, ``primary`` among them what no other has;
-        ``rank_hash`` is of what this rank now holds. From memory they gave none, and confirmed it. Every rank calls."""
+        """Report a finished heal. Every rank must call this.
+
+        ``donors`` has the bytes that each slot sent to this rank; 0 for a slot that confirmed a state in memory.
+        ``primary`` sent the sections that differ between donors. ``rank_hash`` is the hash of the loaded state.
+        """
 
     def heal_failed(self, cause: str, error: str) -> None:
-        """This replica was kept out of the average for that cause, and got no state; ``error`` is one line."""
+        """Report that this replica was excluded for ``cause`` and could not heal. ``error`` is one line."""
 
     def served(self, outer_step: int, state_hash: int) -> None:
-        """A joiner took this rank's state, of that hash. Each rank speaks for itself, from any thread."""
+        """Report that a joiner loaded this rank's state. Each rank calls this independently, from any thread."""
 
     def joined(self, outer_step: int, step: int) -> None:
-        """The replica is in its first quorum since it took a peer's state."""
+        """Report the replica's first quorum after a heal."""
 
     def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
-        """It took the outer state of a peer that was ahead; ``tokens`` of its own are already in it."""
+        """Report a catch-up. The donor's state already included ``tokens`` of this replica."""
 
 
 class Interval:
-    """One replica's way through its intervals."""
+    """Counts a replica's inner steps and tokens between two outer steps.
+
+    A replica may run more or fewer steps than the nominal length, because of its speed or because it joined late.
+    """
 
     def __init__(self, schedule: OuterSchedule) -> None:
         self.schedule = schedule
@@ -323,7 +323,7 @@ class Interval:
         self.quota = schedule.quota(schedule.first)
         """Inner steps after which this interval ends at the latest."""
         self.tokens = 0
-        """Trained by this replica in this incarnation."""
+        """Tokens that this replica has trained in this incarnation."""
         self._settled = 0
         self._settled_by_fragment = [0] * schedule.fragments
         self._seconds = 0.0
@@ -363,15 +363,15 @@ class Interval:
 
     @property
     def unsettled(self) -> int:
-        """Tokens that no sync of any fragment has taken in."""
+        """Tokens that no sync of any fragment has included yet."""
         return self.tokens - self._settled
 
     def unsettled_of(self, fragment: int) -> int:
-        """Tokens trained since that fragment's last sync."""
+        """Return the tokens trained since that fragment's last sync."""
         return self.tokens - self._settled_by_fragment[fragment]
 
     def add(self, trained: Trained) -> None:
-        """One more inner step."""
+        """Record an inner step."""
         self.done += 1
         self.tokens += trained.tokens
         self._seconds += trained.seconds
@@ -386,7 +386,7 @@ class Interval:
         self.quota = self.done + steps
 
     def leave_out(self, steps: int, at_least: int = 1) -> None:
-        """Make this interval so many inner steps shorter, but not shorter than ``at_least``."""
+        """Shorten this interval by ``steps`` inner steps, to no fewer than ``at_least``."""
         self.quota = max(self.quota - steps, min(self.quota, at_least))
 
     def begin(self, outer_step: int, quota: int | None = None) -> None:
@@ -400,10 +400,10 @@ class Interval:
         self._grad_norm = None
 
     def settle(self, fragment: int, tokens: int) -> None:
-        """What was trained up to ``tokens`` is in the anchor, as far as that fragment goes."""
+        """Record that the fragment's anchor includes the first ``tokens`` tokens."""
         self._settled = self._settled_by_fragment[fragment] = tokens
 
     def settle_all(self) -> None:
-        """Nothing that was trained so far will ever be contributed: it is in the anchor, or gone."""
+        """Mark all tokens so far as settled: they are in the anchor, or lost."""
         self._settled = self.tokens
         self._settled_by_fragment = [self.tokens] * self.schedule.fragments

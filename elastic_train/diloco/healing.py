@@ -1,6 +1,6 @@
-"""Taking over a state: the whole of it into a replica that has none, or the outer state of those that are ahead.
+"""Loads a peer's state: the full state to heal, or only the outer state to catch up.
 
-Each rank takes its own part from the same rank of the donors, and either all of them use it or none does.
+Each rank fetches its shard from the same rank of the donors. Either all ranks use the result or none does.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 _NO_SLOT = -1
 
 
 class Healer:
-    """Takes over states for one rank. Every rank calls each method together."""
+    """Heals one rank or catches it up. All ranks of a replica call each method together."""
 
     def __init__(
         self,
@@ -46,8 +46,8 @@ class Healer:
     ) -> None:
         """
         Args:
-            timeout_s: bound on one transfer, and on the search for a peer that gives its state.
-            remains: what an earlier incarnation of this rank has left. It is looked at once, in the first heal.
+            timeout_s: timeout of one transfer, and of the search for a donor.
+            remains: the snapshot that this rank's previous incarnation left. Only the first heal considers it.
         """
         self._control = control
         self._peers = peers
@@ -57,17 +57,17 @@ class Healer:
         self._hooks = hooks
         self._sync_events = sync_events
         self._timeout_s = timeout_s
-        self._remains = remains
-        self._has_looked = False
-        """Whether the remains were looked at, on all ranks or on none."""
+        self._previous = remains
+        self._previous_checked = False
+        """Whether the previous snapshot was considered. The same on all ranks."""
         self._pause = threading.Event()
         self._failed: set[Member] = set()
-        """Donors whose state could not be used in the present search."""
+        """Donors that have failed in the current search."""
 
-    def look(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
-        """Rank 0's word on the newest state that is to be had, if it is of that outer step; waits a moment if not.
+    def find_donors(self, at_least: int, among: Sequence[int] | None) -> DonorOffer | None:
+        """Return rank 0's offer of the newest state from outer step ``at_least`` on. Without one, pause briefly.
 
-        Donors whose state could not be used are asked again only once all others have been.
+        Failed donors are retried only after all others.
         """
         self._hooks.alive()
         row = NO_OFFER
@@ -77,35 +77,35 @@ class Healer:
                 row = found.to_ints()
             else:
                 self._failed.clear()
-                self._pause.wait(_LOOK_S)
+                self._pause.wait(_POLL_S)
         return DonorOffer.from_ints(self._control.broadcast(row).wait())
 
     def heal_from_any(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
-        """Take the newest whole state; None if nobody gave it in time.
+        """Load the newest full state. Return None if no donor delivered it in time.
 
         Raises:
-            NoPeerState: what is in place is not what the donor has.
+            NoPeerState: the loaded state differs from the donor's.
         """
         end = time.monotonic() + self._timeout_s
         self._failed.clear()
         while True:
-            offer = self.look(at_least, among)
+            offer = self.find_donors(at_least, among)
             if offer is not None and (healed := self._heal(offer)) is not None:
                 return healed
             if self._control.broadcast([int(time.monotonic() > end)]).wait()[0]:
                 return None
 
     def catch_up(self, offer: DonorOffer, voted: tuple[int, int, Contribution] | None) -> Sync | None:
-        """Take the outer state of those that are ahead, and carry over what this replica has trained since its own.
+        """Load the outer state of peers that are ahead, and carry this replica's local updates over.
 
         Args:
-            voted: outer step, hash and contribution of the last candidate that this replica voted for. If it is in
-                the history of what is offered, that contribution is in it already.
+            voted: outer step, hash and contribution of the last candidate that this replica voted for. If the offered
+                history has that candidate, the state includes the contribution.
 
         Returns:
-            None if the state did not arrive whole on all ranks.
+            None if the transfer failed on any rank.
         """
-        fetched = self._pull(offer, [OUTER])
+        fetched = self._fetch(offer, [OUTER])
         if fetched is None:
             return None
         snapshot = fetched.snapshot
@@ -113,10 +113,10 @@ class Healer:
         history = {int(step): state for step, state in snapshot.header["history"].items()}
         included = voted[2] if voted is not None and history.get(voted[0]) == voted[1] else None
         count = len(self._committed_state.fragments)
-        # What a fragment has learned is of use only if it syncs once more before the run ends.
+        # A fragment's local updates matter only if it syncs again before the run ends.
         to_come = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)}
         own = {included.fragment} if included is not None else set()
-        self._put_in_place(snapshot, carried=to_come - own)
+        self._adopt(snapshot, carried=to_come - own)
         self._hooks.follow(snapshot, included=included is not None)
         before = interval.unsettled
         if included is not None:
@@ -130,12 +130,12 @@ class Healer:
         return Sync(kind=SyncKind.CAUGHT_UP, outer_step=offer.outer_step, tokens=settled, carried=carried)
 
     def _heal(self, offer: DonorOffer) -> Sync | None:
-        """Take everything; None if it did not arrive whole on all ranks."""
+        """Load the full state. Return None if the transfer failed on any rank."""
         self._sync_events.heal_started([slot for slot, _ in offer.donors], offer.outer_step)
         began = time.monotonic()
-        found = self._remember(offer)
+        found = self._reuse_previous(offer)
         if found is not None:
-            whole = self._take(found.snapshot)
+            whole = self._load(found.snapshot)
             self._peers.released()
             self._sync_events.heal_finished(
                 found.confirmer,
@@ -146,10 +146,10 @@ class Healer:
                 StateSource.MEMORY,
             )
         else:
-            fetched = self._pull(offer, [INNER, OUTER])
+            fetched = self._fetch(offer, [INNER, OUTER])
             if fetched is None:
                 return None
-            whole = self._take(fetched.snapshot)
+            whole = self._load(fetched.snapshot)
             self._peers.taken(fetched)
             self._sync_events.heal_finished(
                 fetched.primary.slot, by_slot(fetched.donors), offer.outer_step, time.monotonic() - began, whole
@@ -158,28 +158,30 @@ class Healer:
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
 
-    def _take(self, snapshot: Snapshot) -> int:
-        """Put everything of a snapshot in place; the hash of what is there now.
+    def _load(self, snapshot: Snapshot) -> int:
+        """Load a full snapshot, and return the hash of the loaded state.
 
         Raises:
-            NoPeerState: that is not what the snapshot had.
+            NoPeerState: the hash differs from the snapshot's.
         """
-        self._put_in_place(snapshot, carried=())
+        self._adopt(snapshot, carried=())
         self._hooks.take(snapshot)
         whole = whole_hash(self._committed_state.rank_hash, self._hooks.moments())
         if whole != snapshot.header["whole_hash"]:
             raise NoPeerState("the state in place differs from the donor's: it was damaged on the way")
         return whole
 
-    # -- what an earlier incarnation has left ------------------------------------------------------------------------
+    # -- the previous incarnation's snapshot -------------------------------------------------------------------------
 
-    def _remember(self, offer: DonorOffer) -> _Found | None:
-        """The state that is offered, as this replica's own earlier incarnation left it on this host: if all ranks have
-        their part, a donor says itself that it is still at that state, and all parts are what their hashes say."""
-        if self._has_looked:
+    def _reuse_previous(self, offer: DonorOffer) -> _Confirmed | None:
+        """Return the snapshot that the previous incarnation left on this host, if it is the offered state.
+
+        Every rank must have its shard with the right hash, and a donor must confirm that the state is current.
+        """
+        if self._previous_checked:
             return None
-        self._has_looked = True
-        snapshot, self._remains = self._remains, None
+        self._previous_checked = True
+        snapshot, self._previous = self._previous, None
         header = snapshot.header if snapshot is not None else {}
         fits = (header.get("outer_step"), header.get("state_hash")) == (offer.outer_step, offer.state_hash)
         if not self._control.all(fits):
@@ -189,30 +191,29 @@ class Healer:
         confirmer = self._peers.confirms(offer) if self._control.rank == 0 else None
         confirmer_slot = self._control.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
         if confirmer_slot == _NO_SLOT:
-            logger.info("no peer is at outer step %d any more, which this host's memory has", offer.outer_step)
+            logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
             return None
-        rank_hash = _proved(snapshot, self._committed_state)
+        rank_hash = _stage_verified(snapshot, self._committed_state)
         self._hooks.alive()
         rows = self._control.gather([int(rank_hash is not None), rank_hash or 0])
         if not all(row[0] for row in rows) or combine([row[1] for row in rows]) != offer.state_hash:
             logger.warning("outer step %d in this host's memory is damaged on some rank", offer.outer_step)
             return None
-        return _Found(snapshot=snapshot, confirmer=confirmer_slot)
+        return _Confirmed(snapshot=snapshot, confirmer=confirmer_slot)
 
     # -- a transfer --------------------------------------------------------------------------------------------------
 
-    def _pull(self, offer: DonorOffer, sections: Sequence[str]) -> Fetched | None:
-        """Each rank's part of the state that is offered, proved to be that; what only one donor has is of the same one
-        on all ranks."""
+    def _fetch(self, offer: DonorOffer, sections: Sequence[str]) -> Fetched | None:
+        """Fetch, stage and verify this rank's shard of the offer. All ranks must get their moments from one donor."""
         into = self._publisher.make_room(sections)
         transfer = _Transfer(
             lambda: self._peers.fetch(
                 offer, sections, [OUTER], alive=self._hooks.alive, on_progress=self._sync_events.transferred, into=into
             )
         )
-        # Who is through waits for the others, for as long as their transfers may take.
+        # A rank that has finished waits for the others, and reports progress until their timeout.
         end = time.monotonic() + self._timeout_s
-        while not self._control.all(transfer.ended(_LOOK_S)):
+        while not self._control.all(transfer.ended(_POLL_S)):
             if time.monotonic() < end:
                 self._hooks.alive()
         fetched, rank_hash, primary, moved_on = None, 0, (-1, -1), False
@@ -232,24 +233,24 @@ class Healer:
             self._failed.update(offer.donors)
         return None
 
-    def _put_in_place(self, snapshot: Snapshot, *, carried: Collection[int]) -> None:
-        # What this rank shows its own peers is of the state that it gives up.
+    def _adopt(self, snapshot: Snapshot, *, carried: Collection[int]) -> None:
+        # This rank's published snapshots belong to the state that it replaces.
         for section in (INNER, OUTER):
             self._publisher.retire(section)
         self._committed_state.adopt(snapshot.header, carried=carried)
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Found:
-    """A state of this replica's own that is still the run's."""
+class _Confirmed:
+    """The previous incarnation's snapshot, confirmed to be the run's current state."""
 
     snapshot: Snapshot
     confirmer: int
-    """Slot that says so."""
+    """Slot of the donor that confirmed it."""
 
 
-def _proved(snapshot: Snapshot, committed_state: CommittedState) -> int | None:
-    """Stage the outer state. Return its hash if everything in the snapshot is what its header says."""
+def _stage_verified(snapshot: Snapshot, committed_state: CommittedState) -> int | None:
+    """Stage the outer state. Return its hash, or None if the snapshot does not match its header."""
     try:
         rank_hash = committed_state.stage(snapshot)
         whole = combine([rank_hash, hash_tensors(snapshot.sections[INNER])])
@@ -269,11 +270,11 @@ class _Transfer:
         threading.Thread(target=self._run, name="transfer", daemon=True).start()
 
     def ended(self, timeout_s: float) -> bool:
-        """Whether it is over, for better or worse; waits so long at most."""
+        """Wait up to ``timeout_s``, and return whether the fetch has finished or failed."""
         return self._ended.wait(timeout_s)
 
     def result(self) -> Fetched:
-        """What was fetched, once it is over. Raises what went wrong."""
+        """Return the result of the ended fetch, or raise its error."""
         if self._error is not None:
             raise self._error
         assert self._fetched is not None

@@ -1,17 +1,18 @@
-"""What a replica does that voted yes and did not see the vote pass: was the sync committed, or not?
+"""Resolves an attempt that is in doubt: this replica voted yes and did not see the vote pass.
 
-A peer can die inside the vote and leave one survivor that saw it pass and another that did not. If the second
-aborted by itself, the two would go on from different anchors. So it asks the other voters, and decides on what they
-say. What makes this safe is a promise. An asker tells whom it knows dead; who answers takes, for that attempt, no
-"committed" from those members any more. Otherwise an answer grows old: A commits, C hears "doubt" from B, B hears
-"committed" from A and commits, A dies, and C, adding up one doubt and one death, aborts what B committed.
+If a peer dies during the vote, one survivor may see it pass while another does not. If the second simply aborted, their
+anchors would differ. So it queries the other voters and decides from their replies.
 
-Why no two members that live on can end apart: who aborts has, under one and the same set of dead members, heard from
-each of the others that it had not committed. From then on none of them can be the first to commit: the vote is over
-for it, and it may only believe a committed member outside that set, of which there is none.
+A promise makes this safe. Each query lists the members known to be dead. The receiver then ignores "committed" from
+those members for that attempt. Otherwise a reply could become stale: A commits, B replies "doubt" to C, B commits on
+A's reply, and A dies. C would count one doubt and one death, and abort the attempt that B committed.
 
-Exact only if a member counts as dead when all its processes are gone, if an attempt has one name of its own, and if
-the members asked are those whose yes the vote needed. Who abstained must not be asked, and must not say "novote".
+So two survivors cannot disagree. A member aborts after all others, given the same set of dead members, have replied
+that they had not committed. None of them can then be the first to commit. Its vote is over, and no member outside that
+set has committed.
+
+This needs three conditions. A member counts as dead only when all its processes have ended. Each attempt has a unique
+name. Only participants are queried: a member that abstained must never reply "novote".
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 PAUSE_S = 0.02
-"""Seconds between two rounds of questions."""
+"""Seconds between two rounds of queries."""
 
 _INT64 = 2**63
 
 
 class AttemptState(StrEnum):
-    """What a member can say about an attempt."""
+    """The state of an attempt on one member."""
 
     UNKNOWN = "unknown"
-    """It has not begun here, or was long ago."""
+    """The attempt has not begun here, or has left the log."""
     OPEN = "open"
     """Not decided: the vote can still pass here."""
     NOVOTE = "novote"
-    """Never voted yes, and never will: nobody can commit."""
+    """This member has not voted yes and never will, so no member can commit."""
     DOUBT = "doubt"
     """Voted yes; the vote is over and was not seen to pass."""
     ABORTED = "aborted"
@@ -53,32 +54,32 @@ _AFTER: dict[AttemptState, frozenset[AttemptState]] = {
 }
 
 
-class IllegalWord(RuntimeError):
-    """A member would contradict what it may already have told its peers about an attempt."""
+class IllegalAttemptState(RuntimeError):
+    """A change of an attempt's state could contradict an earlier reply to a peer."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AttemptReply:
-    """One member's answer about one attempt."""
+    """One member's reply about one attempt."""
 
     word: AttemptState
     candidate: int = 0
     """Hash of the state committed, a signed 64-bit integer; 0 unless committed."""
 
     def as_mapping(self) -> dict[str, str | int]:
-        """As it travels in JSON."""
+        """Return the reply as JSON values."""
         return {"word": self.word.value, "candidate": self.candidate}
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, object]) -> AttemptReply:
-        """Read what a peer sent.
+        """Parse a peer's reply.
 
         Raises:
-            ValueError: it is no answer.
+            ValueError: the reply is malformed.
         """
         word, candidate = values.get("word"), values.get("candidate")
         if not isinstance(word, str) or type(candidate) is not int or not -_INT64 <= candidate < _INT64:
-            raise ValueError(f"no answer about an attempt: {dict(values)}")
+            raise ValueError(f"invalid reply about an attempt: {dict(values)}")
         return cls(word=AttemptState(word), candidate=candidate)
 
 
@@ -86,22 +87,22 @@ _UNKNOWN = AttemptReply(word=AttemptState.UNKNOWN)
 
 
 class Resolution(StrEnum):
-    """How a doubt ended."""
+    """The outcome of an attempt that was in doubt."""
 
     COMMIT = "commit"
     ABORT = "abort"
     UNSETTLED = "unsettled"
-    """Not within the bound. The replica must restart and heal; it must neither commit nor go on."""
+    """Timed out. The replica must restart and heal; it must neither commit nor continue."""
 
 
 @dataclass(kw_only=True)
 class _Entry:
     answer: AttemptReply = field(default_factory=lambda: AttemptReply(word=AttemptState.OPEN))
-    renounced: set[int] = field(default_factory=set)
+    ignored: set[int] = field(default_factory=set)
 
 
 class AttemptLog:
-    """What a replica says about its last attempts, and what it promised. One per replica, on rank 0.
+    """The states of a replica's last attempts, and its promises. One per replica, on rank 0.
 
     The engine's thread writes; ``answer`` is called by the threads of a server.
     """
@@ -109,70 +110,72 @@ class AttemptLog:
     def __init__(self, *, keep: int = 16) -> None:
         """
         Args:
-            keep: attempts remembered. A peer that asks about an older one hears "unknown", and restarts in the end.
+            keep: how many attempts to keep. A peer that queries an older one gets "unknown", and eventually restarts.
 
         Raises:
             ValueError: ``keep`` < 1.
         """
         if keep < 1:
-            raise ValueError(f"a docket must keep at least one attempt, not {keep}")
+            raise ValueError(f"an attempt log must keep at least one attempt, not {keep}")
         self._keep = keep
         self._lock = threading.Lock()
         self._entries: dict[str, _Entry] = {}
 
     def open(self, attempt: str) -> None:
-        """Begin an attempt, before anything is sent in it: so whoever votes yes finds it open on every member.
+        """Open an attempt before sending anything in it, so that a yes voter finds it open on every member.
 
-        Its name must be the same on all members, and never come again.
+        Its name must be unique, and the same on all members.
 
         Raises:
-            IllegalWord: the attempt is known already.
+            IllegalAttemptState: the attempt is known already.
         """
         with self._lock:
             if attempt in self._entries:
-                raise IllegalWord(f"attempt {attempt} was opened before: it is {self._entries[attempt].answer.word}")
+                raise IllegalAttemptState(
+                    f"attempt {attempt} was opened before: it is {self._entries[attempt].answer.word}"
+                )
             self._entries[attempt] = _Entry()
             while len(self._entries) > self._keep:
                 del self._entries[next(iter(self._entries))]
 
     def novote(self, attempt: str) -> None:
-        """This replica has not voted yes, and will not. Raises IllegalWord, as all that follow."""
-        self._say(attempt, AttemptReply(word=AttemptState.NOVOTE))
+        """Record that this replica will never vote yes. Like the next methods, it may raise IllegalAttemptState."""
+        self._record(attempt, AttemptReply(word=AttemptState.NOVOTE))
 
     def doubt(self, attempt: str) -> None:
-        """Every rank's vote is over, and none was seen to pass or to be refused."""
-        self._say(attempt, AttemptReply(word=AttemptState.DOUBT))
+        """Record that the vote is over on every rank, and that no rank saw its result."""
+        self._record(attempt, AttemptReply(word=AttemptState.DOUBT))
 
     def aborted(self, attempt: str) -> None:
-        """The vote was refused, or the doubt ended so."""
-        self._say(attempt, AttemptReply(word=AttemptState.ABORTED))
+        """Record that the vote was refused, or that the attempt was resolved as aborted."""
+        self._record(attempt, AttemptReply(word=AttemptState.ABORTED))
 
     def committed(self, attempt: str, candidate: int) -> None:
-        """Some rank saw the vote pass for ``candidate``."""
-        self._say(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
+        """Record that a rank saw the vote pass for ``candidate``."""
+        self._record(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
 
     def accept(self, attempt: str, member: int, candidate: int) -> bool:
-        """End a doubt by the word of a member that committed ``candidate``.
+        """Commit an attempt in doubt, because ``member`` has committed ``candidate``.
 
         Returns:
-            Whether it counts. Not if this replica promised meanwhile to take no word from that member.
+            False, without committing, if this replica has promised to ignore that member.
         """
         with self._lock:
-            if member in self._entry(attempt).renounced:
+            if member in self._entry(attempt).ignored:
                 return False
             self._write(attempt, AttemptReply(word=AttemptState.COMMITTED, candidate=candidate))
             return True
 
     def answer(self, attempt: str, dead: Collection[int]) -> AttemptReply:
-        """Answer a peer that knows ``dead`` (slots) dead, and promise to believe none of them about this attempt."""
+        """Reply to a peer's query, and promise to ignore the slots ``dead`` for this attempt."""
         with self._lock:
             entry = self._entries.get(attempt)
             if entry is None:
                 return _UNKNOWN
-            entry.renounced.update(dead)
+            entry.ignored.update(dead)
             return entry.answer
 
-    def _say(self, attempt: str, answer: AttemptReply) -> None:
+    def _record(self, attempt: str, answer: AttemptReply) -> None:
         with self._lock:
             self._write(attempt, answer)
 
@@ -181,18 +184,19 @@ class AttemptLog:
         if answer == entry.answer:
             return
         if answer.word not in _AFTER[entry.answer.word]:
-            raise IllegalWord(f"attempt {attempt} is {entry.answer.word} and cannot become {answer.word}")
+            raise IllegalAttemptState(f"attempt {attempt} is {entry.answer.word} and cannot become {answer.word}")
         entry.answer = answer
 
     def _entry(self, attempt: str) -> _Entry:
         if attempt not in self._entries:
-            raise IllegalWord(f"attempt {attempt} was never opened, or is forgotten")
+            raise IllegalAttemptState(f"attempt {attempt} was never opened, or is forgotten")
         return self._entries[attempt]
 
 
 Ask = Callable[[int, str, frozenset[int]], AttemptReply | None]
-"""Puts a member (slot) the question about an attempt, with the slots known dead. None: no answer, which says nothing.
-Must ask the incarnation that voted, and must return within a short time."""
+"""Queries a slot about an attempt, passing the slots known to be dead. None means no reply, which proves nothing. It
+must query the incarnation that voted, and return quickly.
+"""
 
 
 def resolve(
@@ -203,29 +207,29 @@ def resolve(
     *,
     ask: Ask,
     is_dead: Callable[[int], bool],
-    bound_s: float,
+    timeout_s: float,
     monotonic: Callable[[], float],
     wait: Callable[[float], None],
 ) -> Resolution:
-    """Settle a doubt, by rank 0 of the replica; the outcome is then in the docket, and is the word of all its ranks.
+    """Resolve an attempt in doubt on rank 0, for all ranks. Record the outcome in ``attempt_log``.
 
-    It commits on meeting a peer that committed exactly ``candidate`` and was not renounced. It aborts when a peer never
-    voted yes, or when every peer is dead or answered "doubt" or "aborted" under the set of dead members that is known
-    now. A death that becomes known makes the earlier answers void: everybody is asked again.
+    Commit if a peer that is not ignored has committed exactly ``candidate``. Abort if a peer never voted yes. Also
+    abort if every live peer replied "doubt" or "aborted" under the current set of dead members. A newly detected
+    death invalidates the earlier replies, so all peers are queried again.
 
     Args:
         attempt: opened in ``attempt_log``; the vote is over on every rank of this replica.
-        candidate: hash of what this replica voted yes for, a signed 64-bit integer.
+        candidate: the hash that this replica voted yes for, a signed 64-bit integer.
         peers: slots of the other members whose yes the vote needed.
-        is_dead: whether all processes of the incarnation that voted are gone for good; no guess.
-        bound_s: seconds after which no further round of questions begins.
-        wait: waits about so many seconds.
+        is_dead: whether all processes of the incarnation that voted have certainly ended.
+        timeout_s: seconds after which no further round of queries begins.
+        wait: sleeps for about the given seconds.
 
     Raises:
-        IllegalWord: the docket has another outcome of the attempt.
+        IllegalAttemptState: the log has another outcome for the attempt.
     """
     attempt_log.doubt(attempt)
-    end = monotonic() + bound_s
+    end = monotonic() + timeout_s
     dead: frozenset[int] = frozenset()
     answered_under: dict[int, frozenset[int]] = {}
     while True:

@@ -1,15 +1,8 @@
-"""One fragment's outer state on one rank: anchor and momentum, flat, each twice.
+"""The model's fragments (arXiv 2501.18512, section 3.1), their outer state on one rank, and the outer optimizer.
 
-The committed pair is what all replicas agreed on; the candidate pair is where the next outer step is computed. A
-commit swaps them, so nothing that was agreed on is touched before the agreement, and nothing is ever allocated
-again. Sizes are those of this rank's shards.
-
-The outer optimizer: SGD with (Nesterov) momentum on the anchor, from the averaged pseudo-gradient.
-
-Its own few lines instead of ``torch.optim.SGD``, because a sync needs the step as a function: what it computes is
-only a candidate until all members agree, and anchor and momentum must be untouched if they do not.
-
-How a model is split into fragments that sync in turn (Streaming DiLoCo, arXiv 2501.18512, section 3.1).
+Each fragment has two flat pairs of anchor and momentum, sized like this rank's shards. All replicas have agreed on the
+committed pair. The next outer step is computed into the candidate pair, and a commit swaps the two without allocating.
+So a failed sync leaves the committed pair untouched, which the in-place step of ``torch.optim.SGD`` would not.
 """
 
 from __future__ import annotations
@@ -29,6 +22,61 @@ _LR_STEP = 0.2
 """Distance of the outer learning rates that arXiv 2503.09799 compared."""
 
 
+def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
+    """Split the model's layers into ``fragments`` strided groups, and distribute the other modules by size.
+
+    Fragment ``f`` holds layers f, f + n, f + 2n, ... Everything else (embedding, norm, output), the largest first,
+    goes to the fragment that is the smallest so far, the first of equals. A module that shares parameters with one
+    already placed goes with it. So every parameter is in exactly one fragment, and depends on shapes alone: the same
+    on every replica. One fragment is the whole model.
+
+    Raises:
+        ValueError: more fragments than layers, or parameters shared by modules that are in different fragments.
+    """
+    if fragments == 1:
+        return [nn.ModuleList(model_parts)]
+    layers = [layer for part in model_parts for layer in part.layers.values()]  # type: ignore[operator]
+    if fragments > len(layers):
+        raise ValueError(f"diloco.fragments = {fragments}, but the model has {len(layers)} layers")
+    around: list[nn.Module] = []
+    for part in model_parts:
+        around += [child for name, child in part.named_children() if name != "layers"]
+        # Parameters of the model itself: left out, they would never be averaged.
+        around += [nn.ParameterList([parameter]) for parameter in part.parameters(recurse=False)]
+    around.sort(key=lambda module: sum(p.numel() for p in module.parameters()), reverse=True)
+    groups = _Groups(fragments)
+    for number, layer in enumerate(layers):
+        groups.add(layer, number % fragments)
+    for module in around:
+        groups.add(module)
+    return [nn.ModuleList(group) for group in groups.modules]
+
+
+class _Groups:
+    """Assigns modules to fragments."""
+
+    def __init__(self, fragments: int) -> None:
+        self.modules: list[list[nn.Module]] = [[] for _ in range(fragments)]
+        self._numel = [0] * fragments
+        self._fragment: dict[int, int] = {}
+        """The fragment of each placed parameter, by the parameter's id."""
+
+    def add(self, module: nn.Module, wanted: int | None = None) -> None:
+        """Place a module in the fragment wanted, where its shared parameters are, or in the smallest."""
+        parameters = list(module.parameters())
+        fresh = [p for p in parameters if id(p) not in self._fragment]
+        allowed = {self._fragment[id(p)] for p in parameters if id(p) in self._fragment}
+        allowed |= {wanted} if wanted is not None else set()
+        if len(allowed) > 1:
+            raise ValueError(f"diloco.fragments: {type(module).__name__} shares parameters with another fragment")
+        if not fresh:
+            return
+        target = allowed.pop() if allowed else self._numel.index(min(self._numel))
+        self.modules[target].append(module)
+        self._numel[target] += sum(p.numel() for p in fresh)
+        self._fragment.update({id(p): target for p in fresh})
+
+
 @dataclass(frozen=True, kw_only=True)
 class OuterState:
     """Flat float32 tensors of one size."""
@@ -36,10 +84,10 @@ class OuterState:
     anchor: torch.Tensor
     momentum: torch.Tensor
     hash_blocks: BlockHash = host_blocks
-    """The one that suits the device on which the run keeps its anchors."""
+    """The hash function for the device that holds the run's anchors."""
 
     def hash(self) -> int:
-        """Signed 64-bit hash of both."""
+        """Return the signed 64-bit hash of both tensors."""
         return combine(self.hashes(slice(None)))
 
     def hashes(self, span: slice) -> list[int]:
@@ -64,8 +112,8 @@ class FlatFragment:
         Args:
             device: where anchor and momentum live.
             pin_memory: page-lock them, if they live on the host of an accelerator.
-            allocate: gives them their memory, if they live on the host; None: it is ordinary memory.
-            blank: write nothing into that memory, where a joiner may find the state of its last incarnation.
+            allocate: allocates them, if they live on the host. None: use ordinary memory.
+            blank: leave that memory unwritten, because it may hold the state of a joiner's previous incarnation.
         """
         named = list(module.named_parameters())
         self._views = [local(parameter.detach()) for _, parameter in named]
@@ -86,7 +134,7 @@ class FlatFragment:
             self.committed.momentum.zero_()
 
     def new_state(self) -> OuterState:
-        """Return memory for an outer state of this fragment, with any content."""
+        """Allocate an outer state for this fragment, with undefined contents."""
         on_host = self._device.type == "cpu"
 
         def flat() -> torch.Tensor:
@@ -105,7 +153,7 @@ class FlatFragment:
 
     @torch.no_grad()
     def pseudo_gradient(self, out: torch.Tensor, start: int = 0) -> None:
-        """Anchor minus parameters, for the range that begins at ``start``, into ``out``, float32 ``[n]``."""
+        """Write anchor minus parameters into ``out``, float32 ``[n]``, for the range that begins at ``start``."""
         for view, at, piece in self._pieces(start, start + out.numel()):
             part, parameters = out[at : at + piece.stop - piece.start], view[piece]
             anchor = self.committed.anchor[start + at : start + at + part.numel()]
@@ -120,7 +168,7 @@ class FlatFragment:
 
     @torch.no_grad()
     def is_finite(self) -> bool:
-        """Whether no parameter is NaN or infinite; nor their sum, which only parameters far out of range can be."""
+        """Return whether all parameters and their sums are finite. Only extreme values overflow a sum."""
         if not self._views:
             return True
         sums = torch.stack([view.sum(dtype=torch.float32).to(self._views[0].device) for view in self._views])
@@ -128,7 +176,7 @@ class FlatFragment:
 
     @torch.no_grad()
     def write_parameters(self, keep: float = 0.0) -> None:
-        """Set the parameters to the anchor, keeping the share ``keep`` of what they were (0 to 1)."""
+        """Set the parameters to the anchor, keeping the share ``keep`` (0 to 1) of their old values."""
         for view, at, piece in self._pieces(0, self.numel):
             anchor = self.committed.anchor[at : at + piece.stop - piece.start]
             if keep:
@@ -137,7 +185,7 @@ class FlatFragment:
                 view[piece].copy_(anchor)
 
     def stage(self, anchor: torch.Tensor, momentum: torch.Tensor) -> None:
-        """Make a peer's outer state the candidate. What was received there is not copied.
+        """Make a peer's outer state the candidate. Skip the copy if it was received in place.
 
         Raises:
             StateMismatch: another size.
@@ -150,7 +198,7 @@ class FlatFragment:
 
     @torch.no_grad()
     def adopt(self, *, carry: bool) -> None:
-        """Take over what was staged. ``carry`` keeps what this rank has learned since its own anchor."""
+        """Commit the staged state. With ``carry``, the parameters keep their updates since the old anchor."""
         if carry:
             for view, at, piece in self._pieces(0, self.numel):
                 span = slice(at, at + piece.stop - piece.start)
@@ -161,11 +209,11 @@ class FlatFragment:
             self.write_parameters()
 
     def swap(self) -> None:
-        """The candidate is what all agreed on."""
+        """Make the candidate the committed state."""
         self.committed, self.candidate = self.candidate, self.committed
 
     def _pieces(self, start: int, stop: int) -> list[tuple[torch.Tensor, int, slice]]:
-        """The flattened parameters that the range touches: the tensor, where in the range it begins, and its part."""
+        """Return each flattened parameter that overlaps the range, with its offset in the range and its slice."""
         pieces: list[tuple[torch.Tensor, int, slice]] = []
         index = max(bisect_right(self._starts, start) - 1, 0)
         while index < len(self._views) and self._starts[index] < stop:
@@ -185,7 +233,7 @@ def flatten(
     allocate: Allocate | None = None,
     blank: bool = False,
 ) -> list[FlatFragment]:
-    """The fragments in the order in which they sync; arguments as for each of them."""
+    """Return a ``FlatFragment`` for each module, in the order in which they sync."""
     return [
         FlatFragment(fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank)
         for fragment in fragments
@@ -194,7 +242,7 @@ def flatten(
 
 @dataclass(frozen=True, kw_only=True)
 class OuterOptimizer:
-    """The same numbers, step by step, as ``torch.optim.SGD`` gives with the averaged pseudo-gradient as gradient."""
+    """SGD with (Nesterov) momentum on the averaged pseudo-gradient. It matches ``torch.optim.SGD`` step by step."""
 
     lr: float
     momentum: float
@@ -234,10 +282,10 @@ class OuterOptimizer:
 
 
 def outer_lr_hint(outer_lr: float, replicas: int) -> str | None:
-    """A hint, in one sentence, if experience speaks for another outer learning rate; None if it does not.
+    """Return a one-sentence hint if published results favour another outer learning rate, else None.
 
-    By arXiv 2503.09799 (DiLoCo scaling laws) the best one depends on the number of replicas and not on the size of
-    the model. What lies within half a step of the grid that was searched there is as good as the best.
+    In arXiv 2503.09799 (DiLoCo scaling laws) the best rate depends on the number of replicas, not on the model's size.
+    A rate within half a step of that paper's grid counts as the best.
     """
     if replicas <= 1:
         low, high = 0.4, 0.4
@@ -253,58 +301,3 @@ def outer_lr_hint(outer_lr: float, replicas: int) -> str | None:
     best = f"{low:g}" if low == high else f"{low:g} to {high:g}"
     count = "1 replica" if replicas <= 1 else f"{replicas} replicas"
     return f"diloco.outer_lr = {outer_lr:g}, but with {count} {best} trained best in arXiv 2503.09799"
-
-
-def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
-    """Split the model's layers into ``fragments`` strided groups, and spread what is around them by size.
-
-    Fragment ``f`` holds layers f, f + n, f + 2n, ... Everything else (embedding, norm, output), the largest first,
-    goes to the fragment that is the smallest so far, the first of equals. A module that shares parameters with one
-    already placed goes with it. So every parameter is in exactly one fragment, and depends on shapes alone: the same
-    on every replica. One fragment is the whole model.
-
-    Raises:
-        ValueError: more fragments than layers, or parameters shared by modules that are in different fragments.
-    """
-    if fragments == 1:
-        return [nn.ModuleList(model_parts)]
-    layers = [layer for part in model_parts for layer in part.layers.values()]  # type: ignore[operator]
-    if fragments > len(layers):
-        raise ValueError(f"diloco.fragments = {fragments}, but the model has {len(layers)} layers")
-    around: list[nn.Module] = []
-    for part in model_parts:
-        around += [child for name, child in part.named_children() if name != "layers"]
-        # Parameters of the model itself: left out, they would never be averaged.
-        around += [nn.ParameterList([parameter]) for parameter in part.parameters(recurse=False)]
-    around.sort(key=lambda module: sum(p.numel() for p in module.parameters()), reverse=True)
-    groups = _Groups(fragments)
-    for number, layer in enumerate(layers):
-        groups.add(layer, number % fragments)
-    for module in around:
-        groups.add(module)
-    return [nn.ModuleList(group) for group in groups.modules]
-
-
-class _Groups:
-    """Fragments in the making."""
-
-    def __init__(self, fragments: int) -> None:
-        self.modules: list[list[nn.Module]] = [[] for _ in range(fragments)]
-        self._numel = [0] * fragments
-        self._fragment: dict[int, int] = {}
-        """Of each parameter placed, by its id."""
-
-    def add(self, module: nn.Module, wanted: int | None = None) -> None:
-        """Place a module in the fragment wanted, where its shared parameters are, or in the smallest."""
-        parameters = list(module.parameters())
-        fresh = [p for p in parameters if id(p) not in self._fragment]
-        allowed = {self._fragment[id(p)] for p in parameters if id(p) in self._fragment}
-        allowed |= {wanted} if wanted is not None else set()
-        if len(allowed) > 1:
-            raise ValueError(f"diloco.fragments: {type(module).__name__} shares parameters with another fragment")
-        if not fresh:
-            return
-        target = allowed.pop() if allowed else self._numel.index(min(self._numel))
-        self.modules[target].append(module)
-        self._numel[target] += sum(p.numel() for p in fresh)
-        self._fragment.update({id(p): target for p in fresh})

@@ -1,6 +1,6 @@
-"""What one rank can learn from its peers outside of a quorum: who is ahead, what became of an attempt, their state.
+"""Requests between peers outside a quorum: for their outer step, the outcome of an attempt, or their state.
 
-How a replica is found by its peers, and what it says to them.
+``Peers`` sends the requests, and ``PeerEndpoint`` serves them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from elastic_train.diloco.consensus import IntRecord
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -27,15 +28,15 @@ from elastic_train.peer_ckpt.tls import Tls
 logger = logging.getLogger(__name__)
 
 MAX_DONORS = 8
-_PATIENCE_S = 5.0
+_STATUS_TIMEOUT_S = 5.0
 
 Progress = Callable[[int, int, Mapping[int, int]], None]
-"""Called with the bytes that this rank has received and those of all, and how many came from each slot."""
+"""Called with the bytes that this rank has received, the total to receive, and the bytes from each slot."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class PeerState:
-    """A peer and the state that it holds, as rank 0 of it says."""
+class PeerState(IntRecord):
+    """A peer and its state, as its rank 0 reports it."""
 
     slot: int
     incarnation: int
@@ -47,22 +48,14 @@ class PeerState:
     def member(self) -> Member:
         return self.slot, self.incarnation
 
-    def to_ints(self) -> list[int]:
-        return [self.slot, self.incarnation, self.outer_step, self.state_hash]
-
-    @classmethod
-    def from_ints(cls, values: Sequence[int]) -> PeerState:
-        slot, incarnation, outer_step, state_hash = values
-        return cls(slot=slot, incarnation=incarnation, outer_step=outer_step, state_hash=state_hash)
-
 
 NO_PEER = PeerState(slot=0, incarnation=0, outer_step=-1, state_hash=0)
-"""What stands for a peer where there is none."""
+"""The placeholder for "no peer" in a broadcast."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DonorOffer:
-    """A state, and the replicas that give it."""
+    """A state and its donors."""
 
     outer_step: int
     state_hash: int
@@ -72,18 +65,18 @@ class DonorOffer:
 
     @classmethod
     def of(cls, state: PeerState) -> DonorOffer:
-        """The state of one peer, from itself."""
+        """Return an offer with that peer as the only donor."""
         return cls(outer_step=state.outer_step, state_hash=state.state_hash, donors=(state.member,))
 
     def to_ints(self) -> list[int]:
-        """Always as many."""
+        """Encode the offer, padded to the length of ``NO_OFFER``."""
         row = [self.outer_step, self.state_hash, len(self.donors)]
         row += [number for donor in self.donors for number in donor]
         return row + [0] * (len(NO_OFFER) - len(row))
 
     @classmethod
     def from_ints(cls, row: Sequence[int]) -> DonorOffer | None:
-        """From what ``to_ints`` gave, or ``NO_OFFER``."""
+        """Invert ``to_ints``. Return None for ``NO_OFFER``."""
         outer_step, state_hash, count, *members = row
         donors = tuple(zip(members[: 2 * count : 2], members[1 : 2 * count : 2], strict=True))
         return cls(outer_step=outer_step, state_hash=state_hash, donors=donors) if donors else None
@@ -94,16 +87,39 @@ NO_OFFER = [0] * (3 + 2 * MAX_DONORS)
 
 @dataclass(frozen=True, kw_only=True)
 class Transfers:
-    """How states are fetched."""
+    """The settings of state transfers."""
 
     timeout_s: float = 300.0
-    """Bound on a whole one."""
+    """Timeout of a whole transfer."""
     idle_s: float = 10.0
-    """Silence after which a donor is given up."""
+    """Time without data after which a donor is dropped."""
     donors: int = 2
-    """At once."""
+    """Donors used in parallel."""
     streams: int = 2
-    """Connections to each."""
+    """Connections per donor."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EngineSettings:
+    """An engine's identity, and its settings for reaching peers."""
+
+    slot: int
+    incarnation: int
+    host: str
+    """Name under which peers reach this rank."""
+    registry: str
+    token: str
+    config_digest: int
+    watchdog_s: float
+    """Time within which a hung peer is detected and killed."""
+    transfers: Transfers = Transfers()
+    snapshots: int = 2
+    """How many outer steps are served at once."""
+    channel_device: torch.device | None = None
+    """Device of the process groups that transfer states. None: use only HTTP connections."""
+    tls: Tls | None = None
+    quorums_before: int = 0
+    """The highest quorum number displayed before this run attempt."""
 
 
 class Peers:
@@ -113,7 +129,7 @@ class Peers:
         self,
         slot: int,
         rank: int,
-        directory: RegistryClient,
+        registry: RegistryClient,
         client: PeerClient,
         *,
         transfers: Transfers = Transfers(),
@@ -128,56 +144,57 @@ class Peers:
         self._rank = rank
         self._incarnation = incarnation
         self._host = host
-        self._directory = directory
+        self._registry = registry
         self._client = client
         self._transfers = transfers
 
     def newest(self, at_least: int, among: Collection[int] | None = None) -> PeerState | None:
-        """A peer (one of the slots ``among``, if given) whose outer step is the newest, and ``at_least`` that.
+        """Return the newest peer from outer step ``at_least`` on, optionally one of the slots ``among``.
 
-        Among equals it is the next slot after ours, so that several who ask at once are spread over them.
+        The next slot after this one wins a tie, which spreads concurrent joiners over the peers.
         """
-        found = self._standings(at_least, among)
+        found = self._newest_peers(at_least, among)
         return found[0] if found else None
 
     def offer(
         self, at_least: int, among: Collection[int] | None = None, avoid: Collection[Member] = ()
     ) -> DonorOffer | None:
-        """The newest state that is to be had, ``at_least`` of that outer step, from the slots ``among``, if given.
+        """Return donors of the newest state from outer step ``at_least`` on, optionally of the slots ``among``.
 
-        The registry chooses who gives it, as it knows who is busy. Where it is away, or has not heard of such a state
-        yet, the peers themselves are asked.
+        The registry chooses them, because it tracks their load. If it is down or has none, query the peers directly.
 
         Args:
-            avoid: who has failed this replica. If there are any, one donor is offered at a time: of several, one that
-                gives wrong bytes could make the others look wrong.
+            avoid: donors that have failed. If there are any, offer one donor at a time, so that corrupt data is not
+                blamed on the others.
         """
         count = 1 if avoid else self._transfers.donors
-        return self._chosen(at_least, None, among, avoid, count) or self._found(at_least, among, avoid, count)
+        return self._offer_from_registry(at_least, None, among, avoid, count) or self._offer_from_peers(
+            at_least, among, avoid, count
+        )
 
     def lives_on_at(self, slot: int, incarnation: int, at_least: int) -> int | None:
-        """The outer step of that incarnation, if it is ``at_least`` that and goes on from there.
+        """Return the outer step of that incarnation, if it continues the run from ``at_least`` or later.
 
         Returns:
-            None: it is further back, or has left with just that state and commits nothing after it; or it does not
-            answer, for which it gets time: who is only slow must not be taken for gone.
+            None if it is behind, has left at exactly ``at_least``, or does not answer. The timeout is long, so that a
+            slow peer does not count as dead.
         """
-        entry = self._directory.peers().get(slot)
+        entry = self._registry.peers().get(slot)
         if entry is None or entry.incarnation != incarnation:
             return None
-        status = self._client.status(entry.addresses[0], timeout_s=_PATIENCE_S)
+        status = self._client.status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
         if status is None or status["incarnation"] != incarnation:
             return None
-        # One that left further on has a commit that must not be made a second time, in another way.
+        # A peer that left at a later step holds a commit that must not be repeated with another result.
         return int(status["outer_step"]) if status["outer_step"] >= at_least + int(status["left"]) else None
 
     def registered(self) -> list[Member]:
-        """Return the replicas that the registry knows, this one among them."""
-        return [(slot, entry.incarnation) for slot, entry in self._directory.peers().items()]
+        """Return the registered replicas, including this one."""
+        return [(slot, entry.incarnation) for slot, entry in self._registry.peers().items()]
 
     def still_training(self, members: Collection[Member]) -> list[int]:
         """Return the slots of those members that answer and have not reached their next sync."""
-        known, slots = self._directory.peers(), []
+        known, slots = self._registry.peers(), []
         for slot, incarnation in members:
             status = self._client.status(known[slot].addresses[0]) if slot in known else None
             if status and status["incarnation"] == incarnation and not (status["at_sync"] or status["left"]):
@@ -185,13 +202,13 @@ class Peers:
         return slots
 
     def confirms(self, offer: DonorOffer) -> Member | None:
-        """A donor of the offer that says itself that this is its state now; None if none does."""
-        known = self._directory.peers()
+        """Return a donor that confirms the offer as its current state, or None."""
+        known = self._registry.peers()
         for slot, incarnation in offer.donors:
             entry = known.get(slot)
             if slot == self._slot or entry is None or entry.incarnation != incarnation:
                 continue
-            status = self._client.status(entry.addresses[0], timeout_s=_PATIENCE_S)
+            status = self._client.status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
             if status is None or status["incarnation"] != incarnation:
                 continue
             if (status["outer_step"], status["state_hash"]) == (offer.outer_step, offer.state_hash):
@@ -199,8 +216,8 @@ class Peers:
         return None
 
     def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
-        """What that incarnation says about an attempt; None if it does not answer."""
-        entry = self._directory.peers().get(slot)
+        """Query that incarnation about an attempt. Return None if it does not answer."""
+        entry = self._registry.peers().get(slot)
         if entry is None:
             return None
         status = self._client.status(entry.addresses[0], attempt, dead)
@@ -209,17 +226,17 @@ class Peers:
         try:
             return AttemptReply.from_mapping(status)
         except ValueError as error:
-            logger.warning("replica %d's answer about attempt %s means nothing: %s", slot, attempt, error)
+            logger.warning("replica %d sent an invalid reply about attempt %s: %s", slot, attempt, error)
             return None
 
     @property
     def retired(self) -> tuple[int, ...]:
-        """Slots given up for good, in the order in which the registry tells all of them; as far as it was heard."""
-        return self._directory.known.retired
+        """The permanently retired slots received so far, in the registry's order."""
+        return self._registry.known.retired
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
-        """Whether certainly no process of that incarnation is left."""
-        return self._directory.is_dead(slot, incarnation)
+        """Return whether all processes of that incarnation have certainly ended."""
+        return self._registry.is_dead(slot, incarnation)
 
     def fetch(
         self,
@@ -231,27 +248,28 @@ class Peers:
         on_progress: Progress = lambda received, total, donors: None,
         into: Destination | None = None,
     ) -> Fetched:
-        """This rank's part of the state that is offered.
+        """Fetch this rank's shard of the offered state.
 
-        A peer's ranks commit within moments of each other, and publish a little later; until then they are asked
-        again. Who is lost is replaced by another that has the same state.
+        Retry until the donors have published it, shortly after their commit. Replace a failed donor with another.
 
         Args:
-            shared: sections of which all donors have the same; the others come from one of them.
+            shared: sections that are identical on all donors. The others come from the primary donor.
 
         Raises:
-            TransferFailed: it is not to be had any more.
+            TransferFailed: the state is no longer available.
         """
-        donors = self._located(offer.donors)
+        donors = self._locate(offer.donors)
         if not donors:
-            raise TransferFailed(f"replicas {[slot for slot, _ in offer.donors]} are not what they were")
+            raise TransferFailed(f"replicas {[slot for slot, _ in offer.donors]} are no longer registered")
 
         def others(lost: Collection[Donor]) -> list[Donor]:
             avoid = {(donor.slot, donor.incarnation) for donor in lost} | set(offer.donors)
             step, count = offer.outer_step, self._transfers.donors
-            found = self._chosen(step, step, None, avoid, count) or self._found(step, None, avoid, count)
+            found = self._offer_from_registry(step, step, None, avoid, count) or self._offer_from_peers(
+                step, None, avoid, count
+            )
             same = found is not None and (found.outer_step, found.state_hash) == (step, offer.state_hash)
-            return self._located(found.donors) if found is not None and same else []
+            return self._locate(found.donors) if found is not None and same else []
 
         return self._client.fetch(
             donors,
@@ -269,29 +287,29 @@ class Peers:
         )
 
     def taken(self, fetched: Fetched) -> None:
-        """What was fetched is in place: the donors are free again, and the one that gave what only it has hears it."""
+        """Notify the primary donor that its state is loaded, and release all donors."""
         self._client.taken(fetched.primary, fetched.snapshot.header["outer_step"], f"{self._slot}.{self._incarnation}")
         self.released()
 
     def released(self) -> None:
-        """The donors that the registry chose are not needed any more."""
+        """Release the donors that the registry chose."""
         if self._rank == 0:
-            self._directory.taken(self._slot, self._incarnation)
+            self._registry.taken(self._slot, self._incarnation)
 
-    def _located(self, members: Sequence[Member]) -> list[Donor]:
-        """Where this rank's counterparts in those replicas can be asked, as far as they are still what they were."""
-        known = self._directory.peers()
+    def _locate(self, members: Sequence[Member]) -> list[Donor]:
+        """Return the address of the same rank in each member that is still registered."""
+        known = self._registry.peers()
         return [
             Donor(slot=slot, incarnation=incarnation, address=known[slot].addresses[self._rank])
             for slot, incarnation in members
             if slot in known and known[slot].incarnation == incarnation and self._rank < len(known[slot].addresses)
         ]
 
-    def _chosen(
+    def _offer_from_registry(
         self, at_least: int, at_most: int | None, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
-        """By the registry."""
-        answer = self._directory.donors(
+        """Return the donors that the registry chooses."""
+        answer = self._registry.donors(
             self._slot,
             self._incarnation,
             self._host,
@@ -309,25 +327,25 @@ class Peers:
             donors=tuple((donor.slot, donor.incarnation) for donor in answer.donors),
         )
 
-    def _found(
+    def _offer_from_peers(
         self, at_least: int, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
-        """By asking the peers."""
-        standings = [state for state in self._standings(at_least, among) if state.member not in avoid]
-        if not standings:
+        """Find donors by querying the peers."""
+        states = [state for state in self._newest_peers(at_least, among) if state.member not in avoid]
+        if not states:
             return None
-        first = standings[0]
-        same = [state for state in standings if state.state_hash == first.state_hash]
+        first = states[0]
+        same = [state for state in states if state.state_hash == first.state_hash]
         return DonorOffer(
             outer_step=first.outer_step,
             state_hash=first.state_hash,
             donors=tuple(state.member for state in same[:count]),
         )
 
-    def _standings(self, at_least: int, among: Collection[int] | None) -> list[PeerState]:
-        """The peers at the newest outer step, if it is ``at_least`` that; from the next slot after ours on."""
+    def _newest_peers(self, at_least: int, among: Collection[int] | None) -> list[PeerState]:
+        """Return the peers at the newest outer step from ``at_least`` on, starting with the slot after this one."""
         found: list[PeerState] = []
-        for slot, entry in self._directory.peers().items():
+        for slot, entry in self._registry.peers().items():
             if slot == self._slot or (among is not None and slot not in among):
                 continue
             status = self._client.status(entry.addresses[0])
@@ -346,7 +364,7 @@ class Peers:
 
 
 def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
-    """Bytes by the slot that gave them."""
+    """Sum the bytes by the donors' slots."""
     slots: dict[int, int] = {}
     for donor, size in given.items():
         slots[donor.slot] = slots.get(donor.slot, 0) + size
@@ -356,8 +374,10 @@ def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
 def status_of(
     *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: AttemptReply
 ) -> Mapping[str, Any]:
-    """What a replica says of itself, as ``Peers`` reads it. An outer step below 0: it has no state. One that has left
-    gives its state, and commits nothing any more."""
+    """Return the status response that ``Peers`` reads.
+
+    A negative outer step means no state. A replica that has left still serves its state, but commits nothing.
+    """
     return {
         "slot": slot,
         "incarnation": incarnation,
@@ -369,55 +389,32 @@ def status_of(
     }
 
 
-@dataclass(frozen=True, kw_only=True)
-class EngineSettings:
-    """Whose engine it is."""
-
-    slot: int
-    incarnation: int
-    host: str
-    """Name under which peers reach this rank."""
-    registry: str
-    token: str
-    config_digest: int
-    watchdog_s: float
-    """Within which any peer that hangs is found and ended."""
-    transfers: Transfers = Transfers()
-    snapshots: int = 2
-    """Outer steps that peers can ask for at the same time."""
-    channel_device: torch.device | None = None
-    """Where the tensors are of the process groups by which states travel; None: they travel by connections alone."""
-    tls: Tls | None = None
-    quorums_before: int = 0
-    """The highest number of a quorum that was shown before this replica and its peers began together."""
-
-
 class PeerEndpoint:
-    """One rank's server. Peers ask rank 0 how the replica stands, and each rank for its part of the state."""
+    """One rank's server. Rank 0 serves the replica's status, and each rank serves its shard of the state."""
 
     def __init__(
         self,
         identity: EngineSettings,
         control: ReplicaGroup,
-        directory: RegistryClient,
+        registry: RegistryClient,
         attempt_log: AttemptLog,
         sync_events: SyncListener,
         memory: SharedMemory | None = None,
     ) -> None:
         """
         Args:
-            memory: where what is served may lie.
+            memory: shared memory that may hold the served tensors.
         """
         self._identity = identity
         self._control = control
-        self._directory = directory
+        self._registry = registry
         self._attempt_log = attempt_log
         self._sync_events = sync_events
-        self._shown = (-1, 0)
+        self._reported = (-1, 0)
         self._left = False
         self.at_sync = False
-        """Whether the replica has asked for a quorum since its last commit."""
-        self._telling = threading.Lock()
+        """Whether the replica has requested a quorum since its last commit."""
+        self._notifying = threading.Lock()
         self.server = PeerServer(
             identity.host,
             identity.token,
@@ -430,7 +427,7 @@ class PeerEndpoint:
         )
 
     def register(self) -> bool:
-        """Be found: all ranks' addresses under the slot. Every rank calls.
+        """Register the addresses of all ranks under the slot. Every rank must call this.
 
         Returns:
             False if the registry does not answer.
@@ -440,24 +437,24 @@ class PeerEndpoint:
         """
         # Ranks may be on several hosts.
         addresses = self._control.gather_texts(self.server.address)
-        heard = False
+        registered = False
         if self._control.rank == 0:
-            heard = self._directory.register(self._identity.slot, self._identity.incarnation, addresses)
-        return bool(self._control.broadcast([int(heard)]).wait()[0])
+            registered = self._registry.register(self._identity.slot, self._identity.incarnation, addresses)
+        return bool(self._control.broadcast([int(registered)]).wait()[0])
 
     def show(self, outer_step: int, state_hash: int) -> None:
-        """The state that peers may ask for from now on; until the first call there is none."""
-        self._shown = (outer_step, state_hash)
+        """Set the state that status responses report. Before the first call they report none."""
+        self._reported = (outer_step, state_hash)
 
     def holds(self, header: Mapping[str, Any]) -> None:
-        """That state can be had of all ranks now, or will be in a moment; called beside the training.
+        """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
 
-        As long as the registry has not answered to the last word, there is no other.
+        Skip the notification while the previous one is unanswered.
         """
-        if self._control.rank != 0 or not self._telling.acquire(blocking=False):
+        if self._control.rank != 0 or not self._notifying.acquire(blocking=False):
             return
         try:
-            self._directory.held(
+            self._registry.held(
                 self._identity.slot,
                 self._identity.incarnation,
                 outer_step=header["outer_step"],
@@ -466,10 +463,10 @@ class PeerEndpoint:
                 load=self.server.load,
             )
         finally:
-            self._telling.release()
+            self._notifying.release()
 
     def leave(self) -> None:
-        """This replica commits nothing any more: nobody must wait for it, while it goes on giving its state."""
+        """Mark this replica as left. Peers stop waiting for it, but can still fetch its state."""
         self._left = True
 
     def close(self) -> None:
@@ -477,7 +474,7 @@ class PeerEndpoint:
 
     def _status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         """Called in a thread of the server."""
-        outer_step, state_hash = self._shown
+        outer_step, state_hash = self._reported
         return status_of(
             slot=self._identity.slot,
             incarnation=self._identity.incarnation,

@@ -1,11 +1,11 @@
-"""What a rank shows its peers: its state after the last outer step, copied while the rank trains on.
+"""Publishes a snapshot of a rank's state after each outer step, while the rank keeps training.
 
-Anchor and momentum are shown where they lie, for they change only when a later outer step is computed into the
-memory of an earlier one. The inner optimizer's moments change with every inner step: they are copied beside the
-forward and backward pass, and the optimizer waits for the copy.
+Anchor and momentum are served in place. They change only when a later outer step reuses their memory. The inner
+optimizer's moments change with every inner step. A thread copies them during the forward and backward pass, and the
+optimizer waits for the copy.
 
-One snapshot that a peer is still reading is kept beyond its time: newer moments go to another shelf, and the outer step
-is computed into spare memory.
+One old snapshot is kept while a peer still reads it. Newer moments then go to another buffer set, and the outer step is
+computed into spare memory.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ INNER = "inner"
 
 
 class _Buffers:
-    """Host memory for what one snapshot cannot show where it lies; used again for a later one."""
+    """A buffer set: host memory for the tensors that a snapshot cannot serve in place. Later snapshots reuse it."""
 
     def __init__(self) -> None:
         self.moments: dict[str, torch.Tensor] = {}
         self.mirrors: dict[str, torch.Tensor] = {}
-        """Of anchor and momentum, if they lie on an accelerator."""
+        """Host copies of anchor and momentum, if those are on an accelerator."""
         self.snapshot: Snapshot | None = None
-        """What was put into it last."""
+        """The last snapshot that used these buffers."""
 
 
 class SnapshotPublisher:
-    """The snapshots of one rank: the last one, and with two shelves the one before it."""
+    """The snapshots of one rank: the newest and, with two buffer sets, the previous one."""
 
     def __init__(
         self,
@@ -58,127 +58,132 @@ class SnapshotPublisher:
     ) -> None:
         """
         Args:
-            snapshots: how many outer steps are shown at the same time. Two give a peer the time between two outer
-                steps, and more, for its transfer; each costs the memory of the inner moments.
-            memory: where copies are made, and where the next incarnation of this rank may find the last snapshot;
-                None: in ordinary memory, and it does not.
-            on_shown: called with the header of each snapshot once it can be had, beside the training.
+            snapshots: how many outer steps are served at once. With two, a transfer may take a whole interval or more.
+                Each costs a copy of the inner moments.
+            memory: holds the copies, so that the next incarnation finds the last snapshot. None: use ordinary memory.
+            on_shown: receives each snapshot's header once peers can fetch it, in a background thread.
         """
         self._server = server
         self._fragments = fragments
         self._hooks = hooks
         self._memory = memory
         self._on_shown = on_shown
-        self._shelves = [_Buffers() for _ in range(snapshots)]
-        self._shown: list[Snapshot] = []
+        self._buffer_sets = [_Buffers() for _ in range(snapshots)]
+        self._published: list[Snapshot] = []
         self._kept: Snapshot | None = None
         self._spares: dict[FlatFragment, OuterState] = {}
         self._thread: threading.Thread | None = None
         self._copied = threading.Event()
-        self._is_shown = threading.Event()
+        self._is_published = threading.Event()
         self._error: BaseException | None = None
 
     def publish(self, header: Mapping[str, Any]) -> None:
-        """Show the state as it is now. It must stay so until :meth:`finish`.
+        """Start publishing the current state, which must not change until :meth:`finish` returns.
 
         Args:
-            header: what says which state it is: outer_step, rank_hash, state_hash, history; the trainer's counters,
-                and the hash of rank_hash and the moments, are added.
+            header: identifies the state: outer_step, rank_hash, state_hash, history. The publisher adds the trainer's
+                counters and a hash over rank_hash and the moments.
         """
         self.settle()
-        shelf = self._shelves.pop(1 if self._is_kept(self._shelves[0].snapshot) else 0)
-        self._shelves.append(shelf)
-        self._clear(shelf)
+        buffer_set = self._buffer_sets.pop(1 if self._is_kept(self._buffer_sets[0].snapshot) else 0)
+        self._buffer_sets.append(buffer_set)
+        self._clear(buffer_set)
         whole = {**header, "extra": self._hooks.counters()}
         moments = dict(self._hooks.moments())
         self._copied.clear()
-        self._is_shown.clear()
-        self._thread = threading.Thread(target=self._make, args=(shelf, whole, moments), name="snapshot", daemon=True)
+        self._is_published.clear()
+        self._thread = threading.Thread(
+            target=self._make, args=(buffer_set, whole, moments), name="snapshot", daemon=True
+        )
         self._thread.start()
 
     def finish(self) -> None:
-        """Wait until what was to be published is copied. Before the inner optimizer's step, at the latest."""
+        """Wait until the pending snapshot is copied. Call this before the inner optimizer steps."""
         if self._thread is None:
             return
         self._copied.wait()
         self._raise()
 
     def settle(self) -> None:
-        """Wait until what was to be published is shown."""
+        """Wait until peers can fetch the pending snapshot."""
         if self._thread is not None:
-            # Not for the thread itself, which tells of it afterwards.
-            self._is_shown.wait()
+            # Do not join the thread: it still has to notify the registry.
+            self._is_published.wait()
             self._thread = None
             self._raise()
 
     @property
     def newest(self) -> Snapshot:
-        """The last one that was published, once it is shown."""
+        """The newest snapshot. Waits for a pending one."""
         self.settle()
-        return self._shown[-1]
+        return self._published[-1]
 
     def retire(self, section: str) -> None:
-        """Nothing that was shown under that section is valid any more."""
+        """Invalidate ``section`` in all published snapshots."""
         self.settle()
-        for snapshot in self._shown:
-            self._give_up(snapshot, section)
+        for snapshot in self._published:
+            self._retire_section(snapshot, section)
 
     def retire_candidate_of(self, fragment: FlatFragment) -> None:
-        """The candidate of ``fragment`` is about to be written: older snapshots may show its memory."""
+        """Make the candidate of ``fragment`` safe to write. Older snapshots may still serve its memory."""
         self.settle()
         candidate = fragment.candidate
-        for snapshot in self._shown:
+        for snapshot in self._published:
             if not any(tensor is candidate.anchor for tensor in snapshot.sections[OUTER].values()):
                 continue
             if fragment.candidate is candidate and self._is_kept(snapshot):
                 fragment.candidate = self._spares.get(fragment) or fragment.new_state()
                 self._spares[fragment] = candidate
             else:
-                self._give_up(snapshot, OUTER)
-        self._shown = [snapshot for snapshot in self._shown if not snapshot.is_retired(OUTER)]
+                self._retire_section(snapshot, OUTER)
+        self._published = [snapshot for snapshot in self._published if not snapshot.is_retired(OUTER)]
 
     def make_room(self, sections: Collection[str]) -> Destination:
-        """Return where a peer's state is received without new memory: in the candidates and the oldest shelf."""
+        """Free the candidates and the oldest buffer set, and return them as the destination of a transfer."""
         candidates: dict[str, torch.Tensor] = {}
         for index, fragment in enumerate(self._fragments):
             self.retire_candidate_of(fragment)
             candidates[f"{index}.anchor"] = fragment.candidate.anchor
             candidates[f"{index}.momentum"] = fragment.candidate.momentum
-        shelf = self._shelves[0]
-        if INNER in sections or shelf.mirrors:
-            self._clear(shelf)
+        buffer_set = self._buffer_sets[0]
+        if INNER in sections or buffer_set.mirrors:
+            self._clear(buffer_set)
 
         def destination(place: TensorSpec) -> torch.Tensor:
             if place.section == INNER:
-                return self._buffer(shelf.moments, place.name, place.shape, place.dtype)
+                return self._buffer(buffer_set.moments, place.name, place.shape, place.dtype)
             candidate = candidates.get(place.name)
             if candidate is None or (candidate.shape, candidate.dtype) != (place.shape, place.dtype):
                 return torch.empty(place.shape, dtype=place.dtype)
-            return candidate if candidate.is_cpu else self._buffer(shelf.mirrors, place.name, place.shape, place.dtype)
+            return (
+                candidate
+                if candidate.is_cpu
+                else self._buffer(buffer_set.mirrors, place.name, place.shape, place.dtype)
+            )
 
         return destination
 
     def _is_kept(self, snapshot: Snapshot | None) -> bool:
-        """Decide whether a snapshot stays although its memory is due to be written."""
+        """Decide whether to keep a snapshot whose memory is due for reuse."""
         if self._kept is not None and (self._kept.is_retired(OUTER) or not self._kept.is_being_read):
             for section in (INNER, OUTER):
-                self._give_up(self._kept, section)
+                self._retire_section(self._kept, section)
             self._kept = None
-        if snapshot is None or snapshot.is_retired(OUTER) or len(self._shelves) == 1:
+        if snapshot is None or snapshot.is_retired(OUTER) or len(self._buffer_sets) == 1:
             return False
         if self._kept is None and snapshot.is_being_read:
             self._kept = snapshot
         return snapshot is self._kept
 
-    def _clear(self, shelf: _Buffers) -> None:
-        """Its memory is about to be written."""
-        if shelf.snapshot is None:
+    def _clear(self, buffer_set: _Buffers) -> None:
+        """Retire the sections that use these buffers, before they are overwritten."""
+        if buffer_set.snapshot is None:
             return
-        for section in (INNER, OUTER) if shelf.mirrors else (INNER,):
-            self._give_up(shelf.snapshot, section)
+        for section in (INNER, OUTER) if buffer_set.mirrors else (INNER,):
+            self._retire_section(buffer_set.snapshot, section)
 
-    def _give_up(self, snapshot: Snapshot, section: str) -> None:
-        """Memory of that section is about to be written: nobody may take it for the state any more."""
+    def _retire_section(self, snapshot: Snapshot, section: str) -> None:
+        """Retire a section before it is overwritten, for peers and for the next incarnation."""
         if self._memory is not None:
             self._memory.forget(snapshot)
         if not snapshot.is_retired(section):
@@ -189,39 +194,39 @@ class SnapshotPublisher:
             error, self._error = self._error, None
             raise error
 
-    def _make(self, shelf: _Buffers, header: Mapping[str, Any], moments: Mapping[str, torch.Tensor]) -> None:
+    def _make(self, buffer_set: _Buffers, header: Mapping[str, Any], moments: Mapping[str, torch.Tensor]) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:
             with side_stream(device):
-                inner, outer = self._copy(shelf, moments)
+                inner, outer = self._copy(buffer_set, moments)
             self._copied.set()
-            # From here on the trainer may go on.
+            # The trainer may change the moments from here on.
             whole = {**header, "whole_hash": combine([header["rank_hash"], hash_tensors(inner)])}
-            shelf.snapshot = Snapshot(whole, {INNER: inner, OUTER: outer})
-            self._shown.append(shelf.snapshot)
+            buffer_set.snapshot = Snapshot(whole, {INNER: inner, OUTER: outer})
+            self._published.append(buffer_set.snapshot)
             if self._memory is not None:
-                self._memory.keep(shelf.snapshot)
-            self._server.publish(shelf.snapshot)
+                self._memory.keep(buffer_set.snapshot)
+            self._server.publish(buffer_set.snapshot)
         except BaseException as error:
             self._error = error
             return
         finally:
             self._copied.set()
-            self._is_shown.set()
+            self._is_published.set()
         self._on_shown(whole)
 
     def _copy(
-        self, shelf: _Buffers, moments: Mapping[str, torch.Tensor]
+        self, buffer_set: _Buffers, moments: Mapping[str, torch.Tensor]
     ) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
-        """What the sections of the next snapshot hold."""
+        """Return the inner and outer sections of the next snapshot."""
         self._hooks.at_point("snapshot")
-        inner = {name: self._host_copy(shelf.moments, name, tensor) for name, tensor in moments.items()}
+        inner = {name: self._host_copy(buffer_set.moments, name, tensor) for name, tensor in moments.items()}
         outer: dict[str, torch.Tensor] = {}
         for index, fragment in enumerate(self._fragments):
             for kind, tensor in (("anchor", fragment.committed.anchor), ("momentum", fragment.committed.momentum)):
                 name = f"{index}.{kind}"
                 on_host = tensor.device.type == "cpu"
-                outer[name] = tensor if on_host else self._host_copy(shelf.mirrors, name, tensor)
+                outer[name] = tensor if on_host else self._host_copy(buffer_set.mirrors, name, tensor)
         return inner, outer
 
     def _host_copy(self, buffers: dict[str, torch.Tensor], name: str, tensor: torch.Tensor) -> torch.Tensor:
@@ -230,7 +235,7 @@ class SnapshotPublisher:
     def _buffer(
         self, buffers: dict[str, torch.Tensor], name: str, shape: tuple[int, ...], dtype: torch.dtype
     ) -> torch.Tensor:
-        """Return the host buffer of that name, which is made once."""
+        """Return the host buffer of that name. Allocate it on first use."""
         if name not in buffers or (buffers[name].shape, buffers[name].dtype) != (shape, dtype):
             fragment = self._fragments[0]
             # A new thread would lock the pages through the first accelerator, and make a context there.
@@ -243,5 +248,5 @@ class SnapshotPublisher:
 
 
 def whole_hash(rank_hash: int, moments: Mapping[str, torch.Tensor]) -> int:
-    """Of all tensors that a joiner's rank takes over: its outer state's hash, and its live moments."""
+    """Return the hash of all tensors that a joiner's rank loads: outer state and live moments."""
     return combine([rank_hash, hash_tensors(moments)])

@@ -1,13 +1,8 @@
-"""A replica's request for a quorum: announced without waiting, answered whenever the others are there.
+"""Requests a quorum from the Lighthouse, and waits for it.
 
-torchft's Manager asks and configures the group. What it lacks is added here: ids that stay unique when the
-Lighthouse is started again and counts anew, the members of the answer, and a request that can be looked at.
-
-Waiting for a quorum with the eyes open: a peer that got ahead meanwhile will not come to it.
-
-Waits until all members of a quorum are there, before they set up their process group.
-
-A set-up without a member that died after its request would hold a thread until its timeout, and name no member.
+torchft's Manager sends the request and configures the group. This module adds a request that can be polled, the
+quorum's members, and ids that stay unique across Lighthouse restarts. While it waits, a replica polls its peers: one
+that got ahead will never join this quorum.
 """
 
 from __future__ import annotations
@@ -39,8 +34,8 @@ _STAMP_BITS = 38
 
 SLOW_POLL_S = 1.0
 FAST_POLL_S = 0.2
-"""After a failed attempt, in which a peer may have got ahead."""
-_LOOK_S = 0.1
+"""The period after a failed attempt, in which a peer may have got ahead."""
+_POLL_S = 0.1
 _WAIT, _GO, _CATCH_UP, _GIVE_UP = range(4)
 
 
@@ -49,7 +44,7 @@ _LONGEST_PAUSE_S = 0.05
 
 
 class QuorumFailed(RuntimeError):
-    """The quorum came to nothing, or its group could not be set up; another one must be asked for."""
+    """The quorum request or the group's set-up failed. The caller must request another quorum."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,11 +54,11 @@ class Quorum:
     key: int
     """Unique over restarts of the Lighthouse, the same on all members."""
     number: int
-    """The Lighthouse's own number of it."""
+    """The Lighthouse's number for this quorum."""
     replica_ids: tuple[str, ...]
     """torchft's ids of the members, which stay the same over incarnations, in the order of the group's ranks."""
     rank: int
-    """This replica's place among them."""
+    """This replica's index in ``replica_ids``."""
 
 
 Rendezvous = Callable[[Quorum, str], None]
@@ -71,15 +66,16 @@ Rendezvous = Callable[[Quorum, str], None]
 
 
 class UniqueQuorumClient:
-    """Stands before torchft's ManagerClient: makes quorum ids unique, and keeps the last answer.
+    """Wraps torchft's ManagerClient: makes quorum ids unique, and keeps the last response.
 
-    A group may only stay if all members keep it, and otherwise all must set it up anew under the same key, one that
-    never was before. The Lighthouse's number of a quorum does not tell which of both it is: a Lighthouse that was
-    started again counts from 1, and the ids of replicas stay the same over incarnations. So a member whose last attempt
-    was not committed in a whole group stamps its request: above the bits of its outer step it puts a random number. All
-    members hear the greatest step, and with it that there is a stamp, and which one. Without any, whoever was in
-    another group, or is behind, sets its group up anew, and then so do all: what moved one of them away or ahead
-    without a stamp was a commit, which left the others behind.
+    Either all members keep their group, or all rebuild it under the same new key. The Lighthouse's quorum number cannot
+    decide that: a restarted Lighthouse counts from 1, and replica ids survive restarts.
+
+    So a member stamps its request unless its last attempt committed in an intact group. The stamp is a random number
+    above the bits of the outer step. Every member receives the greatest step, and with it the stamp.
+
+    Without a stamp, a member rebuilds its group if it was in another group or is behind. Then all members do: only a
+    commit moves a member without a stamp, and that commit left the others behind.
     """
 
     def __init__(
@@ -91,7 +87,7 @@ class UniqueQuorumClient:
     ) -> None:
         """
         Args:
-            draw: gives a new stamp, above 0 and of 38 bits at most.
+            draw: returns a new positive stamp of at most 38 bits.
         """
         self._client = client
         self._rendezvous = rendezvous
@@ -105,12 +101,12 @@ class UniqueQuorumClient:
         return getattr(self._client, name)
 
     def stamp(self, broken: bool) -> None:
-        """Whether the next request asks for a new group, although its members may be the same."""
+        """Set whether the next request forces a new group, even with the same members."""
         self._stamp = self._draw() if broken else 0
 
     def _quorum(self, **request: Any) -> Any:
         step, stamp = request["step"], self._stamp
-        # Commit failures make the Lighthouse count up the quorum's number, which people are shown.
+        # A commit failure makes the Lighthouse increment the quorum number that users see.
         answer = self._client._quorum(
             **{**request, "step": stamp << _STEP_BITS | step, "commit_failures": int(stamp > 0)}
         )
@@ -130,12 +126,12 @@ class UniqueQuorumClient:
 
 
 class QuorumRequest:
-    """The requests of one rank. All ranks of a replica announce together."""
+    """The quorum requests of one rank. All ranks of a replica send them together."""
 
     def __init__(
         self, manager: Manager, rendezvous: Rendezvous | None = None, on_shutdown: Callable[[], None] = lambda: None
     ) -> None:
-        """``manager`` is in asynchronous quorum mode, without state functions: it never heals anybody."""
+        """``manager`` is in asynchronous quorum mode and has no state functions, so it never heals."""
         self._manager = manager
         self._client = UniqueQuorumClient(manager._client, rendezvous)
         self._on_shutdown = on_shutdown
@@ -155,19 +151,19 @@ class QuorumRequest:
         return self._request is not None and self._request.done()
 
     def announce(self, outer_step: int) -> None:
-        """Ask for a quorum at ``outer_step``, without waiting; nothing if a request is pending."""
+        """Request a quorum at ``outer_step`` without waiting, unless a request is pending."""
         self._manager.load_state_dict({"step": outer_step + COLD_START_STEP, "batches_committed": 0})
         if self._request is None:
             self._manager.start_quorum(allow_heal=False)
             self._request = self._manager._quorum_future
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait for the answer; False if it did not come in time. True also if it was taken already."""
+        """Wait for the response. Return False on timeout, and True if it has arrived or was already taken."""
         request = self._request
         return request is None or bool(concurrent.futures.wait([request], timeout=timeout_s).done)
 
     def take(self) -> Quorum:
-        """The quorum that the pending request got. Its group is ready.
+        """Return the pending request's quorum, with its group ready.
 
         Raises:
             QuorumFailed: the request failed, or the group could not be set up.
@@ -186,18 +182,20 @@ class QuorumRequest:
         return self._client.formed
 
     def rebuild_group(self, broken: bool) -> None:
-        """Whether the next quorum must set up its group anew although its members are the same: unless the last attempt
-        was committed in a group that is still whole, and this replica is where that commit has left it."""
+        """Set whether the next quorum must rebuild its group, even with the same members.
+
+        It must, unless the last attempt committed in an intact group and this replica is still at that commit.
+        """
         self._client.stamp(broken)
 
     def shutdown(self) -> None:
-        """Leave: no heartbeat from here on."""
+        """Leave the quorum and stop sending heartbeats."""
         self._manager.shutdown(wait=False)
         self._on_shutdown()
 
 
 class QuorumNumbering:
-    """Numbers quorums for people: the Lighthouse's number, plus the highest seen before each of its restarts."""
+    """Numbers quorums for display: the Lighthouse's number, plus the highest seen before each of its restarts."""
 
     def __init__(self, base: int = 0) -> None:
         self.base = base
@@ -205,14 +203,14 @@ class QuorumNumbering:
         self._key = 0
 
     def see(self, formed: Quorum) -> None:
-        """A quorum came. A number that went back, or that stands for another group now, tells of a restart."""
+        """Record a quorum. A lower number, or the same one for another group, indicates a Lighthouse restart."""
         anew = formed.number == self._last and self._key not in (0, formed.key)
         if formed.number < self._last or anew:
             self.base += self._last
         self._last, self._key = formed.number, formed.key
 
     def agree(self, bases: Sequence[int]) -> int:
-        """Take over the highest base among the members; gives the number to show."""
+        """Adopt the highest base among the members, and return the display number."""
         self.base = max(bases)
         return self.base + self._last
 
@@ -220,49 +218,49 @@ class QuorumNumbering:
         return [self.base, self._last, self._key]
 
     def follow(self, values: Sequence[int]) -> None:
-        """Take over a peer's ``to_list``."""
+        """Load a peer's ``to_list``."""
         self.base, self._last, self._key = values
 
 
 class QuorumWaiter:
-    """Rank 0 of a replica looks, and the others hear its word."""
+    """Waits for the quorum, or for a peer that is ahead. Rank 0 polls and broadcasts the result."""
 
     def __init__(
         self,
         control: ReplicaGroup,
-        look: Callable[[], PeerState | None],
+        find_ahead: Callable[[], PeerState | None],
         waiting: Callable[[], None] = lambda: None,
     ) -> None:
         """
         Args:
-            look: finds a peer that is ahead; it may take a while, and is called in a thread.
+            find_ahead: finds a peer that is ahead; it may take a while, and is called in a thread.
             waiting: called several times a second while this rank waits.
         """
         self._control = control
-        self._look = look
+        self._find_ahead = find_ahead
         self._waiting = waiting
-        self._watch: PeerPoller | None = None
+        self._poller: PeerPoller | None = None
 
     def start(self, period_s: float) -> None:
-        """Look every ``period_s`` from now on; what was found before is forgotten."""
+        """Start polling the peers every ``period_s``, and discard earlier results."""
         self.stop()
         if self._control.rank == 0:
-            self._watch = PeerPoller(self._look, period_s)
+            self._poller = PeerPoller(self._find_ahead, period_s)
 
     def stop(self) -> None:
-        if self._watch is not None:
-            self._watch.stop()
-            self._watch = None
+        if self._poller is not None:
+            self._poller.stop()
+            self._poller = None
 
-    def poll(self, seat: QuorumRequest, outer_step: int) -> tuple[bool, PeerState | None]:
-        """Rank 0's word, without waiting: whether the quorum is there, and a peer that is ahead."""
+    def poll(self, request: QuorumRequest, outer_step: int) -> tuple[bool, PeerState | None]:
+        """Return at once whether rank 0 has the quorum, and any peer that is ahead."""
         found = self._found(outer_step)
-        fired, *source = self._control.broadcast([int(seat.fired), *(found or NO_PEER).to_ints()]).wait()
+        fired, *source = self._control.broadcast([int(request.fired), *(found or NO_PEER).to_ints()]).wait()
         ahead = PeerState.from_ints(source)
         return bool(fired), ahead if ahead.outer_step > outer_step else None
 
-    def wait(self, seat: QuorumRequest, outer_step: int, end: float) -> PeerState | None:
-        """Wait for rank 0's word: None if the quorum is there, else a peer that is ahead.
+    def wait(self, request: QuorumRequest, outer_step: int, end: float) -> PeerState | None:
+        """Wait until rank 0 has the quorum (return None) or finds a peer that is ahead (return the peer).
 
         Raises:
             SyncFailed: neither came before ``end`` (seconds of the monotonic clock).
@@ -271,51 +269,53 @@ class QuorumWaiter:
             row = [_WAIT, *NO_PEER.to_ints()]
             if self._control.rank == 0:
                 found = self._found(outer_step)
-                if seat.wait(_LOOK_S):
+                if request.wait(_POLL_S):
                     row[0] = _GO
                 elif found is not None:
                     row = [_CATCH_UP, *found.to_ints()]
                 elif time.monotonic() > end:
                     row[0] = _GIVE_UP
-            word, *source = self._control.broadcast(row).wait()
-            if word == _GIVE_UP:
+            decision, *source = self._control.broadcast(row).wait()
+            if decision == _GIVE_UP:
                 raise SyncFailed("no quorum within diloco.quorum_timeout_s")
-            if word != _WAIT:
-                return None if word == _GO else PeerState.from_ints(source)
+            if decision != _WAIT:
+                return None if decision == _GO else PeerState.from_ints(source)
             self._waiting()
 
     def _found(self, outer_step: int) -> PeerState | None:
-        found = self._watch.found if self._watch is not None else None
+        found = self._poller.found if self._poller is not None else None
         return found if found is not None and found.outer_step > outer_step else None
 
 
 class PeerPoller:
-    """Looks again and again, beside whatever the main thread does."""
+    """Polls for a peer that is ahead, in a background thread."""
 
-    def __init__(self, look: Callable[[], PeerState | None], period_s: float) -> None:
-        self._look = look
+    def __init__(self, find_ahead: Callable[[], PeerState | None], period_s: float) -> None:
+        self._find_ahead = find_ahead
         self._period_s = period_s
         self._stop = threading.Event()
         self.found: PeerState | None = None
-        self._thread = threading.Thread(target=self._run, name="lookout", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="peer_poller", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        """End the watch; it does not wait for a look that is under way."""
+        """Stop polling, without waiting for a running poll."""
         self._stop.set()
 
     def _run(self) -> None:
         while not self._stop.wait(self._period_s):
             try:
-                self.found = self._look() or self.found
+                self.found = self._find_ahead() or self.found
             except Exception:
-                logger.exception("looking for a peer that is ahead failed")
+                logger.exception("polling for a peer that is ahead failed")
 
 
 def await_members(
     formed: Quorum, store_address: str, *, rank: int, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
 ) -> None:
-    """Return once the same rank of every member has called.
+    """Wait until the same rank of every member has called, before the group is set up.
+
+    If a member died after its request, the set-up would block a thread until its timeout and name no member.
 
     Args:
         store_address: ``host:port`` of the store in which the group will be set up. A member hosts it.
@@ -335,7 +335,7 @@ def await_members(
     store.set(keys[formed.replica_ids[formed.rank]], "")
     pause, pause_s = threading.Event(), _FIRST_PAUSE_S
     while not store.check(list(keys.values())):
-        # Members usually come within milliseconds, and then the registry is not asked.
+        # Members usually arrive within milliseconds, so query the registry only after that.
         if pause_s == _LONGEST_PAUSE_S and (dead := ended(formed.replica_ids)):
             raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
         if time.monotonic() > deadline:

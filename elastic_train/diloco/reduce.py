@@ -1,12 +1,9 @@
-"""The weighted mean of a bucket of pseudo-gradients over the members of a quorum, compressed if asked for.
+"""The collectives between replicas, and the weighted mean of their pseudo-gradients with optional compression.
 
-Compression is not linear, so the sum cannot be left to an all-reduce: encoded numbers are exchanged, and every sum
-is made here in float32, of what was decoded, always in rank order. Whatever a member decodes, all decode, so the
-result is bitwise the same on all of them.
+Compression is not linear, so an all-reduce cannot compute the sum. Members exchange encoded numbers, decode them, and
+sum in float32 in rank order. All decode the same bytes, so all get bitwise the same result.
 
-The collectives of the outer sync, with their buffers and a count of what they send.
-
-Every operation raises ``ExchangeError`` if it fails. Its tensors must not be used again then (``exchange/group.py``).
+A failed collective raises ``ExchangeError``, and its tensors must not be reused (``exchange/group.py``).
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ class PeerGroup:
     ) -> None:
         """
         Args:
-            group: its owner sets it up; after that, ``set_members``.
+            group: the caller configures it, and then calls ``set_members``.
             pin_memory: page-lock buffers that lie on the host.
             on_operation: called before each operation, so that a watchdog sees progress.
         """
@@ -42,20 +39,20 @@ class PeerGroup:
         self.world = 1
         self.names: tuple[str, ...] = ()
         self.operations = 0
-        """Begun so far: it rises as long as a sync gets somewhere."""
+        """Operations started so far. It rises while a sync makes progress."""
         self._group = group
         self._on_operation = on_operation
         self._buffers: dict[str, torch.Tensor] = {}
         self._bytes = 0
 
     def set_members(self, rank: int, world: int, names: Sequence[str] = ()) -> None:
-        """The group was set up anew: this rank's place in it, the number of members, and their names."""
+        """Record this rank's position, the number of members and their names, after a new set-up of the group."""
         self.rank = rank
         self.world = world
         self.names = tuple(names)
 
     def buffer(self, name: str, numel: int, dtype: torch.dtype) -> torch.Tensor:
-        """Return memory for operations, with any content: the same for a name, until an operation has failed."""
+        """Return a buffer with undefined contents. A name keeps its buffer until an operation fails."""
         if name not in self._buffers or self._buffers[name].numel() < numel:
             self._buffers[name] = torch.empty(numel, dtype=dtype, device=self.device, pin_memory=self.pin_memory)
         return self._buffers[name][:numel]
@@ -83,16 +80,16 @@ class PeerGroup:
         return self.all_gather(torch.tensor(row, dtype=torch.int64), metadata=True).tolist()
 
     def take_bytes(self) -> int:
-        """Bytes that this rank sent since it was last asked, by the algorithms that need the fewest."""
+        """Return the bytes sent since the last call, assuming the algorithms that send the fewest."""
         sent, self._bytes = self._bytes, 0
         return sent
 
     def abort(self) -> None:
-        """Give the group up, so that no peer waits for this rank in it. Every operation fails from here on."""
+        """Abort the group, so that no peer waits for this rank. Every later operation fails."""
         self._group.abort()
 
     def _run(self, operation: Operation, size: int, metadata: bool) -> None:
-        """All but this rank's own part of ``size`` bytes leaves it."""
+        """Run an operation. Count ``size`` bytes as sent, less this rank's own share."""
         self.operations += 1
         self._on_operation()
         try:
@@ -104,42 +101,40 @@ class PeerGroup:
 
 
 class Feedback:
-    """Error feedback of one fragment: what the codec lost in one sync is added to what is sent in the next.
+    """Error feedback of one fragment: each sync's compression error is added to the next sync's data.
 
-    It belongs to this rank alone and is no part of the state that all replicas share. A sync holds its new errors
-    back until it is known whether it counts. The memory is that of two copies of the fragment, plus two of the part
-    that this rank sums up for all.
+    It is local to this rank, and not part of the shared state. New errors are held back until the sync commits. It
+    needs two copies of the fragment, plus two of the part that this rank sums for all members.
     """
 
     def __init__(self) -> None:
         self.sent = Residual()
         """Errors of this rank's own pseudo-gradient."""
         self.summed = Residual()
-        """Errors of the sums that this rank made for all members, in its place among them."""
+        """Errors of the sums that this rank computed for all members."""
         self._place: tuple[int, int, tuple[str, ...]] | None = None
 
     def commit(self) -> None:
-        """The sync counts, and with it what it lost."""
+        """Keep the errors of a committed sync."""
         self.sent.commit()
         self.summed.commit()
 
     def abort(self) -> None:
-        """The sync does not count: whatever it lost, nobody used."""
+        """Discard the errors of an aborted sync."""
         self.sent.abort()
         self.summed.abort()
 
     def reset(self) -> None:
-        """This replica has taken over another's state: its own errors are not part of it."""
+        """Discard all errors after a heal. They do not belong to the peer's state."""
         self.sent.reset()
         self.summed.reset()
 
     def members_changed(self) -> None:
-        """Others take part: the sums that this rank made for the earlier ones end here."""
+        """Discard the errors of the sums for the previous members."""
         self.summed = Residual()
 
     def take_place(self, rank: int, world: int, names: tuple[str, ...] = ()) -> None:
-        """This rank's place among the members, for the next bucket. In another place, or among others, it makes other
-        sums."""
+        """Set this rank's position for the next bucket. Another position or other members mean other sums."""
         if self._place != (rank, world, names):
             self._place = (rank, world, names)
             self.members_changed()
@@ -154,17 +149,17 @@ class Residual:
         self._free: dict[int, torch.Tensor] = {}
 
     def kept(self, at: int) -> torch.Tensor | None:
-        """Return what the last committed sync lost of the bucket at offset ``at``."""
+        """Return the last committed sync's error for the bucket at offset ``at``."""
         return self._kept.get(at)
 
     def held(self, at: int, like: torch.Tensor) -> torch.Tensor:
-        """Return the memory for what this sync loses of that bucket. It counts from ``commit`` on."""
+        """Return the buffer for this sync's error for that bucket. It takes effect with ``commit``."""
         if at not in self._held:
             self._held[at] = self._free.pop(at) if at in self._free else torch.empty_like(like)
         return self._held[at]
 
     def commit(self) -> None:
-        """What was held back replaces what was kept of the same buckets."""
+        """Replace the kept errors with the held ones, bucket by bucket."""
         for at in self._held:
             if at in self._kept:
                 self._free[at] = self._kept[at]
@@ -172,22 +167,22 @@ class Residual:
         self._held.clear()
 
     def abort(self) -> None:
-        """Forget what was held back."""
+        """Discard the held errors."""
         self._free.update(self._held)
         self._held.clear()
 
     def reset(self) -> None:
-        """Forget everything."""
+        """Discard all errors."""
         self.abort()
         self._free.update(self._kept)
         self._kept.clear()
 
 
 class Reducer:
-    """Reduces buckets over a wire. All members use the same codec and bucket sizes."""
+    """Reduces buckets over a peer group. All members use the same codec and bucket sizes."""
 
     def __init__(self, wire: PeerGroup, codec: Codec | None) -> None:
-        """``codec`` is this reducer's own; None sends float32."""
+        """``codec`` must not be shared. None sends float32."""
         self._wire = wire
         self._codec = codec
         self._decoded = Scratch(torch.float32)
@@ -198,15 +193,15 @@ class Reducer:
     ) -> None:
         """Replace ``bucket`` by sum_i w_i d_i over the members, bitwise the same on all.
 
-        Two members send each other all they have. From three on, each sums up one part for all (all-to-all, then
-        all-gather of the sums, encoded once more), so that what a rank sends does not grow with their number. A
-        rank that is alone encodes nothing, and its feedback waits.
+        Two members exchange whole buckets. With more, each sums one part: an all-to-all, then an all-gather of the
+        re-encoded sums. So a rank's traffic does not grow with the number of members. A single member encodes
+        nothing, and its feedback stays unchanged.
 
         Args:
             bucket: this rank's unweighted pseudo-gradient d, float32 ``[n]``, contiguous, on the wire's device. With
                 weight 0 it may hold anything.
-            weights: w_i >= 0 in rank order, the same on all members. What a member with weight 0 has is not looked
-                at, and its feedback stays as it is.
+            weights: w_i >= 0 in rank order, the same on all members. With weight 0, a member's data is ignored and its
+                feedback stays unchanged.
             feedback: errors of the fragment; must be committed or aborted when the sync is decided. None: they are
                 lost. Without a codec there are none.
             at: the bucket's offset in the fragment.
@@ -222,7 +217,7 @@ class Reducer:
             feedback.take_place(wire.rank, wire.world, wire.names)
         own = weights[wire.rank]
         if own == 0:
-            # 0 times what is not a number would not be 0.
+            # 0 times NaN would not be 0.
             bucket.zero_()
             feedback = None
         if self._codec is None or wire.world == 1:
@@ -274,7 +269,7 @@ class Reducer:
                     torch.sub(piece, lost, out=lost)
 
     def _add_up(self, codec: Codec, encoded: torch.Tensor, weights: Sequence[float], out: torch.Tensor) -> None:
-        """Sum over the members of weight times what row i of ``encoded`` says, into ``out``."""
+        """Write the weighted sum of the decoded rows of ``encoded`` into ``out``."""
         rows = [(row, weight) for row, weight in zip(encoded, weights, strict=True) if weight > 0]
         for span in cache_spans(out):
             total = out[span].zero_()

@@ -1,7 +1,7 @@
-"""The control group of a replica: how its ranks decide as one.
+"""The control group: the collectives by which the ranks of one replica make the same decisions.
 
-A gloo group beside the one that FSDP uses. Its failure means that a rank of this replica is gone, which is the
-death of the replica: callers let the error end the process.
+It is a gloo group, separate from FSDP's. If it fails, a rank has died and the replica is lost. Callers let the error
+end the process.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ class ReplicaBroken(RuntimeError):
 
 
 class Broadcast:
-    """What rank 0 says, on its way to the other ranks."""
+    """A pending broadcast from rank 0."""
 
     def __init__(self, row: torch.Tensor, work: dist.Work | None) -> None:
         self._row = row
         self._work = work
 
     def wait(self) -> list[int]:
-        """The row, once it is here.
+        """Wait for the broadcast and return its row.
 
         Raises:
             ReplicaBroken: rank 0 is gone.
@@ -53,7 +53,7 @@ class ReplicaGroup:
         self.ranks = dist.get_world_size()
 
     def gather(self, row: Sequence[int]) -> list[list[int]]:
-        """Every rank's row of int64, in rank order. All rows have the same length."""
+        """Return every rank's row of int64, in rank order. All rows have the same length."""
         self._check()
         if self.ranks == 1:
             return [list(row)]
@@ -64,22 +64,22 @@ class ReplicaGroup:
         return [row.tolist() for row in rows]
 
     def gather_texts(self, text: str) -> list[str]:
-        """Every rank's text, in rank order."""
+        """Return every rank's text, in rank order."""
         mine = text.encode()
         longest = max(row[0] for row in self.gather([len(mine)]))
         rows = self.gather([*mine, *[_FILL] * (longest - len(mine))])
         return [bytes(code for code in row if code != _FILL).decode() for row in rows]
 
     def all(self, holds: bool) -> bool:
-        """Whether something holds on every rank."""
+        """Return whether ``holds`` is true on every rank."""
         return all(row[0] for row in self.gather([int(holds)]))
 
     def any(self, holds: bool) -> bool:
-        """Whether something holds on any rank."""
+        """Return whether ``holds`` is true on any rank."""
         return any(row[0] for row in self.gather([int(holds)]))
 
     def broadcast(self, row: Sequence[int]) -> Broadcast:
-        """Let rank 0 tell its ``row`` of int64 to all, without waiting. The others' rows give only the length."""
+        """Start broadcasting rank 0's ``row`` of int64. On other ranks, ``row`` gives only the length."""
         self._check()
         tensor = torch.tensor(row, dtype=torch.int64)
         if self.ranks == 1:
@@ -88,7 +88,7 @@ class ReplicaGroup:
             return Broadcast(tensor, dist.broadcast(tensor, src=0, group=self._group, async_op=True))
 
     def sum(self, tensor: torch.Tensor) -> torch.Tensor:
-        """The elementwise sum over the ranks, as a new host tensor."""
+        """Return the elementwise sum over the ranks, as a new host tensor."""
         self._check()
         total = tensor.clone()
         if self.ranks > 1:

@@ -1,7 +1,7 @@
-"""The nominal step: which inner steps belong to which outer step, and where a run ends.
+"""Turns ``diloco.sync_every`` into a schedule: which inner steps belong to which outer step, and where a run ends.
 
-Pure arithmetic. Learning rate, logs, faults and the end of the run all use the nominal step, so that a
-replica that lost or skipped inner steps is still at the same place of the run as its peers.
+Learning rate, logs, faults and the end of the run all use this nominal step. So a replica that lost or skipped inner
+steps stays aligned with its peers.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class OuterSchedule:
     """Inner steps between two syncs of the same fragment."""
     fragments: int = 1
     first: int = 0
-    """Outer step that the run begins at: above 0 if it goes on from a durable snapshot."""
+    """The run's first outer step: above 0 if it resumes from a checkpoint."""
 
     @property
     def interval(self) -> int:
@@ -37,22 +37,22 @@ class OuterSchedule:
         return -(-self.steps // self.interval) + self.fragments - 1
 
     def start(self, outer_step: int) -> int:
-        """Nominal step at which ``outer_step`` syncs were committed and none of the next interval trained."""
+        """Return the nominal step right after ``outer_step`` syncs have committed."""
         return min(outer_step * self.interval, self.steps)
 
     def passes(self, outer_step: int, every: int) -> bool:
-        """Whether ``outer_step`` is the first after another ``every`` inner steps of the run."""
+        """Return whether ``outer_step`` is the first after another ``every`` inner steps of the run."""
         return self.start(outer_step) // every > self.start(outer_step - 1) // every
 
     def quota(self, outer_step: int) -> int:
-        """Inner steps to train after outer step ``outer_step`` before the next sync; 0 only at the end."""
+        """Return the inner steps between ``outer_step`` and the next sync; 0 only at the end."""
         return self.start(outer_step + 1) - self.start(outer_step)
 
     def number(self, outer_step: int, done: int, quota: int) -> int:
-        """Nominal step of the ``done``-th inner step after ``outer_step``, of ``quota`` that the replica does.
+        """Return the nominal step of inner step ``done`` of ``quota`` after ``outer_step``.
 
-        With a quota of its own a replica walks through the nominal steps faster or slower than one by one; the
-        first of its inner steps is the interval's first at the earliest, the last one the interval's last.
+        A replica with its own quota skips or repeats nominal steps. It stays within the interval, and ends on the
+        interval's last step.
         """
         length = self.quota(outer_step)
         return self.start(outer_step) + (min(-(-done * length // quota), length) if quota else length)

@@ -1,9 +1,10 @@
-"""torchft's own DiLoCo behind :class:`elastic_train.diloco.engine.OuterSync`.
+"""The torchft engine: torchft's own DiLoCo behind :class:`elastic_train.diloco.engine.OuterSync`.
 
-``torchft.local_sgd.DiLoCo`` hangs itself into ``optimizer.step()``. Here its fragments are driven explicitly
-after the LR schedule has stepped, so that a donor's state is always that of a whole inner step, and the
-last interval can be short. What stock DiLoCo costs is documented in ``docs/recovery.md``: a failed sync
-throws the interval of every survivor away, and a joiner repeats its donor's pseudo-gradient once.
+``torchft.local_sgd.DiLoCo`` hooks into ``optimizer.step()``. This engine instead drives its fragments after the LR
+schedule has stepped. So a donor's state is always that of a whole inner step, and the last interval can be short.
+
+It has two costs (``docs/recovery.md``). A failed sync discards every survivor's interval, and a joiner repeats its
+donor's pseudo-gradient once.
 """
 
 from __future__ import annotations
@@ -46,27 +47,28 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class SyncHooks:
-    """What the engine asks of the trainer that it works for."""
+    """The torchft engine's calls into the trainer."""
 
     at_point: FaultHook
     progress: Callable[[], torch.Tensor]
-    """int64 ``[virtual_shards, 7]``: what this replica read since its last commit (``PositionTable.delta``). Asked
-    for after the quorum, which may have replaced this replica's state."""
+    """Returns the data read since the last commit (``PositionTable.delta``), int64 ``[virtual_shards, 7]``. Called
+    after the quorum, which may have replaced this replica's state.
+    """
     on_state: Callable[[], None]
-    """A peer's state is in place, before any data is exchanged."""
+    """Called after a peer's state is loaded, before any data is exchanged."""
     participants: Callable[[], Sequence[int]] = tuple
-    """Slots in the quorum that this replica is in."""
+    """Returns the slots in this replica's quorum."""
 
 
 class _Fragments(DiLoCo):
-    """Stock DiLoCo without its own state export, which hands out live DTensors."""
+    """torchft's DiLoCo without its own state export, which returns live DTensors."""
 
     def _register_state_dict_fn(self) -> None:
         return None
 
 
 class TorchftEngine(OuterSync):
-    """Stock DiLoCo: uniform mean over the quorum, Nesterov SGD on the anchor by ``torch.optim.SGD``."""
+    """torchft's DiLoCo: uniform mean over the quorum, Nesterov SGD on the anchor by ``torch.optim.SGD``."""
 
     def __init__(
         self,
@@ -84,7 +86,7 @@ class TorchftEngine(OuterSync):
             manager: in synchronous quorum mode, its own step at ``COLD_START_STEP`` or, for a joiner, 0. It is a
                 member from here on.
             fragments: modules that together hold every parameter once, in the order in which they sync.
-            inner_optimizer: only kept by stock DiLoCo; its hooks are not used.
+            inner_optimizer: torchft's DiLoCo only stores it; its hooks are not used.
             pin_memory: pin the host copy of the anchor, on accelerators.
         """
         self._manager = manager
@@ -115,7 +117,7 @@ class TorchftEngine(OuterSync):
         self._failures = 0
         self._state_loaded = False
         self._prepared: tuple[float, float] | None = None
-        """Seconds waited and worked by ``prepare``, while its reduction is in flight."""
+        """Seconds that ``_prepare`` waited and worked. Set while its reduction runs."""
 
     @property
     def outer_step(self) -> int:
@@ -140,7 +142,7 @@ class TorchftEngine(OuterSync):
         self._manager.start_quorum()
 
     def join(self) -> Sync:
-        # A replica that was late at the cold start has the step of one that needs no state.
+        # Reset the step: a replica that was late at the cold start would otherwise not heal.
         self._manager.load_state_dict({"step": 0, "batches_committed": 0})
         self._prepare()
         return self.sync()
@@ -226,9 +228,9 @@ class TorchftEngine(OuterSync):
         error = self._manager.errored()
         self._failures = 0 if committed else self._failures + 1
         cause = None if committed else str(error.original_exception if error else "a rank voted no")
-        # Syncs fail for everybody at once. If all gave up at once, nobody would be left with the run's state.
-        patience = self._config.max_retries + (self._manager.participating_rank() or 0)
-        if self._failures > patience:
+        # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
+        max_failures = self._config.max_retries + (self._manager.participating_rank() or 0)
+        if self._failures > max_failures:
             raise SyncFailed(f"{self._failures} syncs failed in a row, the last: {cause}")
         settled = self._interval.unsettled
         self._interval.settle_all()
@@ -247,5 +249,5 @@ class TorchftEngine(OuterSync):
 
     @property
     def _device(self) -> torch.device:
-        """Where the cross-replica group wants its tensors: with the parameters."""
+        """The device for tensors of the cross-replica group: that of the parameters."""
         return next(self._modules[0].parameters()).device

@@ -1,4 +1,9 @@
-"""The exchange between replicas: collectives that end within their bound, and never end the process.
+"""The exchange between replicas: collectives that end within their timeout, and never end the process.
 
-In reading order: ``group`` (the guarantees), ``communicator``, ``gloo``, ``nccl``, ``isolated``, ``libraries``.
+- ``group``: the reconfigurable group and its guarantees
+- ``communicator``: the interface of a collective library, and gloo
+- ``nccl``: NCCL and RCCL in the calling process
+- ``isolated``: a collective library in a separate process
+- ``libraries``: chooses between ``nccl`` and ``isolated``
+- ``store``: opens a rendezvous store on a single address
 """

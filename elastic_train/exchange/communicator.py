@@ -1,6 +1,6 @@
-"""What a group asks of a collective library: connect these members, run this operation, abort.
+"""The interface of a collective library (connect, run, abort), and its gloo implementation.
 
-gloo between replicas, with what torch's backend lacks: an abort that works, and a look at the connections.
+``GlooCommunicator`` adds two things to torch's backend: a working abort, and a check for closed connections.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _LARGE_BYTES = 1 << 16
 
 
 class ExchangeError(RuntimeError):
-    """A set-up or an operation failed, or took too long. The group must be set up again."""
+    """A set-up or an operation failed or timed out. The group must be set up again."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +31,7 @@ class Setup:
     """One set-up of a group, as one member sees it."""
 
     address: str
-    """``host:port/prefix`` of the store in which the members meet. No two set-ups have the same."""
+    """``host:port/prefix`` of the rendezvous store. It is unique to this set-up."""
     rank: int
     world: int
     connect_s: float
@@ -39,7 +39,7 @@ class Setup:
 
     @property
     def backstop(self) -> timedelta:
-        """The library's own bound on an operation. It is later than ours, so that we decide how a failure ends."""
+        """The library's own timeout of an operation. It is longer than the group's, so the group handles failures."""
         return timedelta(seconds=2 * self.timeout_s)
 
     def store(self, name: str, timeout_s: float) -> dist.Store:
@@ -80,17 +80,17 @@ class Operation:
     def start(self, backend: Any, timeout: timedelta) -> Any:
         """Start it on one of torch's backends, and return the work."""
 
-        def bounded(options: Any) -> Any:
+        def with_timeout(options: Any) -> Any:
             options.timeout = timeout
             return options
 
         match self.kind:
             case Collective.ALL_REDUCE:
-                return backend.allreduce([self.tensor], bounded(AllreduceOptions()))
+                return backend.allreduce([self.tensor], with_timeout(AllreduceOptions()))
             case Collective.ALL_GATHER:
-                return backend.allgather([list(self.result)], [self.tensor], bounded(AllgatherOptions()))
+                return backend.allgather([list(self.result)], [self.tensor], with_timeout(AllgatherOptions()))
             case Collective.ALL_TO_ALL:
-                return backend.alltoall_base(self.result, self.tensor, [], [], bounded(AllToAllOptions()))
+                return backend.alltoall_base(self.result, self.tensor, [], [], with_timeout(AllToAllOptions()))
             case Collective.SEND:
                 return backend.send([self.tensor], self.peer, 0)
             case Collective.RECEIVE:

@@ -7,7 +7,7 @@
    ones. They keep the failed operation's tensors, which the caller must not use again.
 5. No failure ends this process.
 
-Each set-up calls its libraries from a thread of its own. So the caller can leave a call that never returns.
+Each set-up calls its libraries from its own thread, so the caller can abandon a call that hangs.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from elastic_train.exchange.communicator import (
 )
 
 _HOST = torch.device("cpu")
-_LOOK_S = 0.1
-_ASK_S = 0.5
-"""Between two calls of ``ended``, and before the first: most operations are over by then."""
+_POLL_S = 0.1
+_DEATH_POLL_S = 0.5
+"""Seconds before each call of ``ended``. Most operations finish before the first."""
 
 
 class Group:
     """Runs operations one after the other. All members start the same ones in the same order.
 
-    torchft's Manager takes it for a process group: it calls ``configure``, ``allreduce`` and ``errored``.
+    torchft's Manager uses it as a process group: it calls ``configure``, ``allreduce`` and ``errored``.
     """
 
     def __init__(
@@ -56,15 +56,15 @@ class Group:
     ) -> None:
         """
         Args:
-            library: carries the data, and connects within the bound of the first operation. None: gloo carries it.
-            device: where the data of operations lies.
+            library: carries the data, and connects within the first operation's timeout. None: use gloo.
+            device: holds the operations' tensors.
             ended: returns the slots of replicas that are known to be dead. It may block.
         """
         self.device = device
         self._make_setup = partial(Setup, connect_s=connect_s, timeout_s=timeout_s)
         self._library = library
         self._ended = ended
-        self._generation: _Generation | None = None
+        self._session: _Session | None = None
 
     def configure(
         self,
@@ -77,33 +77,33 @@ class Group:
         group_world_size: int = 1,
         global_ranks: Sequence[int] = (),
     ) -> None:
-        """Abandon the last set-up, and meet the members of the next. The arguments are torchft's.
+        """Abandon the last set-up, and connect to the members of the next. The arguments are torchft's.
 
         Raises:
-            ExchangeError: not all members came in time.
+            ExchangeError: a member did not connect in time.
         """
         self.abort()
         slots = {number // group_world_size for number in global_ranks}
         setup = self._make_setup(address=store_addr, rank=rank, world=world_size)
-        self._generation = _Generation(setup, self._library, self.device, lambda: slots.intersection(self._ended()))
-        self._generation.connect().wait()
+        self._session = _Session(setup, self._library, self.device, lambda: slots.intersection(self._ended()))
+        self._session.connect().wait()
 
     def start(self, operation: Operation, *, metadata: bool = False) -> Pending:
         """Start an operation on tensors of ``device``. Metadata lies on the host, and always travels over gloo."""
-        if self._generation is None:
+        if self._session is None:
             raise ExchangeError("the group was never set up")
         if operation.tensor.is_cuda:
             torch.cuda.current_stream(operation.tensor.device).synchronize()
-        return self._generation.start(operation, metadata)
+        return self._session.start(operation, metadata)
 
     def abort(self) -> None:
-        """End what is under way, here and on all other members. Any thread may call it."""
-        if self._generation is not None:
-            self._generation.fail("the group was aborted")
+        """Abort the running operation, here and on all other members. Any thread may call it."""
+        if self._session is not None:
+            self._session.fail("the group was aborted")
 
     def errored(self) -> Exception | None:
         """Return the failure of the present set-up, if it had one."""
-        failure = self._generation.failure if self._generation is not None else None
+        failure = self._session.failure if self._session is not None else None
         return None if failure is None else ExchangeError(failure)
 
     def allreduce(self, tensors: Sequence[torch.Tensor], options: Any) -> _Sum:
@@ -117,16 +117,16 @@ class Group:
 class Pending:
     """A set-up or an operation that was started."""
 
-    def __init__(self, generation: _Generation, name: str, bound_s: float) -> None:
-        self._generation = generation
+    def __init__(self, session: _Session, name: str, timeout_s: float) -> None:
+        self._session = session
         self.name = name
-        self.bound_s = bound_s
+        self.timeout_s = timeout_s
         self.began = 0.0
         self.is_complete = False
 
     def wait(self) -> None:
         """Return once it is complete, or raise :class:`ExchangeError`."""
-        self._generation.wait_for(self)
+        self._session.wait_for(self)
 
 
 class _Sum:
@@ -148,7 +148,7 @@ class _Sum:
         return self._future
 
 
-class _Generation:
+class _Session:
     """The connections and the thread of one set-up."""
 
     def __init__(
@@ -164,8 +164,8 @@ class _Generation:
         self._changed = threading.Condition()
         self._closing = threading.Lock()
         self._running: Pending | None = None
-        self._asking: threading.Thread | None = None
-        self._asked_at = 0.0
+        self._death_check: threading.Thread | None = None
+        self._checked_at = 0.0
         threading.Thread(target=self._work, args=(device,), name="exchange", daemon=True).start()
 
     def connect(self) -> Pending:
@@ -178,14 +178,14 @@ class _Generation:
     def wait_for(self, pending: Pending) -> None:
         while True:
             with self._changed:
-                if self._changed.wait_for(lambda: pending.is_complete or self.failure is not None, _LOOK_S):
+                if self._changed.wait_for(lambda: pending.is_complete or self.failure is not None, _POLL_S):
                     break
-            self._look()
+            self._poll()
         if not pending.is_complete:
             raise ExchangeError(f"{pending.name} of rank {self._setup.rank} of {self._setup.world}: {self.failure}")
 
     def fail(self, reason: str) -> None:
-        """Close all connections. The first reason stays."""
+        """Close all connections. Keep the reason of the first failure."""
         with self._changed:
             self.failure = self.failure or reason
             self._changed.notify_all()
@@ -195,27 +195,29 @@ class _Generation:
                 self._data.abort()
         self._queue.put(None)
 
-    def _submit(self, name: str, act: Callable[[], None], bound_s: float) -> Pending:
-        pending = Pending(self, name, bound_s)
+    def _submit(self, name: str, act: Callable[[], None], timeout_s: float) -> Pending:
+        pending = Pending(self, name, timeout_s)
         if self.failure is None:
             self._queue.put((pending, act))
         return pending
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Fail if the running call cannot complete any more."""
         running, now = self._running, time.monotonic()
-        if running is None or now - running.began < _LOOK_S:
+        if running is None or now - running.began < _POLL_S:
             return
-        if now - running.began > running.bound_s:
-            self.fail(f"timed out after {running.bound_s:g} s")
+        if now - running.began > running.timeout_s:
+            self.fail(f"timed out after {running.timeout_s:g} s")
         elif (peer := self._gloo.closed_peer()) is not None:
             self.fail(f"rank {peer} has died or aborted")
-        elif now - max(running.began, self._asked_at) > _ASK_S and not (self._asking and self._asking.is_alive()):
-            self._asked_at = now
-            self._asking = threading.Thread(target=self._ask, name="exchange_deaths", daemon=True)
-            self._asking.start()
+        elif now - max(running.began, self._checked_at) > _DEATH_POLL_S and not (
+            self._death_check and self._death_check.is_alive()
+        ):
+            self._checked_at = now
+            self._death_check = threading.Thread(target=self._check_deaths, name="exchange_deaths", daemon=True)
+            self._death_check.start()
 
-    def _ask(self) -> None:
+    def _check_deaths(self) -> None:
         if dead := self._ended():
             self.fail(f"replica {min(dead)} has ended")
 
@@ -227,7 +229,7 @@ class _Generation:
         except Exception as error:
             self.fail(str(error) or type(error).__name__)
         else:
-            # A connection that came about after the abort is still open.
+            # A connection that completed after the abort is still open.
             self.fail("the group was aborted")
 
     def _run_next(self) -> bool:

@@ -46,21 +46,21 @@ class IsolatedCommunicator:
         threading.Thread(target=self.process.wait, name="exchange_reaper", daemon=True).start()
 
     def connect(self, setup: Setup) -> None:
-        self._ask(self._connect, self._device, setup)
+        self._request(self._connect, self._device, setup)
 
     def run(self, operation: Operation) -> None:
         dtype, shapes = operation.tensor.dtype, [t.shape for t in (operation.tensor, operation.out) if t is not None]
         staged = self._staging.tensors(dtype, shapes)
         if operation.kind is not Collective.RECEIVE:
             staged[0].copy_(operation.tensor)
-        self._ask(operation.kind, operation.peer, dtype, shapes)
+        self._request(operation.kind, operation.peer, dtype, shapes)
         if operation.kind is not Collective.SEND:
             operation.result.copy_(staged[-1])
 
     def abort(self) -> None:
         self.process.kill()
 
-    def _ask(self, *request: object) -> None:
+    def _request(self, *request: object) -> None:
         try:
             self._pipe.send(request)
             failure = self._pipe.recv()
@@ -92,7 +92,7 @@ class _Staging:
         memory = mmap.mmap(self.file, size)
         self._bytes = torch.frombuffer(memory, dtype=torch.uint8)
         if self._pin:
-            # Copies of memory that is not locked are only slower.
+            # Ignore a failure: without the lock, copies are only slower.
             with suppress(RuntimeError):
                 page_lock(self._bytes.data_ptr(), size)
                 weakref.finalize(memory, page_unlock, self._bytes.data_ptr())
@@ -114,7 +114,7 @@ def _serve(pipe: Connection, file: int) -> None:
 
 
 def _main() -> None:
-    # A replica that is told to leave makes one more sync.
+    # A replica makes one more sync after a drain request.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     pipe: Connection = Connection(int(sys.argv[1]))

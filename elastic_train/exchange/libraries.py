@@ -1,4 +1,4 @@
-"""Chooses how NCCL or RCCL runs, by what this torch can do and never by its version."""
+"""Chooses how NCCL or RCCL runs, by torch's capabilities and never by its version."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """NCCL and RCCL in the calling process.
 
-An operation only enters a stream, and a missing member is not reported. So the communicator polls for the end of each
-operation, and stops when the group tells it to.
+An operation is only queued on a stream, and a missing member goes unreported. So the communicator polls each
+operation until it ends or the group aborts.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Connect = Callable[[Setup], Any]
 """Returns one of torch's backends, connected to all members on the thread's current device."""
 
 _c10d: Any = torch._C._distributed_c10d
-"""What it offers depends on torch's version and build."""
+"""Its attributes depend on torch's version and build."""
 _FIRST_PAUSE_S = 2e-5
 _LONGEST_PAUSE_S = 5e-4
 
@@ -50,7 +50,7 @@ class NcclCommunicator:
             self._aborted.wait(pause_s)
             self._check(backend)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-        # An aborted operation ends as well, with anything in its tensors.
+        # An aborted operation also ends, with undefined data in its tensors.
         self._check(backend)
 
     def abort(self) -> None:
@@ -68,7 +68,7 @@ class NcclCommunicator:
 
 
 def can_reconfigure() -> bool:
-    """Whether this torch has NCCL groups whose failure raises an error instead of ending the process."""
+    """Return whether this torch has NCCL groups whose failure raises an error instead of ending the process."""
     if not hasattr(_c10d, "ProcessGroupNCCL2"):
         return False
     return bool(_nccl2(dist.HashStore(), 0, 1, timedelta(seconds=1)).supports_reconfigure)

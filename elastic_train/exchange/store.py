@@ -1,6 +1,6 @@
-"""The store of torch.distributed in which processes meet, opened at one address.
+"""Opens torch.distributed's rendezvous store on a single address.
 
-By itself a store listens at every address of its host, also where nobody of the run is.
+By default a store listens on every address of its host, including networks that the run does not use.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from datetime import timedelta
 from torch.distributed import TCPStore
 
 _TIMEOUT = timedelta(minutes=5)
-"""torch's own, on one question to the store."""
+"""torch's default timeout of one request to the store."""
 
 
 def open_store(host: str, timeout: timedelta = _TIMEOUT) -> TCPStore:
-    """The store, which lives as long as what is returned; its ``port`` is a free one.
+    """Open a store on a free ``port``. It runs as long as the returned object lives.
 
     Args:
         host: address or name of this host, at which the store listens and others reach it.
-        timeout: of one question to the store.
+        timeout: of one request to the store.
 
     Raises:
-        OSError: nothing can listen there.
+        OSError: the address cannot be bound.
     """
     family = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
     with socket.create_server((host, 0), family=family) as listener:
@@ -33,6 +33,6 @@ def open_store(host: str, timeout: timedelta = _TIMEOUT) -> TCPStore:
             is_master=True,
             wait_for_workers=False,
             timeout=timeout,
-            # It is the store's from here on.
+            # The store owns the socket from here on.
             master_listen_fd=listener.detach(),
         )

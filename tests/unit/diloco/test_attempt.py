@@ -34,7 +34,7 @@ TOKENS = (10, 30, 5)
 OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.01)
 
 
-class Seat(QuorumRequest):
+class FakeRequest(QuorumRequest):
     """A request that is answered when the test says so, with a quorum or a failure."""
 
     def __init__(self, answer: Quorum | Exception | None = None) -> None:
@@ -85,7 +85,7 @@ class Member:
         self.count = QuorumNumbering()
         names = tuple(f"replica_{i}:x" for i in range(wire.world))
         self.formed = Quorum(key=0xAB, number=3, replica_ids=names, rank=rank)
-        self.seat = Seat(self.formed)
+        self.seat = FakeRequest(self.formed)
         self.gave_up = False
         self._abort, wire.abort = wire.abort, self._give_up  # type: ignore[method-assign]
         self.feedback = Feedback() if compression != "none" else None
@@ -213,7 +213,7 @@ def test_all_members_compute_the_weighted_step(world: int, weighting: str, store
     for member, attempted in zip(quorum.members, ends, strict=True):
         assert attempted.error is None
         assert attempted.complete
-        assert attempted.standing is MemberStatus.OK
+        assert attempted.status is MemberStatus.OK
         check_candidate(member, expected)
         assert attempted.candidate == member.fragments[0].candidate.hash()
         assert [row.slot for row in attempted.counted] == list(range(world))
@@ -276,7 +276,7 @@ def test_an_attempt_that_is_made_again_comes_to_the_same(pair: Members) -> None:
     assert [attempted.candidate for attempted in first] == [attempted.candidate for attempted in second]
 
 
-def test_who_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members) -> None:
+def test_a_member_that_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members) -> None:
     quorum = World(three)
     quorum.members[1].row = replace(quorum.members[1].row, weight_tokens=0)
     expected = quorum.oracle(by_tokens(0, 2))
@@ -284,7 +284,7 @@ def test_who_has_no_tokens_weighs_nothing_and_gets_the_candidate(three: Members)
     ends = quorum.run()
 
     assert len({attempted.candidate for attempted in ends}) == 1
-    assert ends[1].standing is MemberStatus.OK
+    assert ends[1].status is MemberStatus.OK
     check_candidate(quorum.members[1], expected)
 
 
@@ -312,7 +312,7 @@ def test_members_are_told_the_quorum_by_the_number_that_never_goes_back(pair: Me
 # -- members that do not count -----------------------------------------------------------------------------------------
 
 
-def check_left_out(quorum: World, left_out: int, standing: MemberStatus, **how: bool) -> None:
+def check_left_out(quorum: World, left_out: int, status: MemberStatus, **how: bool) -> None:
     """One member does not count: all data goes its way, and that member has nothing of it."""
     others, member = [rank for rank in range(3) if rank != left_out], quorum.members[left_out]
     expected = quorum.oracle(by_tokens(*others))
@@ -327,7 +327,7 @@ def check_left_out(quorum: World, left_out: int, standing: MemberStatus, **how: 
         assert [row.slot for row in attempted.counted] == others
         assert attempted.progress is not None
         assert attempted.progress.tolist() == [[sum(10**rank for rank in others)] * 4] * 2
-    assert ends[left_out].standing is standing
+    assert ends[left_out].status is status
     assert ends[left_out].candidate == 0
     assert ([fragment.committed.hash() for fragment in member.fragments], member.candidates()) == before
     assert len({ends[rank].candidate for rank in others}) == 1
@@ -339,7 +339,7 @@ def check_left_out(quorum: World, left_out: int, standing: MemberStatus, **how: 
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("left_out", [0, 2])
 @pytest.mark.parametrize("stored", [False, True])
-def test_who_is_behind_passes_on_zeros_for_the_fragment_of_the_others(
+def test_a_member_that_is_behind_passes_on_zeros_for_the_fragment_of_the_others(
     three: Members, compression: str, left_out: int, stored: bool
 ) -> None:
     quorum = World(three, {left_out: {"outer_step": NEWEST - 1, "state_hash": 9}}, compression=compression)
@@ -350,18 +350,18 @@ def test_who_is_behind_passes_on_zeros_for_the_fragment_of_the_others(
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("compression", ["none", "int8"])
-def test_who_is_not_finite_weighs_nothing(three: Members, value: float, compression: str) -> None:
+def test_a_member_that_is_not_finite_weighs_nothing(three: Members, value: float, compression: str) -> None:
     quorum = World(three, {1: {"finite": False}}, compression=compression)
     quorum.members[1].parameters[0].data[3] = value
 
     check_left_out(quorum, 1, MemberStatus.NON_FINITE)
 
 
-def test_who_has_diverged_is_not_in_the_average(three: Members) -> None:
+def test_a_member_that_has_diverged_is_not_in_the_average(three: Members) -> None:
     check_left_out(World(three, {1: {"state_hash": 2}}), 1, MemberStatus.DIVERGED)
 
 
-def test_if_nobody_is_finite_there_is_no_candidate(pair: Members) -> None:
+def test_if_no_member_is_finite_there_is_no_candidate(pair: Members) -> None:
     quorum = World(pair, {rank: {"finite": False} for rank in range(2)})
 
     ends = quorum.run()
@@ -374,7 +374,7 @@ def test_if_nobody_is_finite_there_is_no_candidate(pair: Members) -> None:
 
 @pytest.mark.parametrize("other", [{"layout_digest": 2}, {"config_digest": 2}])
 @pytest.mark.parametrize(("world", "foreign"), [(2, 1), (3, 0), (3, 2)])
-def test_who_runs_another_config_learns_it_and_the_others_who_it_is(
+def test_a_member_that_runs_another_config_learns_it_and_the_others_which_it_is(
     world: int, foreign: int, other: dict[str, int]
 ) -> None:
     with members(world) as joined:
@@ -413,7 +413,7 @@ def test_a_guard_that_says_no_leaves_everything_as_it_was(guarded: set[int]) -> 
         before = [(member.agreed(), member.candidates()) for member in quorum.members]
 
         ends = quorum.run()
-        # So that nobody waits for it.
+        # So that no peer waits for it.
         assert all(member.gave_up for member in quorum.members)
 
     for rank, attempted in enumerate(ends):
@@ -456,7 +456,7 @@ def test_a_momentum_that_is_no_number_any_more_fails_where_it_is() -> None:
 
 
 @pytest.mark.parametrize("failing", [0, 1])
-def test_who_stops_in_the_middle_of_the_data_stops_the_others(failing: int) -> None:
+def test_a_member_that_stops_in_the_middle_of_the_data_stops_the_others(failing: int) -> None:
     def stop(point: str) -> None:
         raise OSError(f"no memory at {point}")
 
@@ -506,10 +506,10 @@ class Line(PeerGroup):
 
 
 def test_an_attempt_is_called_back_while_it_waits() -> None:
-    seat, flights = Seat(), []
+    seat, attempts = FakeRequest(), []
 
     def attempt() -> AttemptResult:
-        flights.append("attempted")
+        attempts.append("attempted")
         return AttemptResult()
 
     background = BackgroundAttempt(seat, Line(), attempt)
@@ -520,21 +520,21 @@ def test_an_attempt_is_called_back_while_it_waits() -> None:
     # It ended, so a quorum that comes now is another's to take.
     assert not background._thread.is_alive()
     seat.here.set()
-    assert flights == []
+    assert attempts == []
     assert not background.began
 
 
 def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
-    seat, flies, go, end = Seat(), threading.Event(), threading.Event(), AttemptResult()
+    seat, running, go, end = FakeRequest(), threading.Event(), threading.Event(), AttemptResult()
 
     def attempt() -> AttemptResult:
-        flies.set()
+        running.set()
         assert go.wait(TIMEOUT_S)
         return end
 
     background = BackgroundAttempt(seat, Line(), attempt)
     seat.here.set()
-    assert flies.wait(TIMEOUT_S)
+    assert running.wait(TIMEOUT_S)
 
     assert not background.cancel()
     assert background.began
@@ -543,15 +543,15 @@ def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
     assert not background.cancel()
 
 
-def test_a_flight_takes_the_quorum_that_was_there_before_it() -> None:
-    seat, end = Seat(), AttemptResult()
+def test_a_background_attempt_takes_the_quorum_that_was_there_before_it() -> None:
+    seat, end = FakeRequest(), AttemptResult()
     seat.here.set()
 
     assert BackgroundAttempt(seat, Line(), lambda: end).wait(lambda: None) is end
 
 
 def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> None:
-    seat, line, heard = Seat(), Line(), threading.Semaphore(0)
+    seat, line, heard = FakeRequest(), Line(), threading.Semaphore(0)
     signs: list[int] = []
 
     def alive() -> None:
@@ -573,7 +573,7 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
 
 
 def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
-    seat, line, signs = Seat(), Line(), []
+    seat, line, signs = FakeRequest(), Line(), []
 
     def attempt() -> AttemptResult:
         line.begun = 1
@@ -591,7 +591,7 @@ def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
 
 @pytest.mark.parametrize("error", [IncompatibleReplica("another model"), SystemExit(3)], ids=["foreign", "exit"])
 def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) -> None:
-    seat = Seat()
+    seat = FakeRequest()
 
     def attempt() -> AttemptResult:
         raise error

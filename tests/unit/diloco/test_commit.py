@@ -100,7 +100,7 @@ class World:
         parts: dict[Place, int] | None = None,
         dead: frozenset[int] = frozenset(),
         silent: frozenset[int] = frozenset(),
-        doubt_bound_s: float = TIMEOUT_S,
+        doubt_timeout_s: float = TIMEOUT_S,
     ) -> None:
         """
         Args:
@@ -113,11 +113,11 @@ class World:
         self.replicas, self.ranks = replicas, ranks
         self.parts = parts or {}
         self.dead, self.silent = dead, silent
-        self.doubt_bound_s = doubt_bound_s
+        self.doubt_timeout_s = doubt_timeout_s
         self.rows = [
             replace(ROW, slot=slot, incarnation=10 + slot, **(rows or {}).get(slot, {})) for slot in range(replicas)
         ]
-        self.standings = classify(self.rows)
+        self.statuses = classify(self.rows)
         self.attempt_logs = [AttemptLog() for _ in range(replicas)]
         self.points: dict[Place, list[str]] = {place: [] for place in self.places}
         self.questions: list[tuple[int, int]] = []
@@ -150,7 +150,7 @@ class World:
         return [ends[slot, 0] for slot in range(self.replicas)]
 
     def said(self) -> list[AttemptReply]:
-        """What the docket of each replica says of the attempt."""
+        """What the attempt log of each replica says of the attempt."""
         return [attempt_log.answer(ATTEMPT, ()) for attempt_log in self.attempt_logs]
 
     def candidate(self, slot: int) -> int:
@@ -168,7 +168,7 @@ class World:
                 rank=slot,
             ),
             rows=self.rows,
-            standings=self.standings,
+            statuses=self.statuses,
             complete=fault != "incomplete",
         )
 
@@ -181,7 +181,7 @@ class World:
             peers=self,  # type: ignore[arg-type]
             at_point=self.points[slot, rank].append,
             alive=self._is_alive,
-            doubt_bound_s=self.doubt_bound_s,
+            doubt_timeout_s=self.doubt_timeout_s,
             combine=combine,
         )
         return agreement.run(self.attempted(slot, rank), self.parts.get((slot, rank), rank))
@@ -230,7 +230,7 @@ def test_all_hold_the_same_and_commit(ranks: int) -> None:
 
 @pytest.mark.parametrize("fault", ["incomplete", "ignorant", "elsewhere"])
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_replica_with_a_rank_that_lacks_data_lets_nobody_commit(fault: Fault, rank: int) -> None:
+def test_a_replica_with_a_rank_that_lacks_data_lets_no_member_commit(fault: Fault, rank: int) -> None:
     world = World(faults={(1, rank): fault})
 
     sound, lacking = world.of_replicas()
@@ -239,7 +239,7 @@ def test_a_replica_with_a_rank_that_lacks_data_lets_nobody_commit(fault: Fault, 
     assert lacking.why == "another rank of this replica lacks data"
     assert (sound.commit_outcome, sound.voted, sound.doubt) == (CommitOutcome.ABORTED, True, None)
     assert sound.why == "a replica voted no"
-    # With another name for the attempt, or none, nobody will ever ask for it under this one.
+    # With another name for the attempt, or none, no peer will ever ask for it under this one.
     unnamed = rank == 0 and fault in ("ignorant", "elsewhere")
     assert world.said() == [ABORTED, UNKNOWN if unnamed else NOVOTE]
     assert not any("commit" in passed for passed in world.points.values())
@@ -256,22 +256,22 @@ def test_a_replica_that_lacks_data_leaves_its_attempt_closed_under_its_own_name(
 @pytest.mark.parametrize(
     "row", [{"outer_step": NEWEST - 1}, {"finite": False}, {"state_hash": 2}], ids=["behind", "non-finite", "diverged"]
 )
-def test_who_is_not_in_the_average_abstains_and_keeps_nobody_from_it(row: dict[str, Any]) -> None:
+def test_a_member_that_is_not_in_the_average_abstains_and_keeps_no_member_from_it(row: dict[str, Any]) -> None:
     world = World(replicas=3, rows={2: row})
-    assert world.standings[:2] == [MemberStatus.OK] * 2
+    assert world.statuses[:2] == [MemberStatus.OK] * 2
 
     *ends, left_out = world.of_replicas()
 
     assert [end.commit_outcome for end in ends] == [CommitOutcome.COMMITTED] * 2
     assert (left_out.commit_outcome, left_out.voted, left_out.unbroken) == (CommitOutcome.LEFT_OUT, False, True)
-    # Who abstains has no say in whether the others committed.
+    # A member that abstains has no say in whether the others committed.
     assert world.said() == [committed(world.candidate(0))] * 2 + [UNKNOWN]
     assert world.points[2, 0] == ["vote"]
     assert [world.wires[2, rank].vote for rank in range(2)] == [Vote(choice=VoteChoice.ABSTAIN)] * 2
     assert world.wires[0, 1].vote == Vote(choice=VoteChoice.YES, candidate=world.candidate(0))
 
 
-def test_who_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
+def test_a_member_that_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
     world = World(replicas=3, rows={2: {"finite": False}}, faults={(2, 1): "incomplete"})
 
     *ends, lacking = world.of_replicas()
@@ -284,7 +284,7 @@ def test_who_abstains_and_lacks_data_is_not_left_out_for_certain() -> None:
 
 
 @pytest.mark.parametrize(("replicas", "other", "minority"), [(3, 0, [0]), (3, 1, [1]), (2, 1, [1]), (2, 0, [1])])
-def test_other_candidates_are_committed_by_nobody(replicas: int, other: int, minority: list[int]) -> None:
+def test_other_candidates_are_committed_by_no_member(replicas: int, other: int, minority: list[int]) -> None:
     world = World(replicas=replicas, parts={(other, 1): 99})
 
     ends = world.of_replicas()
@@ -329,7 +329,7 @@ def test_a_refusal_that_one_rank_saw_is_no_doubt() -> None:
     assert world.said() == [ABORTED, NOVOTE]
 
 
-def test_who_saw_nothing_learns_that_a_peer_committed() -> None:
+def test_a_member_that_saw_nothing_learns_that_a_peer_committed() -> None:
     world = World(faults={(1, 0): "deaf", (1, 1): "deaf"})
     candidate = world.candidate(0)
 
@@ -348,7 +348,7 @@ def test_who_saw_nothing_learns_that_a_peer_committed() -> None:
     assert set(world.questions) == {(0, 10)}
 
 
-def test_who_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
+def test_a_member_that_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
     world = World(faults={(0, 0): "incomplete", (0, 1): "ignorant"})
 
     lacking, doubted = world.of_replicas()
@@ -359,7 +359,7 @@ def test_who_saw_nothing_learns_that_a_peer_never_voted_yes() -> None:
     assert world.points[1, 0] == ["vote"]
 
 
-def test_if_nobody_saw_it_pass_nobody_commits() -> None:
+def test_if_no_member_saw_it_pass_no_member_commits() -> None:
     world = World(replicas=3, faults={(slot, rank): "deaf" for slot in range(3) for rank in range(2)})
 
     ends = world.of_replicas()
@@ -380,11 +380,11 @@ def test_the_dead_are_not_waited_for(ranks: int) -> None:
     assert world.questions == []
 
 
-def test_a_doubt_that_nobody_ends_breaks_the_replica() -> None:
+def test_a_doubt_that_no_member_ends_breaks_the_replica() -> None:
     world = World(
         faults={(slot, rank): "deaf" for slot in range(2) for rank in range(2)},
         silent=frozenset({0, 1}),
-        doubt_bound_s=0.0,
+        doubt_timeout_s=0.0,
     )
 
     with pytest.raises(ReplicaBroken, match="whether outer step 7 was committed could not be settled"):
@@ -394,7 +394,7 @@ def test_a_doubt_that_nobody_ends_breaks_the_replica() -> None:
     assert not any("commit" in passed for passed in world.points.values())
 
 
-def test_who_abstained_is_not_asked() -> None:
+def test_a_member_that_abstained_is_not_asked() -> None:
     faults: dict[Place, Fault] = {(slot, rank): "deaf" for slot in range(2) for rank in range(2)}
     world = World(replicas=3, rows={2: {"outer_step": NEWEST - 1}}, faults=faults)
 
@@ -405,7 +405,7 @@ def test_who_abstained_is_not_asked() -> None:
     assert {slot for slot, _ in world.questions} == {0, 1}
 
 
-def test_a_doubt_is_no_standstill_to_whoever_watches() -> None:
+def test_a_doubt_is_no_standstill_to_the_watchdog() -> None:
     """Rank 0 asks for a while, and all ranks say that they live."""
     world = World(faults={(1, 0): "deaf", (1, 1): "deaf"})
     answer, asked = world.ask, threading.Event()

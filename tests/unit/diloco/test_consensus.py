@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.consensus import REPORT_WIDTH, MemberReport, MemberStatus, classify, majority
+from elastic_train.diloco.consensus import MemberReport, MemberStatus, classify, majority
 
 OK, BEHIND, NON_FINITE, DIVERGED, FOREIGN = MemberStatus
 
@@ -74,7 +74,7 @@ def same(a: float, b: float) -> bool:
 def test_a_row_survives_its_journey(row: MemberReport) -> None:
     ints = row.to_ints()
 
-    assert len(ints) == REPORT_WIDTH
+    assert len(ints) == 15
     assert all(type(value) is int and -(2**63) <= value < 2**63 for value in ints)
     back = MemberReport.from_ints(ints)
     for field in dataclasses.fields(MemberReport):
@@ -88,7 +88,7 @@ def test_a_whole_number_for_a_mean_travels_as_a_mean() -> None:
 
 
 def test_a_row_of_another_width() -> None:
-    with pytest.raises(ValueError, match=f"has {REPORT_WIDTH} integers, not 3"):
+    with pytest.raises(ValueError, match="has 15 integers, not 3"):
         MemberReport.from_ints([1, 2, 3])
 
 
@@ -97,13 +97,13 @@ def test_all_alike_are_ok() -> None:
     assert classify([]) == []
 
 
-def test_who_is_older_is_behind_however_many() -> None:
+def test_a_member_that_is_older_is_behind_however_many() -> None:
     rows = [member(0, outer_step=6, state=1), member(1, outer_step=6, state=1), member(2)]
 
     assert classify(rows) == [BEHIND, BEHIND, OK]
 
 
-def test_who_has_another_anchor_is_diverged() -> None:
+def test_a_member_that_has_another_anchor_is_diverged() -> None:
     assert classify([member(0, state=9), member(1), member(2)]) == [DIVERGED, OK, OK]
 
 
@@ -136,23 +136,23 @@ def test_config_and_layout_count_together() -> None:
 
 
 @given(CROWDS, st.randoms())
-def test_everybody_judges_alike_in_whatever_order(rows: list[MemberReport], rng) -> None:
+def test_every_member_judges_alike_in_whatever_order(rows: list[MemberReport], rng) -> None:
     shuffled = list(rows)
     rng.shuffle(shuffled)
 
-    by_slot = {row.slot: standing for row, standing in zip(shuffled, classify(shuffled), strict=True)}
+    by_slot = {row.slot: status for row, status in zip(shuffled, classify(shuffled), strict=True)}
     assert [by_slot[row.slot] for row in rows] == classify(rows)
 
 
 @given(CROWDS)
-def test_who_is_ok_agrees_and_somebody_has_the_state(rows: list[MemberReport]) -> None:
-    standings = classify(rows)
+def test_a_member_that_is_ok_agrees_and_one_has_the_state(rows: list[MemberReport]) -> None:
+    statuses = classify(rows)
 
-    fit = [row for row, standing in zip(rows, standings, strict=True) if standing in (OK, NON_FINITE)]
+    fit = [row for row, status in zip(rows, statuses, strict=True) if status in (OK, NON_FINITE)]
     assert len({(r.outer_step, r.state_hash, r.config_digest, r.layout_digest) for r in fit}) == 1
-    at_home = [row for row, standing in zip(rows, standings, strict=True) if standing is not FOREIGN]
+    at_home = [row for row, status in zip(rows, statuses, strict=True) if status is not FOREIGN]
     assert fit[0].outer_step == max(row.outer_step for row in at_home)
-    assert all(row.finite for row, standing in zip(rows, standings, strict=True) if standing is OK)
+    assert all(row.finite for row, status in zip(rows, statuses, strict=True) if status is OK)
 
 
 @pytest.mark.parametrize(
@@ -167,6 +167,6 @@ def test_a_majority(values: list[str], slots: list[int], expected: str) -> None:
     assert majority(values, slots) == expected
 
 
-def test_a_majority_of_nobody() -> None:
+def test_a_majority_of_no_members() -> None:
     with pytest.raises(ValueError, match="empty"):
         majority([], [])

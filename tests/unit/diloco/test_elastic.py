@@ -8,7 +8,7 @@ import itertools
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -21,7 +21,7 @@ from torch import nn
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import NonFinite, Sync, SyncFailed, SyncKind, Trained
-from elastic_train.diloco.outer_state import flatten
+from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, Transfers
 from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class Lighthouse:
-    """Gives a quorum as soon as all who are expected have asked."""
+    """Gives a quorum as soon as all expected replicas have asked."""
 
     def __init__(self) -> None:
         self.store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
@@ -83,8 +83,8 @@ class Lighthouse:
             self._changed.notify_all()
 
 
-class Seat(QuorumRequest):
-    """A seat at that Lighthouse. Every quorum has a group of its own."""
+class FakeRequest(QuorumRequest):
+    """A quorum request to that Lighthouse. Every quorum has a group of its own."""
 
     def __init__(self, slot: int, lighthouse: Lighthouse, group: Group) -> None:
         self._slot, self._lighthouse, self._group = slot, lighthouse, group
@@ -116,7 +116,7 @@ class Seat(QuorumRequest):
         self.left = True
 
 
-class Journal:
+class RecordedEvents:
     """Notes what it is told."""
 
     def __init__(self) -> None:
@@ -141,10 +141,10 @@ class Replica:
         self.moment = torch.full((2,), float(slot))
         self.points: list[str] = []
         self.strike: Callable[[str], None] = lambda point: None
-        self.sync_events = Journal()
+        self.sync_events = RecordedEvents()
         self.followed: list[bool] = []
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
-        self.seat = Seat(slot, lighthouse, self.group)
+        self.seat = FakeRequest(slot, lighthouse, self.group)
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         hooks: Any = self
         sync_events: Any = self.sync_events
@@ -169,7 +169,7 @@ class Replica:
             sync_events=sync_events,
         )
 
-    # What the engine asks of a trainee.
+    # What the engine asks of a trainer.
 
     def at_point(self, point: str) -> None:
         self.points.append(point)
@@ -311,7 +311,7 @@ def test_replicas_commit_the_mean_of_what_they_learned_by_their_tokens() -> None
 
 
 @pytest.mark.parametrize("overlap_steps", [0, 2])
-def test_one_that_had_less_time_brings_less_and_keeps_nobody_waiting(overlap_steps: int) -> None:
+def test_one_that_had_less_time_brings_less_and_keeps_no_member_waiting(overlap_steps: int) -> None:
     with world(2, replace(CONFIG, sync_every=4, overlap_steps=overlap_steps)) as run:
         one, two = run.replicas
         one.engine.leave_out(9)
@@ -340,7 +340,7 @@ def test_a_replica_is_given_up_once_all_members_know_of_it(monkeypatch: pytest.M
         known[1] = (7, 5)
         assert [sync.retired for sync in run.interval()] == [(5,), (5,)]
         assert [sync.retired for sync in run.interval()] == [(), ()]
-        # Who comes later takes it over with the state.
+        # A later joiner takes it over with the state.
         late = run.add()
         late.engine.join()
         assert late.engine._committed_state.retired == (7, 5)
@@ -376,6 +376,29 @@ def test_a_sync_beside_the_inner_steps_takes_in_what_was_learned_before(merge_al
             torch.testing.assert_close(replica.engine.anchor()["0"], anchor)
             kept = torch.lerp(torch.arange(5.0) + 52, anchor, 1 - merge_alpha)
             torch.testing.assert_close(replica.parameters[0].detach(), kept)
+
+
+def test_the_optimizer_and_the_attempt_wait_for_the_stored_pseudo_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
+    compute, release = FlatFragment.pseudo_gradient, threading.Event()
+
+    def compute_late(fragment: FlatFragment, out: torch.Tensor, start: int = 0) -> None:
+        assert release.wait(TIMEOUT_S)
+        compute(fragment, out, start)
+
+    monkeypatch.setattr(FlatFragment, "pseudo_gradient", compute_late)
+    with world(1, replace(CONFIG, sync_every=3, overlap_steps=1)) as run, ThreadPoolExecutor(1) as trainer:
+        (replica,) = run.replicas
+        replica.train(1.0, steps=2)
+        step = trainer.submit(replica.train, 50.0, steps=1)
+        try:
+            assert not wait([step], timeout=0.3).done, "the optimizer did not wait"
+            assert replica.seat.fired, "the attempt took its quorum without waiting"
+        finally:
+            release.set()
+        step.result(TIMEOUT_S)
+
+        assert replica.sync().committed
+        torch.testing.assert_close(replica.engine.anchor()["0"], torch.arange(5.0) + 2 * 0.7 * 1.9)
 
 
 def test_fragments_take_turns() -> None:
@@ -517,7 +540,7 @@ def test_one_that_no_peer_mends_says_so(monkeypatch: pytest.MonkeyPatch) -> None
 
         said = run.each(sync)[1]
 
-        assert "no peer's state mended it" in said
+        assert "no peer's state healed it" in said
         assert broken.sync_events.of("fenced", "heal_failed") == [
             ("fenced", "non_finite", 1),
             ("heal_failed", "non_finite", said),
@@ -539,7 +562,7 @@ def test_one_whose_parameters_are_no_numbers_is_mended_in_place() -> None:
         assert broken.sync_events.of("fenced") == [("fenced", "non_finite", 1)]
         assert torch.equal(broken.parameters[0].detach(), broken.engine.anchor()["0"])
         assert bool(torch.isfinite(broken.parameters[0]).all())
-        # Whoever healed it, it is that one's moments that it has.
+        # It has the moments of its primary donor.
         assert broken.moment[0] in (0.0, 2.0)
 
 
@@ -577,7 +600,7 @@ def test_one_whose_memory_changed_takes_a_peers_state(kind: str) -> None:
         assert struck.sync_events.of("fenced") == [("fenced", "diverged", 1)]
         assert struck.sync_events.of("joined") == [("joined", 1, 3)]
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
-        # Nobody else takes a peer's state for it.
+        # No other replica takes a peer's state for it.
         assert not any(replica.sync_events.of("fenced") for replica in run.replicas[:2])
 
 
@@ -625,7 +648,7 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
             # It hears of it from the metadata, before it looks for itself.
             ahead.train(1.0)
             run.lighthouse.expect(0, 1)
-            look, published = behind.engine._healer.look, threading.Event()
+            look, published = behind.engine._healer.find_donors, threading.Event()
 
             def look_late(*arguments: Any) -> DonorOffer | None:
                 assert published.wait(TIMEOUT_S)
@@ -636,7 +659,7 @@ def test_one_that_is_behind_catches_up_with_what_it_has_learned(knows: str, monk
                 published.set()
                 return ended
 
-            monkeypatch.setattr(behind.engine._healer, "look", look_late)
+            monkeypatch.setattr(behind.engine._healer, "find_donors", look_late)
             syncs = run.each(sync)
             assert syncs[0].participants == (0,)
             caught_up = syncs[1]

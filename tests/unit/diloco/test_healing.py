@@ -35,7 +35,7 @@ DONOR = 1
 OWN_TOKENS = 30
 
 
-class Journal:
+class RecordedEvents:
     """Notes what it is told."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Journal:
 
 
 class Rank:
-    """A trainee; also whoever publishes, so that it keeps what it shows."""
+    """Trainer hooks that also publish, and keep their snapshots."""
 
     def __init__(self, value: float) -> None:
         self.moment = torch.full((4,), value)
@@ -189,7 +189,7 @@ class Replica:
         )
         self.committed_state = CommittedState(self.fragments, self.control)
         self.interval = Interval(SCHEDULE)
-        self.rank, self.sync_events, self.market = Rank(first), Journal(), Market()
+        self.rank, self.sync_events, self.market = Rank(first), RecordedEvents(), Market()
         hooks: Any = self.rank
         self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
         peers: Any = self.market
@@ -338,7 +338,7 @@ def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
 
 
 @pytest.mark.parametrize("other", ["hash", "step"])
-def test_a_candidate_that_came_to_nothing_is_in_nobodys_state(other: str) -> None:
+def test_a_candidate_that_came_to_nothing_is_in_no_replicas_state(other: str) -> None:
     replica = Replica()
     source, snapshot = donor_at(LAST - 2)
     replica.is_offered(snapshot, source)
@@ -543,7 +543,7 @@ def test_only_a_donor_that_fits_is_asked() -> None:
         replica.is_offered(snapshot, source)
 
     assert replica.healer.heal_from_any(LAST - 2, [3]) is None
-    assert replica.healer.look(LAST - 3, [3]) is not None
+    assert replica.healer.find_donors(LAST - 3, [3]) is not None
     assert replica.market.fetched == []
     assert replica.healer.heal_from_any(LAST - 2, [1, 3]) is not None
     assert replica.market.fetched == [1]
@@ -592,7 +592,7 @@ def test_moments_come_from_one_replica_for_all_ranks(same: bool) -> None:
     assert each(2, takes) == [same, same]
 
 
-def test_who_has_only_moved_on_is_asked_again_at_once() -> None:
+def test_a_member_that_has_only_moved_on_is_asked_again_at_once() -> None:
     replica = Replica()
     older, _ = donor_at(LAST - 3)
     newer, snapshot = donor_at(LAST - 2)
@@ -697,14 +697,15 @@ def flip(tensor: torch.Tensor) -> None:
 
 
 @pytest.mark.parametrize(
-    "why", ["nobody answers", "a peer is newer", "another state", "one rank has none", "an anchor", "a moment", "index"]
+    "why",
+    ["no peer answers", "a peer is newer", "another state", "one rank has none", "an anchor", "a moment", "index"],
 )
 def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str) -> None:
     left.keep(*((0,) if why == "one rank has none" else (0, 1)))
     controls = together(2)
     now = {(DONOR, 0): (LAST - 2, left.offer.state_hash)}
     match why:
-        case "nobody answers":
+        case "no peer answers":
             now = {}
         case "a peer is newer":
             now = {(DONOR, 0): (LAST - 1, 5)}

@@ -11,7 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.clock import ManualClock
-from elastic_train.diloco.in_doubt import Ask, AttemptLog, AttemptReply, AttemptState, IllegalWord, Resolution, resolve
+from elastic_train.diloco.in_doubt import (
+    Ask,
+    AttemptLog,
+    AttemptReply,
+    AttemptState,
+    IllegalAttemptState,
+    Resolution,
+    resolve,
+)
 
 ATTEMPT = "17.3"
 HASH = -(2**63)
@@ -37,7 +45,7 @@ def settled(
     peers: Collection[int],
     ask: Ask,
     is_dead: Callable[[int], bool] = lambda slot: False,
-    bound_s: float = 1.0,
+    timeout_s: float = 1.0,
 ) -> Resolution:
     """settle() with time that only its waits move."""
     clock = ManualClock()
@@ -48,14 +56,14 @@ def settled(
         attempt_log,
         ask=ask,
         is_dead=is_dead,
-        bound_s=bound_s,
+        timeout_s=timeout_s,
         monotonic=clock.monotonic,
         wait=clock.advance,
     )
 
 
 class Script:
-    """Peers that say what they are told to, the last of it for ever; and who was asked, with which dead."""
+    """Peers that say what they are told to, the last of it for ever; records each query with its dead slots."""
 
     def __init__(self, **answers: list[AttemptReply | None]) -> None:
         self._answers = {int(slot.removeprefix("r")): says for slot, says in answers.items()}
@@ -149,7 +157,7 @@ def test_a_peer_that_never_voted_yes_aborts_me_at_once() -> None:
     assert attempt_log.answer(ATTEMPT, ()) == ABORTED
 
 
-def test_nobody_left_aborts() -> None:
+def test_no_member_left_aborts() -> None:
     script = Script()
 
     assert settled(voted_yes(), {1, 2}, script, lambda slot: True) is Resolution.ABORT
@@ -161,21 +169,21 @@ def test_what_settles_nothing_lasts_to_the_bound(says: AttemptReply | None) -> N
     attempt_log = voted_yes()
     script = Script(r1=[DOUBT], r2=[says])
 
-    assert settled(attempt_log, {1, 2}, script, bound_s=1.0) is Resolution.UNSETTLED
+    assert settled(attempt_log, {1, 2}, script, timeout_s=1.0) is Resolution.UNSETTLED
     assert len(script.asked) > 10
     assert attempt_log.answer(ATTEMPT, ()) == DOUBT
 
 
 def test_a_peer_is_asked_at_least_once_however_short_the_bound() -> None:
-    assert settled(voted_yes(), {1}, Script(r1=[COMMITTED]), bound_s=0.0) is Resolution.COMMIT
+    assert settled(voted_yes(), {1}, Script(r1=[COMMITTED]), timeout_s=0.0) is Resolution.COMMIT
 
 
-def test_each_newly_known_death_asks_everybody_again() -> None:
+def test_each_newly_known_death_asks_every_member_again() -> None:
     script = Script(r1=[DOUBT], r2=[None], r3=[None], r4=[DOUBT])
     dead: set[int] = set()
 
     def is_dead(slot: int) -> bool:
-        # 2 is found dead in the first round, 3 once everybody else has answered under that.
+        # 2 is found dead in the first round, 3 once every other peer has answered under that.
         if (4, frozenset({2})) in script.asked:
             dead.add(3)
         return slot in dead | {2}
@@ -201,14 +209,14 @@ def test_a_doubt_about_what_is_settled_is_an_error() -> None:
     attempt_log = voted_yes()
     attempt_log.committed(ATTEMPT, HASH)
 
-    with pytest.raises(IllegalWord, match=r"attempt 17\.3 is committed and cannot become doubt"):
+    with pytest.raises(IllegalAttemptState, match=r"attempt 17\.3 is committed and cannot become doubt"):
         settled(attempt_log, {1}, Script())
 
 
-# ---- the docket ----
+# ---- the attempt log ----
 
 
-def test_a_docket_answers_what_was_said_last() -> None:
+def test_an_attempt_log_answers_what_was_said_last() -> None:
     attempt_log = AttemptLog()
     assert attempt_log.answer("1", ()) == UNKNOWN
     attempt_log.open("1")
@@ -236,16 +244,16 @@ def test_a_final_word_stands(last: str, then: str) -> None:
     if then == last:
         says[then](attempt_log)
     else:
-        with pytest.raises(IllegalWord, match="cannot become"):
+        with pytest.raises(IllegalAttemptState, match="cannot become"):
             says[then](attempt_log)
     assert attempt_log.answer(ATTEMPT, ()) == said
 
 
-def test_who_voted_yes_cannot_take_it_back() -> None:
+def test_a_member_that_voted_yes_cannot_take_it_back() -> None:
     attempt_log = voted_yes()
     attempt_log.doubt(ATTEMPT)
 
-    with pytest.raises(IllegalWord, match="is doubt and cannot become novote"):
+    with pytest.raises(IllegalAttemptState, match="is doubt and cannot become novote"):
         attempt_log.novote(ATTEMPT)
 
 
@@ -263,13 +271,13 @@ def test_a_promise_binds_for_its_attempt_and_its_members() -> None:
     assert attempt_log.accept("1", 4, HASH)
 
 
-def test_a_docket_forgets_the_oldest_attempts() -> None:
+def test_an_attempt_log_forgets_the_oldest_attempts() -> None:
     attempt_log = AttemptLog(keep=2)
     for attempt in ("1", "2", "3"):
         attempt_log.open(attempt)
 
     assert [attempt_log.answer(attempt, ()) for attempt in ("1", "2", "3")] == [UNKNOWN, OPEN, OPEN]
-    with pytest.raises(IllegalWord, match="attempt 1 was never opened, or is forgotten"):
+    with pytest.raises(IllegalAttemptState, match="attempt 1 was never opened, or is forgotten"):
         attempt_log.aborted("1")
     with pytest.raises(ValueError, match="at least one attempt, not 0"):
         AttemptLog(keep=0)
@@ -279,7 +287,7 @@ def test_an_attempt_is_opened_once() -> None:
     attempt_log = voted_yes()
     attempt_log.novote(ATTEMPT)
 
-    with pytest.raises(IllegalWord, match=r"attempt 17\.3 was opened before: it is novote"):
+    with pytest.raises(IllegalAttemptState, match=r"attempt 17\.3 was opened before: it is novote"):
         attempt_log.open(ATTEMPT)
 
 
@@ -303,7 +311,7 @@ def test_an_answer_survives_its_journey(word: AttemptState, candidate: int) -> N
     ],
 )
 def test_what_is_no_answer_is_refused(values: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match=r"no answer|is not a valid Word"):
+    with pytest.raises(ValueError, match=r"invalid reply|is not a valid AttemptState"):
         AttemptReply.from_mapping(values)
 
 
@@ -325,22 +333,22 @@ class Weather:
     death: float = 0.0
     """Chance of one at each step of the run."""
     last_words: float = 0.0
-    """Chance that who has answered dies while its answer is under way."""
+    """Chance that a member that has answered dies while its answer is under way."""
     loss: float = 0.0
     """Chance that a question is lost, and that an answer is."""
     known: float = 1.0
-    """Chance that a death is known to who looks."""
+    """Chance that a death is detected by a poll."""
     burst_ends: float = 0.25
     """Chance at each step that another member runs next."""
     novote: float = 0.0
     passes: float = 0.5
     """Chance that a member sees a vote pass that all said yes in."""
-    bound_s: float = 0.5
+    timeout_s: float = 0.5
 
 
 @dataclass(kw_only=True)
 class Member:
-    """A member's docket, and the thread that runs its part. Only who holds the baton runs."""
+    """A member's attempt log, and the thread that runs its part. Only the baton's holder runs."""
 
     slot: int
     attempt_log: AttemptLog
@@ -392,7 +400,7 @@ class Network:
         return self._rng.random() < chance
 
     def _pause(self, member: Member, burst_ends: float | None = None) -> None:
-        """Let others run, any number of steps; does not return to who died meanwhile.
+        """Let others run, any number of steps; does not return to a member that died meanwhile.
 
         Members run in bursts: what is rare needs one of them to stand still while another gets far.
         """
@@ -481,7 +489,7 @@ class Network:
             member.attempt_log,
             ask=ask,
             is_dead=is_dead,
-            bound_s=self._weather.bound_s,
+            timeout_s=self._weather.timeout_s,
             monotonic=member.clock.monotonic,
             wait=wait,
         )
@@ -529,7 +537,7 @@ def test_survivors_never_end_apart() -> None:
 
 def test_a_network_that_works_settles_every_doubt() -> None:
     for seed in range(500):
-        network = Network(seed, Weather(deaths=2, death=0.05, novote=0.05, bound_s=60.0))
+        network = Network(seed, Weather(deaths=2, death=0.05, novote=0.05, timeout_s=60.0))
 
         assert not ends_apart(network), f"seed {seed}"
         assert Resolution.UNSETTLED not in {member.outcome for member in network.members}, f"seed {seed}"

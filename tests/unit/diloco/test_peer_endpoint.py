@@ -22,7 +22,7 @@ TIMEOUT_S = 30.0
 SLOT, INCARNATION = 2, 5
 
 
-class Journal:
+class RecordedEvents:
     """Keeps what was served."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class World:
     def __init__(self) -> None:
         self.registry = RegistryServer(HOST, 0, TOKEN)
         self.attempt_log = AttemptLog()
-        self.sync_events = Journal()
+        self.sync_events = RecordedEvents()
         self.made: list[PeerEndpoint] = []
 
     def peer_endpoint(
@@ -79,7 +79,7 @@ def world() -> Iterator[World]:
     made.close()
 
 
-def test_until_it_has_a_state_nobody_can_take_one(world: World) -> None:
+def test_until_it_has_a_state_no_member_can_take_one(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.register()
     peers = world.peers()
@@ -101,7 +101,7 @@ def test_what_is_shown_last_holds(world: World) -> None:
     assert world.peers().newest(0) == PeerState(slot=SLOT, incarnation=INCARNATION, outer_step=4, state_hash=40)
 
 
-def test_nobody_knows_of_it_before_it_registers(world: World) -> None:
+def test_no_member_knows_of_it_before_it_registers(world: World) -> None:
     peer_endpoint = world.peer_endpoint()
     peer_endpoint.show(3, 30)
     assert world.peers().newest(0) is None
@@ -156,7 +156,7 @@ def test_an_answer_about_an_attempt_comes_with_the_status(world: World) -> None:
 
     assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset({3})) == AttemptReply(word=AttemptState.DOUBT)
 
-    # Whoever asked was promised that nothing comes from the dead any more.
+    # The querying peer was promised that nothing comes from the dead any more.
     assert not world.attempt_log.accept("ab.7", 3, 1)
     assert world.attempt_log.accept("ab.7", 4, -99)
     assert world.peers().ask(SLOT, INCARNATION, "ab.7", frozenset()) == AttemptReply(
@@ -181,7 +181,7 @@ def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
 @pytest.mark.parametrize("rank", [0, 1])
 def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> None:
     peer_endpoint = world.peer_endpoint(together(2)[rank])
-    peer_endpoint._directory.register(SLOT, INCARNATION, ["http://here:1", "http://here:2"])
+    peer_endpoint._registry.register(SLOT, INCARNATION, ["http://here:1", "http://here:2"])
 
     peer_endpoint.holds({"outer_step": 4, "state_hash": -9})
 
@@ -190,7 +190,7 @@ def test_rank_0_says_which_state_the_replica_holds(world: World, rank: int) -> N
     )
 
 
-def test_who_was_replaced_cannot_register(world: World) -> None:
+def test_a_member_that_was_replaced_cannot_register(world: World) -> None:
     world.peer_endpoint(incarnation=INCARNATION + 1).register()
 
     with pytest.raises(RegistrationRefused):

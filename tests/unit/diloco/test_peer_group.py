@@ -62,7 +62,7 @@ def test_every_operation_is_announced_first() -> None:
     assert calls == [0, 0, 0]
 
 
-def test_one_who_gives_up_frees_who_waits() -> None:
+def test_an_abort_frees_the_waiting_members() -> None:
     waits = threading.Event()
     with members(3) as joined:
 

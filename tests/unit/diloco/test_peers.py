@@ -116,7 +116,7 @@ def test_a_state_is_confirmed_by_a_donor_that_has_it_now(world: World) -> None:
     assert peers.confirms(offer) == (3, 2)
     donors[1].state_hash = 8
     assert peers.confirms(offer) is None
-    # Others have it, but they are not who was offered.
+    # Others have it, but they are not the offered donors.
     world.add(4, 4, incarnation=1).state_hash = 7
     assert peers.confirms(offer) is None
     assert peers.confirms(DonorOffer(outer_step=4, state_hash=7, donors=((4, 0), (9, 0)))) is None
@@ -209,7 +209,7 @@ def test_one_that_left_lives_on_only_for_those_that_lack_its_last_commit(world: 
     assert newest(world.peers()) == (0, 4)
 
 
-def test_a_peer_answers_about_an_attempt_and_hears_who_is_dead(world: World) -> None:
+def test_a_peer_answers_about_an_attempt_and_receives_the_dead_slots(world: World) -> None:
     replica = world.add(0, 4, incarnation=1)
     replica.attempt_log.open("7f.5")
     replica.attempt_log.doubt("7f.5")
@@ -243,7 +243,7 @@ def test_an_answer_that_means_nothing_is_none(world: World, nonsense: dict[str, 
     assert world.peers().ask(0, 0, "7f.5", frozenset()) is None
 
 
-def test_who_is_dead_is_what_the_registry_says(world: World) -> None:
+def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
     world.add(0, incarnation=1).server.close()
     peers = world.peers()
     assert not peers.is_dead(0, 1)
@@ -265,7 +265,7 @@ def test_an_offer_survives_its_journey() -> None:
     assert DonorOffer.from_ints(NO_OFFER) is None
 
 
-def test_the_registry_says_who_gives_the_newest_state(world: World) -> None:
+def test_the_registry_chooses_the_donors_of_the_newest_state(world: World) -> None:
     for slot, outer_step in ((0, 6), (1, 7), (3, 7), (4, 7)):
         world.add(slot, outer_step)
         world.directory.held(slot, 0, outer_step=outer_step, state_hash=outer_step, host=HOST, load=int(slot == 3))
@@ -350,7 +350,7 @@ def test_progress_is_told_by_slot(world: World) -> None:
     assert told[-1] == (16, 16, {0: 16})
 
 
-def test_who_is_lost_is_replaced_by_another_with_the_same_state(world: World) -> None:
+def test_a_member_that_is_lost_is_replaced_by_another_with_the_same_state(world: World) -> None:
     gone, other, newer = world.add(0, 5), world.add(1, 5), world.add(3, 5)
     other.state_hash = newer.state_hash = gone.state_hash = -100
     other.server.publish(snapshot(5, 7.0))
@@ -394,7 +394,7 @@ def test_another_incarnation_is_not_what_was_named(world: World) -> None:
     offer = offer_of(world.add(0, 5, incarnation=1))
     world.add(0, 5, incarnation=2).server.publish(snapshot(5))
 
-    with pytest.raises(TransferFailed, match=r"replicas \[0\] are not what they were"):
+    with pytest.raises(TransferFailed, match=r"replicas \[0\] are no longer registered"):
         fetch(world.peers(), offer)
 
 

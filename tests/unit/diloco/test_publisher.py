@@ -24,7 +24,7 @@ HEADER = {"outer_step": 3, "rank_hash": -7, "state_hash": 11, "history": {"3": 1
 
 
 class Rank:
-    """A trainee with one optimizer, which can be stopped where it copies."""
+    """A trainer with one optimizer, which can be stopped where it copies."""
 
     def __init__(self) -> None:
         self.exp_avg = torch.arange(6.0).reshape(2, 3)
@@ -60,7 +60,7 @@ class Server(PeerServer):
 
 
 class Shop:
-    """A publication and all around it."""
+    """A publisher and all around it."""
 
     def __init__(self, server: Server, snapshots: int = 2, memory: SharedMemory | None = None) -> None:
         self.rank = Rank()
@@ -181,7 +181,7 @@ def test_moments_are_given_up_before_newer_ones_are_written_where_they_lie(serve
 
     newest = shop.publish(outer_step=9)
 
-    # The oldest alone: with two shelves, a peer that has begun with the other one may go on.
+    # The oldest alone: with two buffer sets, a peer that has begun with the other one may go on.
     assert retired == [[number == 0 for number in range(snapshots)]]
     assert not newest.is_retired(INNER)
     for name, tensor in newest.sections[INNER].items():
@@ -315,7 +315,7 @@ def test_all_that_is_shown_would_be_found(server: Server, estate: Estate) -> Non
     assert copied == [None, 3, 4, 5]
 
 
-def test_with_one_shelf_nothing_would_be_found_while_it_is_written(server: Server, estate: Estate) -> None:
+def test_with_one_buffer_set_nothing_would_be_found_while_it_is_written(server: Server, estate: Estate) -> None:
     shop = Shop(server, 1, estate.memory)
     shop.publish(outer_step=3)
     copied: list[int | None] = []
@@ -366,7 +366,7 @@ def content(snapshot: Snapshot) -> list[int]:
 
 
 def test_a_snapshot_that_is_being_read_is_kept_in_one_spare(shop: Shop, monkeypatch) -> None:
-    monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_PARTS_S", 0.0)
+    monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_CHUNKS_S", 0.0)
     for first in (0, 10, 20):
         slow = train_and_show(shop, first)
         before = content(slow)
@@ -385,8 +385,8 @@ def test_a_snapshot_that_is_being_read_is_kept_in_one_spare(shop: Shop, monkeypa
 
 
 @pytest.mark.parametrize("snapshots", [1, 2])
-def test_a_snapshot_is_kept_between_two_parts_unless_there_is_one_shelf(server, snapshots, monkeypatch) -> None:
-    monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_PARTS_S", 600.0)
+def test_a_snapshot_is_kept_between_two_parts_unless_there_is_one_buffer_set(server, snapshots, monkeypatch) -> None:
+    monkeypatch.setattr("elastic_train.peer_ckpt.snapshot._BETWEEN_CHUNKS_S", 600.0)
     shop = Shop(server, snapshots)
     slow = train_and_show(shop, 0)
     shop.fetched(INNER, outer_step=0)

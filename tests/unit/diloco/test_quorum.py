@@ -153,7 +153,7 @@ def test_a_new_incarnation_under_an_old_id_has_a_group_with_the_survivor_at_once
     assert after[0] == after[1] != before[0] == before[1]
 
 
-def test_who_was_left_behind_has_a_group_with_the_others_at_once() -> None:
+def test_a_member_that_was_left_behind_has_a_group_with_the_others_at_once() -> None:
     """What it was in last has the number and the members of what it is in now, as counted after a restart."""
     one, other, behind = member(), member(), member()
     trio = ("replica_0:a", "replica_1:b", "replica_2:c")
@@ -299,9 +299,9 @@ def test_a_request_that_failed_does_not_stand_in_the_way_of_the_next(seat: Quoru
 def test_a_group_that_could_not_be_set_up_is_no_quorum(seat: QuorumRequest, manager: FakeManager) -> None:
     seat.announce(3)
     manager.answers(2)
-    manager.error = SimpleNamespace(original_exception=ConnectionError("nobody is at the store"))
+    manager.error = SimpleNamespace(original_exception=ConnectionError("the store is down"))
 
-    with pytest.raises(QuorumFailed, match="was not set up: nobody is at the store"):
+    with pytest.raises(QuorumFailed, match="was not set up: the store is down"):
         seat.take()
 
     assert not seat.pending
@@ -405,7 +405,7 @@ def test_after_a_restart_it_goes_on_counting() -> None:
     assert [shown(count, formed(number)) for number in (1, 5, 1, 2, 1)] == [1, 5, 6, 7, 8]
 
 
-def test_those_who_begin_anew_together_go_on_counting() -> None:
+def test_replicas_that_begin_anew_together_go_on_counting() -> None:
     count = QuorumNumbering(42)
 
     assert [shown(count, formed(number)) for number in (3, 4, 1)] == [45, 46, 47]
@@ -439,7 +439,7 @@ def test_a_joiner_counts_like_its_peers() -> None:
     assert old.agree([old.base, joiner.base]) == joiner.agree([old.base, joiner.base]) == 7
 
 
-def test_who_missed_a_restart_hears_of_it() -> None:
+def test_a_member_that_missed_a_restart_hears_of_it() -> None:
     knows, missed = QuorumNumbering(), QuorumNumbering()
     for number in (4, 1):
         shown(knows, formed(number))

@@ -44,7 +44,7 @@ def test_a_watch_keeps_what_it_found(caplog: pytest.LogCaptureFixture) -> None:
         watch.stop()
 
     assert watch.found == AHEAD
-    assert "looking for a peer that is ahead failed" in caplog.text
+    assert "polling for a peer that is ahead failed" in caplog.text
 
 
 def test_a_watch_that_was_stopped_ends() -> None:
@@ -77,7 +77,7 @@ class Led(Alone):
         return Broadcast(torch.tensor(self._words.pop(0)), None)
 
 
-class Seat(QuorumRequest):
+class FakeRequest(QuorumRequest):
     """A request that is answered when the test says so."""
 
     def __init__(self, *answers: bool) -> None:
@@ -94,17 +94,20 @@ class Seat(QuorumRequest):
 def test_a_quorum_ends_the_wait() -> None:
     waiter = QuorumWaiter(Alone(), lambda: None)
 
-    assert waiter.wait(Seat(False, False, True), 4, soon()) is None
-    assert waiter.poll(Seat(False), 4) == (False, None)
-    assert waiter.poll(Seat(True), 4) == (True, None)
+    assert waiter.wait(FakeRequest(False, False, True), 4, soon()) is None
+    assert waiter.poll(FakeRequest(False), 4) == (False, None)
+    assert waiter.poll(FakeRequest(True), 4) == (True, None)
 
 
 @pytest.mark.parametrize(
     ("control", "seat"),
-    [(Alone(), Seat(False, False, True)), (Led([0, 0, 0, -1, 0], [0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), Seat(False))],
+    [
+        (Alone(), FakeRequest(False, False, True)),
+        (Led([0, 0, 0, -1, 0], [0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), FakeRequest(False)),
+    ],
     ids=["rank 0", "another rank"],
 )
-def test_a_rank_that_waits_shows_that_it_does(control: Alone, seat: Seat) -> None:
+def test_a_rank_that_waits_shows_that_it_does(control: Alone, seat: FakeRequest) -> None:
     turns: list[bool] = []
 
     assert QuorumWaiter(control, lambda: None, lambda: turns.append(True)).wait(seat, 4, soon()) is None
@@ -116,21 +119,21 @@ def test_a_peer_that_is_ahead_ends_the_wait() -> None:
     waiter = QuorumWaiter(Alone(), lambda: AHEAD)
     waiter.start(0.001)
 
-    assert waiter.wait(Seat(False), 4, soon()) == AHEAD
-    assert waiter.poll(Seat(False), 4) == (False, AHEAD)
+    assert waiter.wait(FakeRequest(False), 4, soon()) == AHEAD
+    assert waiter.poll(FakeRequest(False), 4) == (False, AHEAD)
     # By now this replica is there itself.
-    assert waiter.poll(Seat(False), 5) == (False, None)
+    assert waiter.poll(FakeRequest(False), 5) == (False, None)
     waiter.stop()
-    assert waiter.poll(Seat(False), 4) == (False, None)
+    assert waiter.poll(FakeRequest(False), 4) == (False, None)
 
 
 def test_the_wait_has_a_bound() -> None:
     with pytest.raises(SyncFailed, match=r"no quorum within diloco\.quorum_timeout_s"):
-        QuorumWaiter(Alone(), lambda: None).wait(Seat(False), 4, time.monotonic() - 1)
+        QuorumWaiter(Alone(), lambda: None).wait(FakeRequest(False), 4, time.monotonic() - 1)
 
 
 def test_the_other_ranks_go_by_rank_0() -> None:
-    seat = Seat(True)
+    seat = FakeRequest(True)
 
     assert QuorumWaiter(Led([0, 0, 0, -1, 0], [1, 0, 0, -1, 0]), lambda: AHEAD).wait(seat, 4, soon()) is None
     assert QuorumWaiter(Led([2, *AHEAD.to_ints()]), lambda: None).wait(seat, 4, soon()) == AHEAD

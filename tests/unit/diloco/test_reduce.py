@@ -199,7 +199,7 @@ def test_weight_zero_delivers_no_errors_and_keeps_them(peers: Members, codec: st
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_nobody_counts(joined: Members, codec: str) -> None:
+def test_no_member_counts(joined: Members, codec: str) -> None:
     reduce = Reducers(joined, codec, feedback=True)
     world = joined.world
     reduce(gradients(world, 300), some_weights(world))

@@ -93,7 +93,7 @@ def test_a_replica_at_another_pace_walks_from_the_first_to_the_last(
     assert numbers == sorted(numbers)
     assert start + 1 <= numbers[0] <= start + -(-length // quota)
     assert numbers[-1] == schedule.start(outer_step + 1)
-    # Nobody skips more nominal steps than its pace makes necessary, nor stands still for longer.
+    # No replica skips more nominal steps than its pace makes necessary, nor stands still for longer.
     apart = [after - before for before, after in itertools.pairwise(numbers)]
     assert all(length // quota <= gap <= -(-length // quota) for gap in apart)
     assert schedule.number(outer_step, quota + 3, quota) == numbers[-1]

@@ -23,7 +23,7 @@ def test_a_replica_without_a_time_is_of_mean_speed() -> None:
     assert steps_until_sync([], 30) == []
 
 
-def test_everybody_trains_at_least_one_step() -> None:
+def test_every_member_trains_at_least_one_step() -> None:
     assert steps_until_sync([0.001, 10.0], 4) == [8, 1]
 
 
@@ -57,7 +57,7 @@ def test_the_order_of_the_members_does_not_matter(step_s: list[float], interval:
 
 @pytest.mark.parametrize("step_s", [-1.0, math.nan, math.inf])
 def test_what_is_no_time(step_s: float) -> None:
-    with pytest.raises(ValueError, match="no times of a step"):
+    with pytest.raises(ValueError, match="step times must be finite and not negative"):
         steps_until_sync([0.1, step_s], 10)
 
 

@@ -231,7 +231,7 @@ def test_too_many_failures_in_a_row(address: str) -> None:
             engine.sync()
 
 
-def test_a_joiner_that_finds_nobody_does_not_train(address: str) -> None:
+def test_a_joiner_that_finds_no_donor_does_not_train(address: str) -> None:
     parameters, points = make_parameters(), Points()
     inner = torch.optim.SGD(parameters)
     with (

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.consensus import VOTE_WIDTH, MemberStatus, Vote, VoteChoice, VoteResult, count_votes, minority
+from elastic_train.diloco.consensus import MemberStatus, Vote, VoteChoice, VoteResult, count_votes, minority
 
 OK = MemberStatus.OK
 NO = Vote(choice=VoteChoice.NO)
@@ -19,12 +19,14 @@ def yes(candidate: int = -7) -> Vote:
 def test_a_vote_survives_its_journey(vote: Vote) -> None:
     ints = vote.to_ints()
 
-    assert len(ints) == VOTE_WIDTH
+    assert len(ints) == 2
     assert all(type(value) is int for value in ints)
     assert Vote.from_ints(ints) == vote
 
 
-@pytest.mark.parametrize(("values", "message"), [([1], "has 2 integers, not 1"), ([3, 0], "3 is not a valid Choice")])
+@pytest.mark.parametrize(
+    ("values", "message"), [([1], "has 2 integers, not 1"), ([3, 0], "3 is not a valid VoteChoice")]
+)
 def test_what_is_no_vote(values: list[int], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Vote.from_ints(values)
@@ -44,19 +46,19 @@ def test_other_candidates_are_a_mismatch() -> None:
     assert count_votes([yes(1), yes(1), yes(2)], [OK, OK, OK]) is VoteResult.MISMATCH
 
 
-@pytest.mark.parametrize("standing", [standing for standing in MemberStatus if standing is not OK])
+@pytest.mark.parametrize("status", [status for status in MemberStatus if status is not OK])
 @pytest.mark.parametrize("vote", [NO, ABSTAIN, yes(9)])
-def test_the_vote_of_who_is_not_ok_does_not_count(vote: Vote, standing: MemberStatus) -> None:
-    assert count_votes([vote, yes(), yes()], [standing, OK, OK]) is VoteResult.PASSED
+def test_the_vote_of_a_member_that_is_not_ok_does_not_count(vote: Vote, status: MemberStatus) -> None:
+    assert count_votes([vote, yes(), yes()], [status, OK, OK]) is VoteResult.PASSED
 
 
-def test_a_vote_in_which_nobody_counts_is_refused() -> None:
+def test_a_vote_in_which_no_member_counts_is_refused() -> None:
     assert count_votes([yes(), yes()], [MemberStatus.NON_FINITE, MemberStatus.BEHIND]) is VoteResult.REFUSED
     assert count_votes([], []) is VoteResult.REFUSED
 
 
 @given(st.lists(st.tuples(VOTES, st.sampled_from(MemberStatus)), max_size=6), st.randoms())
-def test_everybody_counts_alike_in_whatever_order(votes: list[tuple[Vote, MemberStatus]], rng) -> None:
+def test_every_member_counts_alike_in_whatever_order(votes: list[tuple[Vote, MemberStatus]], rng) -> None:
     shuffled = list(votes)
     rng.shuffle(shuffled)
 
@@ -64,10 +66,10 @@ def test_everybody_counts_alike_in_whatever_order(votes: list[tuple[Vote, Member
 
 
 def _columns(votes: list[tuple[Vote, MemberStatus]]) -> tuple[list[Vote], list[MemberStatus]]:
-    return [vote for vote, _ in votes], [standing for _, standing in votes]
+    return [vote for vote, _ in votes], [status for _, status in votes]
 
 
-def test_a_minority_is_who_has_another_candidate_than_most() -> None:
+def test_a_minority_is_the_members_with_another_candidate_than_most() -> None:
     assert minority([yes(1), yes(2), yes(2)], [0, 1, 2]) == {0}
     assert minority([yes(1), yes(2), yes(3), yes(2)], [0, 1, 2, 3]) == {0, 2}
     assert minority([yes(), yes()], [0, 1]) == frozenset()
@@ -80,12 +82,12 @@ def test_on_a_tie_the_higher_slots_restart() -> None:
 
 
 @pytest.mark.parametrize("other", [NO, ABSTAIN])
-def test_who_has_no_candidate_is_in_no_minority(other: Vote) -> None:
+def test_a_member_that_has_no_candidate_is_in_no_minority(other: Vote) -> None:
     assert minority([other, other, yes(1), yes(2)], [0, 1, 2, 3]) == {3}
 
 
 @given(st.lists(VOTES, max_size=7))
-def test_who_stays_has_one_candidate_and_is_no_smaller_group(votes: list[Vote]) -> None:
+def test_a_member_that_stays_has_one_candidate_and_is_no_smaller_group(votes: list[Vote]) -> None:
     slots = list(range(len(votes)))
 
     restart = minority(votes, slots)

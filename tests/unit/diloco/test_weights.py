@@ -15,18 +15,18 @@ def test_by_tokens() -> None:
     assert averaging_weights([100, 300, 0, 400], [True, True, True, False]) == [0.25, 0.75, 0.0, 0.0]
 
 
-def test_uniform_leaves_out_who_trained_nothing() -> None:
+def test_uniform_leaves_out_a_member_that_trained_nothing() -> None:
     assert averaging_weights([100, 300, 0, 400], [True, True, True, False], "uniform") == [0.5, 0.5, 0.0, 0.0]
 
 
 @pytest.mark.parametrize("weighting", ["tokens", "uniform"])
-def test_nobody_with_tokens(weighting: Literal["tokens", "uniform"]) -> None:
+def test_no_member_with_tokens(weighting: Literal["tokens", "uniform"]) -> None:
     assert averaging_weights([0, 0, 5], [True, True, False], weighting) == [0.0, 0.0, 0.0]
     assert averaging_weights([], [], weighting) == []
 
 
 @given(MEMBERS, WEIGHTINGS)
-def test_shares_sum_to_one_and_leave_out_who_does_not_count(
+def test_shares_sum_to_one_and_leave_out_a_member_that_does_not_count(
     members: list[tuple[int, bool]], weighting: Literal["tokens", "uniform"]
 ) -> None:
     tokens, counted = [n for n, _ in members], [counts for _, counts in members]

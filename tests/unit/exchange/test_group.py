@@ -26,7 +26,7 @@ from tests.support.waiting import wait_until
 
 CPU = torch.device("cpu")
 NEVER_S = 3600.0
-"""A test whose operation waits for this bound fails by pytest's own."""
+"""A test whose operation waits for this timeout fails by pytest's own."""
 DEADLY = partial(nccl_like.connect, reconfigurable=False)
 in_process = pytest.mark.parametrize("library", [None, nccl_like.library], ids=["gloo", "nccl_like"])
 
@@ -167,7 +167,7 @@ VICTIM = """
 import sys, torch
 from elastic_train.exchange.communicator import Collective, Operation
 from elastic_train.exchange.group import Group
-from scripts import nccl_like
+from scripts.testbed import nccl_like
 group = Group(connect_s=60, timeout_s=60, library=nccl_like.library if sys.argv[2] == "True" else None)
 group.configure(sys.argv[1], "", 1, 2)
 while True:
@@ -228,7 +228,7 @@ HANGING_LIBRARY = """
 import sys, torch
 from elastic_train.exchange.communicator import Setup
 from elastic_train.exchange.isolated import IsolatedCommunicator
-from scripts import nccl_like
+from scripts.testbed import nccl_like
 communicator = IsolatedCommunicator(nccl_like.connect, torch.device("cpu"))
 print(communicator.process.pid, flush=True)
 communicator.connect(Setup(address=sys.argv[1], rank=0, world=2, connect_s=3600, timeout_s=3600))

@@ -1,0 +1,366 @@
+"""The phases of one sync of the elastic engine: capture, quorum request, attempt, vote and commit.
+
+``ElasticEngine`` calls them in that order. After a failed attempt it repeats them from the quorum request on.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+import xxhash
+
+from elastic_train.config import DilocoConfig
+from elastic_train.diloco.attempt import (
+    AttemptResult,
+    AttemptRunner,
+    BackgroundAttempt,
+    Contribution,
+    StoredGradient,
+)
+from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, CommittedState, MemberGuard
+from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.consensus import (
+    MemberReport,
+    float_bits,
+    float_of,
+    steps_until_sync,
+    weighted_mean,
+)
+from elastic_train.diloco.engine import (
+    Interval,
+    Sync,
+    SyncKind,
+    SyncListener,
+    TrainerHooks,
+)
+from elastic_train.diloco.in_doubt import AttemptLog
+from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
+from elastic_train.diloco.peers import EngineSettings, PeerEndpoint, Peers
+from elastic_train.diloco.publisher import SnapshotPublisher
+from elastic_train.diloco.quorum import QuorumRequest
+from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.exchange.group import Group
+from elastic_train.peer_ckpt.shards import combine
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+
+_DEATH_DETECTION_S = 15.0
+"""The longest time from the death of a process until its peers detect it."""
+
+
+class SyncPhases:
+    """Holds one rank's current sync. The phases run collectives, so all ranks call them in the same order."""
+
+    def __init__(
+        self,
+        identity: EngineSettings,
+        *,
+        config: DilocoConfig,
+        interval: Interval,
+        committed_state: CommittedState,
+        control: ReplicaGroup,
+        group: Group,
+        peers: Peers,
+        peer_endpoint: PeerEndpoint,
+        attempt_log: AttemptLog,
+        guard: MemberGuard,
+        publisher: SnapshotPublisher,
+        hooks: TrainerHooks,
+        sync_events: SyncListener,
+        memory: SharedMemory | None,
+    ) -> None:
+        self._identity = identity
+        self._config = config
+        self._interval = interval
+        self._committed_state = committed_state
+        self._control = control
+        self._peers = peers
+        self._peer_endpoint = peer_endpoint
+        self._guard = guard
+        self._publisher = publisher
+        self._hooks = hooks
+        self._sync_events = sync_events
+        fragments = committed_state.fragments
+        self._wire = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=hooks.alive)
+        self._feedback = [Feedback() if config.compression != "none" else None for _ in fragments]
+        self._protocol = CommitProtocol(
+            slot=identity.slot,
+            control=control,
+            wire=self._wire,
+            attempt_log=attempt_log,
+            peers=self._peers,
+            at_point=hooks.at_point,
+            alive=hooks.alive,
+            doubt_timeout_s=max(2 * config.timeout_s, identity.watchdog_s + _DEATH_DETECTION_S),
+            combine=combine,
+        )
+        self._layout_digest = combine([row[0] for row in control.gather([_digest(fragments)])])
+        self._request: QuorumRequest | None = None
+        self._runner: AttemptRunner | None = None
+        self._contribution: Contribution | None = None
+        """This replica's contribution to the current sync."""
+        self.voted: tuple[int, int, Contribution] | None = None
+        """Outer step, hash and contribution of the last candidate that this replica voted for."""
+        self._background: BackgroundAttempt | None = None
+        largest = max(fragment.numel for fragment in fragments)
+        self.stored_gradient = StoredGradient(self._wire, largest if config.overlap_steps else 0, memory)
+        self._join_is_due = False
+
+    @property
+    def request(self) -> QuorumRequest:
+        assert self._request is not None, "the engine is a member from open_membership on"
+        return self._request
+
+    @property
+    def in_background(self) -> bool:
+        """Whether a background attempt was started and has not been collected."""
+        return self._background is not None
+
+    def open(self, request: QuorumRequest) -> None:
+        """Begin a membership that gets its quorums from ``request``."""
+        self._request = request
+        self._runner = AttemptRunner(
+            quorum=self._request,
+            count=self._committed_state.count,
+            wire=self._wire,
+            reducer=Reducer(self._wire, make_codec(self._config.compression)),
+            outer=OuterOptimizer(
+                lr=self._config.outer_lr,
+                momentum=self._config.outer_momentum,
+                nesterov=self._config.outer_nesterov,
+                weight_decay=self._config.outer_weight_decay,
+            ),
+            fragments=self._committed_state.fragments,
+            weighting=self._config.weighting,
+            bucket_bytes=self._config.bucket_mb << 20,
+            at_point=self._hooks.at_point,
+            guard=lambda rows: self._guard.check(rows, self._interval.outer_step),
+            on_quorum=self._on_quorum,
+        )
+
+    def close(self) -> None:
+        if self._request is not None:
+            self._request.shutdown()
+            self._request = None
+
+    def overlap_of(self, outer_step: int) -> int:
+        """Return how many inner steps overlap with the sync of the interval after ``outer_step``.
+
+        The last interval has none, because no later sync would include them.
+        """
+        schedule = self._interval.schedule
+        return 0 if schedule.start(outer_step + 1) == schedule.steps else self._config.overlap_steps
+
+    def capture(self, *, store: bool) -> Contribution:
+        """Capture this replica's contribution, with one report for all its ranks."""
+        interval = self._interval
+        fragment = self._committed_state.fragments[interval.fragment]
+        stored = self.stored_gradient.begin(fragment) if store else None
+        ranks = self._control.gather([int(fragment.is_finite()), _bits(interval.loss), _bits(interval.grad_norm)])
+        row = MemberReport(
+            outer_step=self._interval.outer_step,
+            tokens=interval.unsettled,
+            weight_tokens=interval.unsettled_of(interval.fragment),
+            finite=all(rank[0] for rank in ranks),
+            state_hash=self._committed_state.state_hash,
+            slot=self._identity.slot,
+            incarnation=self._identity.incarnation,
+            step_us=round(interval.step_s * 1e6),
+            config_digest=self._identity.config_digest,
+            layout_digest=self._layout_digest,
+            id_base=0,
+            loss=_mean([rank[1] for rank in ranks]),
+            grad_norm=_mean([rank[2] for rank in ranks]),
+            inner_steps=interval.done,
+            retired=len(self._peers.retired),
+        )
+        # Step times differ between ranks, so all use the report of rank 0.
+        row = MemberReport.from_ints(self._control.broadcast(row.to_ints()).wait())
+        self._contribution = Contribution(
+            fragment=interval.fragment,
+            row=row,
+            trained=interval.tokens,
+            progress=self._hooks.progress(),
+            stored=stored,
+        )
+        return self._contribution
+
+    def request_quorum(self) -> None:
+        self.request.announce(self._interval.outer_step)
+        self._peer_endpoint.at_sync = True
+
+    def start_in_background(self) -> None:
+        """Start a background attempt, unless the interval has no inner steps left."""
+        if self._interval.full:
+            return
+        mine = self.capture(store=True)
+        self.request_quorum()
+        self._background = BackgroundAttempt(self.request, self._wire, lambda: self._attempt(mine))
+
+    def start(self) -> None:
+        """Capture the contribution and request a quorum, unless that is already done."""
+        if self._contribution is None:
+            self.capture(store=False)
+        if self._background is None:
+            self.request_quorum()
+
+    def finish_attempt(self) -> AttemptResult:
+        """Run the attempt, or wait for the background attempt. Rank 0 must have the quorum."""
+        background, self._background = self._background, None
+        if background is not None:
+            return background.wait(self._hooks.alive)
+        if not self.request.wait(self._config.timeout_s):
+            raise ReplicaBroken("rank 0 of this replica received a quorum, but this rank did not")
+        assert self._contribution is not None
+        return self._attempt(self._contribution)
+
+    def vote(self, attempted: AttemptResult) -> CommitResult:
+        """Vote on the attempt, and return whether it commits."""
+        mine = self._contribution
+        assert mine is not None
+        part = self._committed_state.rank_hash_with(mine.fragment, attempted.candidate)
+        decided = self._protocol.run(attempted, part)
+        if decided.doubt is not None:
+            self._sync_events.doubt(self._interval.outer_step + 1, decided.doubt, decided.doubt_s)
+        if decided.voted:
+            self.voted = (self._interval.outer_step + 1, decided.candidate, mine)
+        if (
+            decided.commit_outcome is not CommitOutcome.COMMITTED
+            and (feedback := self._feedback[mine.fragment]) is not None
+        ):
+            feedback.abort()
+        self.request.rebuild_group(broken=not (decided.unbroken and decided.commit_outcome is CommitOutcome.COMMITTED))
+        return decided
+
+    def commit(self, attempted: AttemptResult, decided: CommitResult) -> Sync:
+        """Make the candidate the anchor, write it to the parameters, and begin the next interval."""
+        mine, interval = self._contribution, self._interval
+        assert mine is not None
+        self.discard()
+        self._peer_endpoint.at_sync = False
+        counted = attempted.counted
+        outer_step = self._interval.outer_step + 1
+        self._committed_state.commit(
+            outer_step,
+            mine.fragment,
+            part=attempted.candidate,
+            state_hash=decided.candidate,
+            members=[(row.slot, row.incarnation) for row in counted],
+        )
+        retired = self._retire(min(row.retired for row in counted))
+        kept = self._config.merge_alpha if mine.stored is not None else 0.0
+        self._committed_state.fragments[mine.fragment].write_parameters(kept)
+        if (feedback := self._feedback[mine.fragment]) is not None:
+            feedback.commit()
+        interval.settle(mine.fragment, mine.trained)
+        interval.begin(outer_step, self._next_quota(counted))
+        tokens = [row.tokens for row in counted]
+        return Sync(
+            kind=SyncKind.COMMITTED,
+            outer_step=outer_step,
+            participants=tuple(sorted(row.slot for row in counted)),
+            progress=attempted.progress,
+            retired=retired,
+            tokens=mine.row.tokens,
+            all_tokens=sum(tokens),
+            wait_s=attempted.wait_s,
+            reduce_s=time.monotonic() - attempted.ready_at,
+            bytes=sum(row[0] for row in self._control.gather([self._wire.take_bytes()])),
+            loss=weighted_mean([row.loss for row in counted], tokens),
+            grad_norm=weighted_mean([row.grad_norm for row in counted], tokens),
+        )
+
+    def recheck_finite(self) -> None:
+        """Check before a retry that the contribution is still finite."""
+        mine = self._contribution
+        if mine is None:
+            return
+        fragment = self._committed_state.fragments[mine.fragment]
+        finite = fragment.is_finite() if mine.stored is None else bool(torch.isfinite(mine.stored.sum()))
+        self._contribution = replace(mine, row=replace(mine.row, finite=self._control.all(finite)))
+
+    def cancel(self) -> bool:
+        """Cancel an attempt that still waits for its quorum, on all ranks or on none. The request stays pending."""
+        background, mine = self._background, self._contribution
+        cancelled = background is None or background.cancel()
+        if self._control.all(cancelled):
+            self._background = self._contribution = None
+            return True
+        if background is not None and cancelled:
+            assert mine is not None
+            self._background = BackgroundAttempt(self.request, self._wire, lambda: self._attempt(mine))
+        return False
+
+    def abandon(self) -> None:
+        """Abandon the background attempt. If it has begun, abort the group so that no peer waits for this vote."""
+        if self._background is None or self.cancel():
+            return
+        background, self._background = self._background, None
+        attempted = background.wait(self._hooks.alive)
+        attempted.complete = False
+        self._wire.abort()
+        self.vote(attempted)
+
+    def discard(self) -> None:
+        """Discard the contribution and the last vote, because the state that they refer to is replaced."""
+        self._contribution = self.voted = None
+
+    def reset_after_heal(self) -> None:
+        """Discard the sync and the error feedback. The next quorum emits the replica's join event."""
+        self.discard()
+        self._join_is_due = True
+        for feedback in self._feedback:
+            if feedback is not None:
+                feedback.reset()
+
+    def _attempt(self, mine: Contribution) -> AttemptResult:
+        assert self._runner is not None
+        self.stored_gradient.finish()
+        self._publisher.retire_candidate_of(self._committed_state.fragments[mine.fragment])
+        return self._runner.run(mine, self._feedback[mine.fragment])
+
+    def _on_quorum(self, number: int, rows: Sequence[MemberReport]) -> None:
+        """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""
+        self._sync_events.wait_ended()
+        self._sync_events.quorum(number, [row.slot for row in rows])
+        if self._join_is_due:
+            self._join_is_due = False
+            self._sync_events.joined(self._interval.outer_step, self._interval.next_step - 1)
+
+    def _retire(self, known: int) -> tuple[int, ...]:
+        """Return the slots that retire with this commit. Every member has the first ``known`` retired slots."""
+        new = range(len(self._committed_state.retired), known)
+        is_root = self._control.rank == 0
+        slots = [self._control.broadcast([self._peers.retired[i] if is_root else 0]).wait()[0] for i in new]
+        self._committed_state.retired += tuple(slots)
+        return tuple(slots)
+
+    def _next_quota(self, counted: Sequence[MemberReport]) -> int | None:
+        """Return this replica's inner steps until the next sync, or None for the nominal number."""
+        length = self._interval.schedule.quota(self._interval.outer_step + 1)
+        if self._config.interval == "steps" or length == 0:
+            return None
+        shares = steps_until_sync([row.step_us / 1e6 for row in counted], length)
+        mine = next(i for i, row in enumerate(counted) if row.slot == self._identity.slot)
+        return max(shares[mine], self.overlap_of(self._interval.outer_step + 1) + 1)
+
+
+def _digest(fragments: Sequence[FlatFragment]) -> int:
+    """Return a signed 64-bit hash of the names, shapes and order of the tensors that a rank exchanges."""
+    text = repr([fragment.layout for fragment in fragments])
+    return int.from_bytes(xxhash.xxh3_64(text.encode()).digest(), "big", signed=True)
+
+
+def _bits(value: float | None) -> int:
+    """Encode an optional float for a gather. None becomes NaN."""
+    return float_bits(math.nan if value is None else value)
+
+
+def _mean(bits: Sequence[int]) -> float:
+    """Return the mean of the finite values that ``_bits`` encoded, or NaN if there are none."""
+    known = [value for value in map(float_of, bits) if math.isfinite(value)]
+    return math.fsum(known) / len(known) if known else math.nan
