@@ -1,1 +1,9 @@
-"""The quorum service, and the actor that owns it."""
+"""How replicas find each other: torchft's Lighthouse forms quorums, and the registry lists members and donors.
+
+- ``actor``: the actor that runs the Lighthouse and the registry
+- ``members``: the registry's data: addresses, ended incarnations, donor lists
+- ``registry``: the registry and its HTTP server
+- ``donor_choice``: chooses the donors of a joiner
+- ``registry_client``: the client that replicas and the controller use
+- ``liveness``: checks that a Lighthouse responds
+"""

@@ -1,15 +1,4 @@
-"""Owns what replicas find each other by: torchft's Lighthouse, and the registry beside it.
-
-torchft's compiled part by itself.
-
-The Lighthouse needs nothing else of torchft, whose Python part imports torch: seconds that replicas would wait for
-whenever the Lighthouse is started again, and hundreds of megabytes.
-
-Lets the Lighthouse drop a replica as soon as its end is known, and not before ``heartbeat_timeout_ms`` otherwise.
-
-torchft's Lighthouse cannot be told of a death: it only sees heartbeats stop. So it runs with a short timeout, and this
-relay beside it sends heartbeats for each replica that the registry counts as alive.
-"""
+"""The actor that runs torchft's Lighthouse, the registry, and the heartbeat relay between them."""
 
 from __future__ import annotations
 
@@ -44,30 +33,99 @@ _PERIOD_S = 0.05
 _CALL = timedelta(seconds=5)
 
 
-def load_native() -> ModuleType:
-    """The module ``torchft._torchft``, as ``torchft/_torchft.pyi`` describes it.
+@dataclass(frozen=True, kw_only=True)
+class Ports:
+    """Ports to listen on; 0: any free port."""
 
-    Raises:
-        ImportError: torchft is not installed, or is built in another way.
+    lighthouse: int
+    registry: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Listening:
+    """Addresses of the running Lighthouse and registry."""
+
+    lighthouse: str
+    """``http://host:port``."""
+    registry: str
+    """``http://host:port``."""
+    process: tuple[int, float]
+    """Pid and creation time (unix seconds) of the server process. Together they are unique."""
+
+
+class LighthouseActor(Actor):
+    """Runs the Lighthouse and the registry in their own process, so that nothing else delays the Lighthouse's ticks.
+
+    If ``lighthouse.address`` names an external Lighthouse, only the registry is started.
     """
-    if _NAME in sys.modules:
-        return sys.modules[_NAME]
-    package = importlib.util.find_spec("torchft")
-    folders = (package.submodule_search_locations or []) if package is not None else []
-    for path in (Path(folder) / f"_torchft{suffix}" for folder in folders for suffix in EXTENSION_SUFFIXES):
-        if path.exists():
-            loader = ExtensionFileLoader(_NAME, str(path))
-            spec = importlib.util.spec_from_file_location(_NAME, path, loader=loader)
-            assert spec is not None, "a loader was given"
-            module = importlib.util.module_from_spec(spec)
-            loader.exec_module(module)
-            sys.modules[_NAME] = module
-            return module
-    raise ImportError("torchft has no compiled part: install the version of constraints.txt", name=_NAME)
+
+    def __init__(self, config: RunConfig, token: str, tls: Tls | None, log: Path) -> None:
+        """
+        Args:
+            token: required in each request to the registry.
+            tls: how the registry is reached; None: in plain text.
+        """
+        redirect_output(log)
+        self._config = config.lighthouse
+        self._timeout_ms = config.known_death_ms
+        self._relay: HeartbeatRelay | None = None
+        self._token = token
+        self._tls = tls
+        self._server: Any = None
+        self._registry: RegistryServer | None = None
+
+    @concurrent_endpoint
+    async def start(self, ports: Ports, roll: Membership) -> Listening:
+        """Start the servers and return their addresses.
+
+        Args:
+            roll: the registry's initial membership.
+
+        Raises:
+            OSError: the host is not one of this machine's.
+            RuntimeError: the port is taken.
+        """
+        config = self._config
+        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
+        lighthouse = config.address or self._start_lighthouse(ports.lighthouse)
+        if self._timeout_ms < config.heartbeat_timeout_ms:
+            self._relay = HeartbeatRelay(lighthouse, self._registry.alive)
+        process = (os.getpid(), psutil.Process().create_time())
+        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=process)
+
+    @concurrent_endpoint
+    async def serve(self) -> None:
+        """Block forever. The call fails when this process dies, which notifies the caller."""
+        await asyncio.Event().wait()
+
+    @concurrent_endpoint
+    async def shut_down(self) -> None:
+        """Stop listening."""
+        if self._relay is not None:
+            self._relay.close()
+        if self._registry is not None:
+            self._registry.close()
+        if self._server is not None:
+            self._server.shutdown()
+
+    def _start_lighthouse(self, port: int) -> str:
+        config = self._config
+        self._server = load_native().LighthouseServer(
+            bind=f"{config.host}:{port}",
+            min_replicas=config.min_replicas,
+            join_timeout_ms=config.join_timeout_ms,
+            quorum_tick_ms=config.quorum_tick_ms,
+            heartbeat_timeout_ms=self._timeout_ms,
+        )
+        return f"http://{config.host}:{self._server.address().rpartition(':')[2]}"
 
 
 class HeartbeatRelay:
-    """Sends from a thread of its own until it is closed."""
+    """A thread that sends the Lighthouse heartbeats for each replica that the registry counts as alive.
+
+    The Lighthouse detects a death only by missing heartbeats, so it runs with a short timeout. It then drops a replica
+    as soon as its end is known, and otherwise after ``heartbeat_timeout_ms``.
+    """
 
     def __init__(self, lighthouse: str, alive: Callable[[], Iterable[str]]) -> None:
         """
@@ -95,88 +153,25 @@ class HeartbeatRelay:
                 logger.warning("a heartbeat did not reach the Lighthouse: %s", error)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Ports:
-    """Where to listen; 0: at any that is free."""
+def load_native() -> ModuleType:
+    """Load ``torchft._torchft`` without torchft's Python package.
 
-    lighthouse: int
-    registry: int
+    The package imports torch, which would cost hundreds of megabytes, and seconds at each restart of the Lighthouse.
 
-
-@dataclass(frozen=True, kw_only=True)
-class Listening:
-    """Where replicas find what they find each other by."""
-
-    lighthouse: str
-    """``http://host:port``."""
-    registry: str
-    """``http://host:port``."""
-    process: tuple[int, float]
-    """Pid of the process that serves, and when it was made (unix seconds): together they name it for good."""
-
-
-class LighthouseActor(Actor):
-    """Both in a process of their own, so that nothing else can slow the Lighthouse's clock.
-
-    Where ``lighthouse.address`` names a Lighthouse that somebody else runs, only the registry is started.
+    Raises:
+        ImportError: torchft is not installed, or is built in another way.
     """
-
-    def __init__(self, config: RunConfig, token: str, tls: Tls | None, log: Path) -> None:
-        """
-        Args:
-            token: what a request to the registry must show.
-            tls: how the registry is reached; None: in plain text.
-        """
-        redirect_output(log)
-        self._config = config.lighthouse
-        self._timeout_ms = config.known_death_ms
-        self._relay: HeartbeatRelay | None = None
-        self._token = token
-        self._tls = tls
-        self._server: Any = None
-        self._registry: RegistryServer | None = None
-
-    @concurrent_endpoint
-    async def start(self, ports: Ports, roll: Membership) -> Listening:
-        """Listen.
-
-        Args:
-            roll: what the registry is to know from the beginning.
-
-        Raises:
-            OSError: the host is not one of this machine's.
-            RuntimeError: the port is taken.
-        """
-        config = self._config
-        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
-        lighthouse = config.address or self._start_lighthouse(ports.lighthouse)
-        if self._timeout_ms < config.heartbeat_timeout_ms:
-            self._relay = HeartbeatRelay(lighthouse, self._registry.alive)
-        process = (os.getpid(), psutil.Process().create_time())
-        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=process)
-
-    @concurrent_endpoint
-    async def serve(self) -> None:
-        """Never returns; a caller that waits for it learns when this process is gone."""
-        await asyncio.Event().wait()
-
-    @concurrent_endpoint
-    async def shut_down(self) -> None:
-        """Stop listening."""
-        if self._relay is not None:
-            self._relay.close()
-        if self._registry is not None:
-            self._registry.close()
-        if self._server is not None:
-            self._server.shutdown()
-
-    def _start_lighthouse(self, port: int) -> str:
-        config = self._config
-        self._server = load_native().LighthouseServer(
-            bind=f"{config.host}:{port}",
-            min_replicas=config.min_replicas,
-            join_timeout_ms=config.join_timeout_ms,
-            quorum_tick_ms=config.quorum_tick_ms,
-            heartbeat_timeout_ms=self._timeout_ms,
-        )
-        return f"http://{config.host}:{self._server.address().rpartition(':')[2]}"
+    if _NAME in sys.modules:
+        return sys.modules[_NAME]
+    package = importlib.util.find_spec("torchft")
+    folders = (package.submodule_search_locations or []) if package is not None else []
+    for path in (Path(folder) / f"_torchft{suffix}" for folder in folders for suffix in EXTENSION_SUFFIXES):
+        if path.exists():
+            loader = ExtensionFileLoader(_NAME, str(path))
+            spec = importlib.util.spec_from_file_location(_NAME, path, loader=loader)
+            assert spec is not None, "a loader was given"
+            module = importlib.util.module_from_spec(spec)
+            loader.exec_module(module)
+            sys.modules[_NAME] = module
+            return module
+    raise ImportError("torchft has no compiled part: install the version of constraints.txt", name=_NAME)

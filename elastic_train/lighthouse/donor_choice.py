@@ -1,7 +1,7 @@
-"""Which replicas a joiner fetches its state from, and how many joiners each of them serves.
+"""Chooses the donors of a joiner, and counts the joiners of each donor.
 
-Only the registry hears of everybody who joins, so only it can spread them. It decides on what it was told: which state
-a replica holds, how many transfers go on at it, and to whom it was itself given as a donor a moment ago.
+Only the registry sees all joiners, so only it can balance them. It uses each replica's reported states and transfers,
+and its own recent assignments.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from elastic_train.lighthouse.members import Member
 
 LEASE_S = 60.0
-"""Seconds after which a joiner that has not said that it is done no longer counts. A transfer that takes longer still
-counts by what its donors report."""
+"""Seconds until an unreleased lease expires. A longer transfer still counts, through the load that its donors report.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class HeldState:
-    """A state that can be had from a replica."""
+    """A state that a replica serves."""
 
     outer_step: int
     state_hash: int
@@ -34,7 +34,7 @@ class Holder:
     incarnation: int
     host: str
     held: tuple[HeldState, ...]
-    """In the order in which it told of them."""
+    """In the order reported."""
     load: int
     """Joiners that it serves."""
 
@@ -45,22 +45,21 @@ class Holder:
 
 @dataclass(frozen=True, kw_only=True)
 class DonorRequest:
-    """What a joiner asks for."""
+    """A joiner's request for donors."""
 
     slot: int
     incarnation: int
     host: str
     at_least: int
-    """Least outer step that is of use to it."""
+    """Lowest acceptable outer step."""
     at_most: int | None = None
-    """Greatest one; None: any. Who has lost a donor in the middle of a transfer needs the same outer step again,
-    though there may be a newer one by now."""
+    """Highest acceptable outer step; None: any. To replace a donor mid-transfer, the joiner needs the same step."""
     count: int
     """Most donors that it can use at once."""
     among: frozenset[int] | None = None
     """Slots that may be chosen; None: all."""
     avoid: frozenset[Member] = frozenset()
-    """Who has failed it."""
+    """Donors that have failed this joiner."""
 
     @property
     def member(self) -> Member:
@@ -68,7 +67,7 @@ class DonorRequest:
 
     @property
     def replaces(self) -> bool:
-        """Whether the donors are to help those that the joiner has already."""
+        """Whether the new donors are added to a running transfer."""
         return self.at_most is not None
 
     def may_take_from(self, holder: Holder) -> bool:
@@ -80,42 +79,41 @@ class DonorRequest:
         )
 
     def takes(self, state: HeldState) -> bool:
-        """Whether its outer step is of use."""
+        """Whether the state's outer step is acceptable."""
         return self.at_least <= state.outer_step and (self.at_most is None or state.outer_step <= self.at_most)
 
 
 @dataclass(frozen=True, kw_only=True)
 class DonorChoice:
-    """One state, and who is to give it."""
+    """One state and its donors."""
 
     state: HeldState
     donors: tuple[Holder, ...]
     """At least one, the best first."""
 
 
-def choose(wish: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | None:
-    """The donors for a joiner: all with the same state, of the newest outer step that can be had.
+def choose(request: DonorRequest, holders: Iterable[Holder]) -> DonorChoice | None:
+    """Choose donors that all hold the same state, of the newest available outer step.
 
-    Where holders of that outer step differ, the state that most of them have is taken, on a tie the one with the
-    smaller hash. Of those who have it, the least loaded come first, then those on the joiner's host, then the next
-    slots after the joiner's, so that several who ask at once are spread.
+    If states of that step differ, the most common wins; on a tie, the smaller hash. Donors are ordered by load, then
+    same host first, then by slot after the joiner's. The last rule spreads simultaneous joiners.
 
     Args:
         holders: living replicas, one a slot.
 
     Returns:
-        None if nobody has what is wished for.
+        None if no replica holds an acceptable state.
     """
-    able = [holder for holder in holders if wish.may_take_from(holder)]
-    votes = Counter(state for holder in able for state in holder.held if wish.takes(state))
+    able = [holder for holder in holders if request.may_take_from(holder)]
+    votes = Counter(state for holder in able for state in holder.held if request.takes(state))
     if not votes:
         return None
     state = min(votes, key=lambda state: (-state.outer_step, -votes[state], state.state_hash))
     having = sorted(
         (holder for holder in able if state in holder.held),
-        key=lambda holder: (holder.load, holder.host != wish.host, holder.slot < wish.slot, holder.slot),
+        key=lambda holder: (holder.load, holder.host != request.host, holder.slot < request.slot, holder.slot),
     )
-    return DonorChoice(state=state, donors=tuple(having[: wish.count]))
+    return DonorChoice(state=state, donors=tuple(having[: request.count]))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,23 +123,23 @@ class _Lease:
 
 
 class Leases:
-    """Who was told to fetch from whom, and has not ended that yet. Times are seconds of any one monotonic clock."""
+    """The donors currently assigned to each joiner. Times are seconds of one monotonic clock."""
 
     def __init__(self) -> None:
         self._given: dict[Member, _Lease] = {}
 
     def give(self, joiner: Member, donors: Iterable[Member], now: float) -> None:
-        """The joiner is about to fetch from these, too."""
+        """Add donors to the joiner's lease, and renew it."""
         before = self._given.get(joiner)
         known = frozenset() if before is None else before.donors
         self._given[joiner] = _Lease(donors=known.union(donors), given=now)
 
     def end(self, joiner: Member) -> None:
-        """The joiner is done; one that has no lease is as welcome."""
+        """End the joiner's lease, if it has one."""
         self._given.pop(joiner, None)
 
     def load(self, is_dead: Callable[[int, int], bool], now: float) -> Mapping[Member, int]:
-        """How many joiners each donor was given to; those that are gone are forgotten.
+        """Return the number of joiners per donor. Drop expired leases and those of dead joiners.
 
         Args:
             is_dead: whether no process of a slot's incarnation is left.

@@ -1,4 +1,4 @@
-"""Whether a Lighthouse answers, asked from outside as a browser would."""
+"""Liveness probe of a Lighthouse, over HTTP."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from urllib.parse import urlsplit
 
 
 def is_responding(address: str, timeout_s: float) -> bool:
-    """Whether the Lighthouse shows its status page, for which it looks into what it knows of all replicas.
+    """Whether the Lighthouse serves its status page, which reads its state of all replicas.
 
     Args:
         address: ``http://host:port``.
-        timeout_s: bound on each step: the connection, the head, the body.
+        timeout_s: for each step: connecting, the headers, the body.
     """
     parts = urlsplit(address)
     connection = HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)

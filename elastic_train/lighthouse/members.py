@@ -1,16 +1,18 @@
-"""Who is in the run, as everybody is told it: which incarnation holds a slot, where its ranks are, who has ended.
-
-Whom a joiner may fetch its state from, as the registry tells it.
-"""
+"""The registry's data: the membership of the run, and the donor list of a joiner."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, field, fields, replace
+from functools import cache
+from typing import Any, TypeVar, cast
+
+from pydantic import TypeAdapter
 
 logger = logging.getLogger(__name__)
+
+_Message = TypeVar("_Message", "Membership", "DonorList")
 
 Member = tuple[int, int]
 """Slot and incarnation."""
@@ -18,7 +20,7 @@ Member = tuple[int, int]
 
 @dataclass(frozen=True, kw_only=True)
 class PeerEntry:
-    """One replica that can be asked."""
+    """One registered replica."""
 
     incarnation: int
     addresses: tuple[str, ...]
@@ -27,7 +29,7 @@ class PeerEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class Membership:
-    """What is known of all slots; a value.
+    """The known state of all slots; immutable.
 
     Incarnations of a slot follow one another, so the end of one holds for those before it too.
     """
@@ -37,8 +39,7 @@ class Membership:
     ended: Mapping[int, int] = field(default_factory=dict)
     """By slot, the newest incarnation of which no process is left."""
     retired: tuple[int, ...] = ()
-    """Slots given up for good, in the order in which that was told. It only ever grows at its end, so that its length
-    says which of them somebody knows."""
+    """Permanently retired slots, in the order reported. Append-only, so a length identifies a prefix."""
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Whether no process of that incarnation is left: it was seen to end, or a newer one has its place."""
@@ -47,67 +48,47 @@ class Membership:
         return newer or self.ended.get(slot, -1) >= incarnation
 
     def with_peer(self, slot: int, entry: PeerEntry) -> Membership:
-        """With ``entry`` in its slot, unless its incarnation is dead."""
+        """Return a copy with ``entry`` in its slot, unless its incarnation is dead."""
         if self.is_dead(slot, entry.incarnation):
             return self
         return replace(self, peers={**self.peers, slot: entry})
 
     def with_end(self, slot: int, incarnation: int) -> Membership:
-        """Without that incarnation, and all before it."""
+        """Return a copy in which that incarnation and all earlier ones have ended."""
         ended = {**self.ended, slot: max(incarnation, self.ended.get(slot, incarnation))}
         peers = {other: entry for other, entry in self.peers.items() if entry.incarnation > ended.get(other, -1)}
         return replace(self, peers=peers, ended=ended)
 
     def with_retired(self, slot: int) -> Membership:
-        """With that slot given up for good."""
+        """Return a copy with that slot retired."""
         return self if slot in self.retired else replace(self, retired=(*self.retired, slot))
 
     def merged(self, other: Membership) -> Membership:
-        """Both together; where they differ, ``other`` is the later one. Whoever is dead in one is dead in both.
+        """Merge with ``other``, which wins where they differ. An incarnation that is dead in either stays dead.
 
-        Of the retired, the longer list counts. If neither continues the other, ours stays: what has been acted upon
-        cannot change its order.
+        The longer ``retired`` list wins. If neither extends the other, ours stays, because its order is already in use.
         """
-        roll = replace(self, retired=self._longer(other.retired))
+        merged = replace(self, retired=self._longer(other.retired))
         for slot, entry in other.peers.items():
-            roll = roll.with_peer(slot, entry)
+            merged = merged.with_peer(slot, entry)
         for slot, incarnation in other.ended.items():
-            roll = roll.with_end(slot, incarnation)
-        return roll
+            merged = merged.with_end(slot, incarnation)
+        return merged
 
     def _longer(self, retired: tuple[int, ...]) -> tuple[int, ...]:
         shorter, longer = sorted((self.retired, retired), key=len)
         if longer[: len(shorter)] == shorter:
             return longer
-        logger.warning("replicas %s were told to be retired, but %s are known to be", retired, self.retired)
+        logger.warning("retired replicas %s conflict with the known order %s", retired, self.retired)
         return self.retired
 
     def to_json(self) -> dict[str, Any]:
-        return {
-            "peers": {
-                str(slot): {"incarnation": entry.incarnation, "addresses": entry.addresses}
-                for slot, entry in self.peers.items()
-            },
-            "ended": {str(slot): incarnation for slot, incarnation in self.ended.items()},
-            "retired": self.retired,
-        }
+        return dict(_adapter(Membership).dump_python(self))
 
-    @classmethod
-    def from_json(cls, value: Any) -> Membership:
-        """From what ``to_json`` gave. Raises ValueError."""
-        try:
-            return cls(
-                peers={
-                    int(slot): PeerEntry(
-                        incarnation=int(entry["incarnation"]), addresses=tuple(map(str, entry["addresses"]))
-                    )
-                    for slot, entry in value["peers"].items()
-                },
-                ended={int(slot): int(incarnation) for slot, incarnation in value["ended"].items()},
-                retired=tuple(map(int, value["retired"])),
-            )
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"this is no roll: {error!r}") from error
+    @staticmethod
+    def from_json(value: Any) -> Membership:
+        """Parse the output of ``to_json``. Raises ValueError."""
+        return _parse(Membership, value)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +103,7 @@ class ListedDonor:
 
 @dataclass(frozen=True, kw_only=True)
 class DonorList:
-    """Replicas that all hold one and the same state, the best to ask first; a value."""
+    """Replicas that hold the same state, best donor first; immutable."""
 
     outer_step: int = -1
     """Of the state that each of them holds; -1 if there is none."""
@@ -131,31 +112,22 @@ class DonorList:
     donors: tuple[ListedDonor, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        if not self.donors:
-            return {"donors": []}
-        return {
-            "outer_step": self.outer_step,
-            "state_hash": self.state_hash,
-            "donors": [
-                {"slot": donor.slot, "incarnation": donor.incarnation, "addresses": donor.addresses}
-                for donor in self.donors
-            ],
-        }
+        return dict(_adapter(DonorList).dump_python(self)) if self.donors else {"donors": []}
 
-    @classmethod
-    def from_json(cls, value: Any) -> DonorList:
-        """From what ``to_json`` gave. Raises ValueError."""
-        try:
-            donors = tuple(
-                ListedDonor(
-                    slot=int(donor["slot"]),
-                    incarnation=int(donor["incarnation"]),
-                    addresses=tuple(map(str, donor["addresses"])),
-                )
-                for donor in value["donors"]
-            )
-            if not donors:
-                return cls()
-            return cls(outer_step=int(value["outer_step"]), state_hash=int(value["state_hash"]), donors=donors)
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"this is no list of donors: {error!r}") from error
+    @staticmethod
+    def from_json(value: Any) -> DonorList:
+        """Parse the output of ``to_json``. Raises ValueError."""
+        return DonorList() if isinstance(value, dict) and value.get("donors") == [] else _parse(DonorList, value)
+
+
+def _parse(kind: type[_Message], value: Any) -> _Message:
+    """Validate JSON against a dataclass. Every field is required, even one with a default."""
+    try:
+        return cast(_Message, _adapter(kind).validate_python({each.name: value[each.name] for each in fields(kind)}))
+    except (ValueError, KeyError, TypeError) as error:
+        raise ValueError(f"invalid {kind.__name__}: {' '.join(repr(error).split())}") from error
+
+
+@cache
+def _adapter(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)

@@ -1,10 +1,8 @@
-"""Where the replicas of a run find each other: which incarnation holds a slot, where its ranks are, who has ended, and
-whom a joiner may fetch the state from.
+"""The registry: the incarnation in each slot, its ranks' addresses, ended incarnations, and available donors.
 
-The Lighthouse knows who heartbeats, which says neither where a rank can be asked nor that a process is surely gone, nor
-what it holds. All of it comes from here: addresses and states from the ranks, ends from whoever has seen the processes
-end. Nothing of it is kept on disk: one that was started anew is given what the controller has heard, and those who know
-more tell it again.
+The Lighthouse sees only heartbeats. They give no addresses, no states, and no proof that a process is gone. Ranks
+report addresses and states here; the process that observes an end reports it. Nothing is stored on disk: a restarted
+registry gets the controller's copy, and clients resend the rest.
 """
 
 from __future__ import annotations
@@ -26,20 +24,20 @@ _INT64 = 2**63
 
 
 class IncarnationEnded(ValueError):
-    """Somebody who is known to be dead wants to register, to give a state or to have one."""
+    """A dead incarnation tried to register, to offer a state or to request one."""
 
 
 class Registry:
-    """What is known, kept consistent while several tell it at once."""
+    """The registry's state; thread-safe."""
 
     def __init__(self, clock: Clock | None = None, roll: Membership | None = None) -> None:
         """
         Args:
-            clock: tells when a joiner has been silent for too long.
-            roll: what is known from the beginning; None: nothing.
+            clock: times leases and heartbeats.
+            roll: the initial membership; None: empty.
         """
         self._clock = clock or SystemClock()
-        self._roll = roll or Membership()
+        self._membership = roll or Membership()
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
         self._heartbeats: dict[int, tuple[int, str, float]] = {}
@@ -48,7 +46,7 @@ class Registry:
 
     @property
     def roll(self) -> Membership:
-        return self._roll
+        return self._membership
 
     def register(self, slot: int, entry: PeerEntry) -> None:
         """Put a replica into its slot, in the place of an older incarnation.
@@ -57,18 +55,18 @@ class Registry:
             IncarnationEnded: it has ended, or a newer one has its place.
         """
         with self._guard:
-            self._refuse_the_dead(slot, entry.incarnation)
-            self._roll = self._roll.with_peer(slot, entry)
+            self._check_not_ended(slot, entry.incarnation)
+            self._membership = self._membership.with_peer(slot, entry)
 
     def ended(self, slot: int, incarnation: int) -> None:
         """Note that no process of an incarnation is left, nor of one before it."""
         with self._guard:
-            self._roll = self._roll.with_end(slot, incarnation)
+            self._membership = self._membership.with_end(slot, incarnation)
 
     def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
-        """Count a replica as alive for so long from now, unless its end becomes known."""
+        """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
         with self._guard:
-            if not self._roll.is_dead(slot, incarnation):
+            if not self._membership.is_dead(slot, incarnation):
                 self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
 
     def alive(self) -> list[str]:
@@ -78,13 +76,13 @@ class Registry:
             return [
                 replica_id
                 for slot, (incarnation, replica_id, until) in self._heartbeats.items()
-                if now < until and not self._roll.is_dead(slot, incarnation)
+                if now < until and not self._membership.is_dead(slot, incarnation)
             ]
 
     def retired(self, slot: int) -> None:
-        """Note that a replica has been given up for good."""
+        """Record that a replica is permanently retired."""
         with self._guard:
-            self._roll = self._roll.with_retired(slot)
+            self._membership = self._membership.with_retired(slot)
 
     def held(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
         """Note that a replica serves a state, as the newest of its last two.
@@ -97,8 +95,8 @@ class Registry:
             IncarnationEnded: it has ended, or a newer one has its place.
         """
         with self._guard:
-            self._refuse_the_dead(slot, incarnation)
-            # Who has a state to give is not fetching one.
+            self._check_not_ended(slot, incarnation)
+            # A replica that serves a state is no longer fetching one.
             self._leases.end((slot, incarnation))
             known = self._holders.get(slot)
             held: tuple[HeldState, ...] = ()
@@ -108,21 +106,21 @@ class Registry:
                 slot=slot, incarnation=incarnation, host=host, held=(*held, state)[-_HELD:], load=load
             )
 
-    def donors(self, wish: DonorRequest) -> DonorList:
+    def donors(self, wanted: DonorRequest) -> DonorList:
         """Choose donors for a joiner, which count as busy with it from now on.
 
         Raises:
             IncarnationEnded: the joiner has ended, or a newer one has its place.
         """
         with self._guard:
-            self._refuse_the_dead(wish.slot, wish.incarnation)
-            if not wish.replaces:
-                # It is done with those that it had before, which must not count against them now.
-                self._leases.end(wish.member)
-            choice = choose(wish, self._living())
+            self._check_not_ended(wanted.slot, wanted.incarnation)
+            if not wanted.replaces:
+                # The joiner is done with its earlier donors, so it no longer adds to their load.
+                self._leases.end(wanted.member)
+            choice = choose(wanted, self._living())
             if choice is None:
                 return DonorList()
-            self._leases.give(wish.member, (donor.member for donor in choice.donors), self._clock.monotonic())
+            self._leases.give(wanted.member, (donor.member for donor in choice.donors), self._clock.monotonic())
             return DonorList(
                 outer_step=choice.state.outer_step,
                 state_hash=choice.state.state_hash,
@@ -130,35 +128,37 @@ class Registry:
                     ListedDonor(
                         slot=donor.slot,
                         incarnation=donor.incarnation,
-                        addresses=self._roll.peers[donor.slot].addresses,
+                        addresses=self._membership.peers[donor.slot].addresses,
                     )
                     for donor in choice.donors
                 ),
             )
 
     def taken(self, slot: int, incarnation: int) -> None:
-        """Note that a joiner has its state, or needs it no more."""
+        """Record that a joiner no longer needs its donors."""
         with self._guard:
             self._leases.end((slot, incarnation))
 
-    def _refuse_the_dead(self, slot: int, incarnation: int) -> None:
-        if self._roll.is_dead(slot, incarnation):
+    def _check_not_ended(self, slot: int, incarnation: int) -> None:
+        if self._membership.is_dead(slot, incarnation):
             raise IncarnationEnded(f"incarnation {incarnation} of replica {slot} has ended")
 
     def _living(self) -> list[Holder]:
-        """Those that can be asked for what they hold, with all that they are busy with."""
-        leases = self._leases.load(self._roll.is_dead, self._clock.monotonic())
+        """Return the registered holders, with leases included in their load."""
+        leases = self._leases.load(self._membership.is_dead, self._clock.monotonic())
         return [
-            # A joiner that is served counts among both.
+            # A running transfer appears in both counts.
             replace(holder, load=max(holder.load, leases.get(holder.member, 0)))
             for slot, holder in self._holders.items()
-            if slot in self._roll.peers and self._roll.peers[slot].incarnation == holder.incarnation
+            if slot in self._membership.peers and self._membership.peers[slot].incarnation == holder.incarnation
         ]
 
 
 class RegistryServer:
-    """A registry at ``GET /roll``, and at ``POST /register``, ``/ended``, ``/retired``, ``/held``, ``/taken``, each of
-    which answers with the whole roll, ``POST /donors``, which answers with the donors chosen, and ``POST /heartbeat``.
+    """Serves a registry over HTTP.
+
+    ``GET /roll`` and ``POST /register``, ``/ended``, ``/retired``, ``/held`` and ``/taken`` return the membership.
+    ``POST /donors`` returns the chosen donors. ``POST /heartbeat`` returns an empty object.
     """
 
     def __init__(
@@ -194,66 +194,66 @@ class RegistryServer:
         return self._registry.alive()
 
     def close(self) -> None:
-        """Stop listening; a second call does nothing."""
+        """Stop listening. Idempotent."""
         self._server.close()
 
-    def _respond(self, exchange: HttpRequest) -> None:
+    def _respond(self, request: HttpRequest) -> None:
         try:
-            match exchange.command, exchange.place:
+            match request.command, request.place:
                 case "GET", "/roll":
                     pass
                 case "POST", "/register":
-                    self._register(_told(exchange))
+                    self._register(_body(request))
                 case "POST", "/ended":
-                    self._registry.ended(*_member(_told(exchange)))
+                    self._registry.ended(*_member(_body(request)))
                 case "POST", "/retired":
-                    self._registry.retired(_number(_told(exchange), "slot"))
+                    self._registry.retired(_number(_body(request), "slot"))
                 case "POST", "/held":
-                    self._held(_told(exchange))
+                    self._held(_body(request))
                 case "POST", "/taken":
-                    self._registry.taken(*_member(_told(exchange)))
+                    self._registry.taken(*_member(_body(request)))
                 case "POST", "/heartbeat":
-                    told = _told(exchange)
-                    self._registry.heartbeat(*_member(told), _text(told, "id"), _number(told, "valid_ms"))
-                    exchange.answer({})
+                    body = _body(request)
+                    self._registry.heartbeat(*_member(body), _text(body, "id"), _number(body, "valid_ms"))
+                    request.answer({})
                     return
                 case "POST", "/donors":
-                    exchange.answer(self._registry.donors(_wish(_told(exchange))).to_json())
+                    request.answer(self._registry.donors(_donor_request(_body(request))).to_json())
                     return
                 case method, place:
-                    exchange.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {place}")
+                    request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {place}")
                     return
         except IncarnationEnded as error:
-            exchange.refuse(HTTPStatus.CONFLICT, str(error))
+            request.refuse(HTTPStatus.CONFLICT, str(error))
             return
-        exchange.answer(self._registry.roll.to_json())
+        request.answer(self._registry.roll.to_json())
 
-    def _register(self, told: dict[str, Any]) -> None:
-        slot, incarnation = _member(told)
-        addresses = told.get("addresses")
+    def _register(self, body: dict[str, Any]) -> None:
+        slot, incarnation = _member(body)
+        addresses = body.get("addresses")
         if not isinstance(addresses, list) or not all(isinstance(address, str) for address in addresses):
             raise BadRequest("addresses must be a list of strings")
         self._registry.register(slot, PeerEntry(incarnation=incarnation, addresses=tuple(addresses)))
 
-    def _held(self, told: dict[str, Any]) -> None:
-        state_hash = told.get("state_hash")
+    def _held(self, body: dict[str, Any]) -> None:
+        state_hash = body.get("state_hash")
         if type(state_hash) is not int or not -_INT64 <= state_hash < _INT64:
             raise BadRequest("state_hash must be a signed 64-bit number")
-        state = HeldState(outer_step=_number(told, "outer_step"), state_hash=state_hash)
-        self._registry.held(*_member(told), state, host=_text(told, "host"), load=_number(told, "load"))
+        state = HeldState(outer_step=_number(body, "outer_step"), state_hash=state_hash)
+        self._registry.held(*_member(body), state, host=_text(body, "host"), load=_number(body, "load"))
 
 
-def _told(exchange: HttpRequest) -> dict[str, Any]:
-    """What was sent along. Raises BadRequest, as all that follow."""
-    told = exchange.read_json()
-    if not isinstance(told, dict):
-        raise BadRequest("an object is wanted")
-    return told
+def _body(request: HttpRequest) -> dict[str, Any]:
+    """Return the request's JSON object. This and the parsers below raise BadRequest."""
+    body = request.read_json()
+    if not isinstance(body, dict):
+        raise BadRequest("the body must be a JSON object")
+    return body
 
 
-def _wish(told: dict[str, Any]) -> DonorRequest:
-    slot, incarnation = _member(told)
-    among, avoid = told.get("among"), told.get("avoid")
+def _donor_request(body: dict[str, Any]) -> DonorRequest:
+    slot, incarnation = _member(body)
+    among, avoid = body.get("among"), body.get("avoid")
     if among is not None and not (isinstance(among, list) and all(type(slot) is int for slot in among)):
         raise BadRequest("among must be a list of slots, or null")
     if not isinstance(avoid, list) or not all(_is_member(member) for member in avoid):
@@ -261,32 +261,32 @@ def _wish(told: dict[str, Any]) -> DonorRequest:
     return DonorRequest(
         slot=slot,
         incarnation=incarnation,
-        host=_text(told, "host"),
-        at_least=_number(told, "at_least"),
-        at_most=None if told.get("at_most") is None else _number(told, "at_most"),
-        count=_number(told, "count", least=1),
+        host=_text(body, "host"),
+        at_least=_number(body, "at_least"),
+        at_most=None if body.get("at_most") is None else _number(body, "at_most"),
+        count=_number(body, "count", least=1),
         among=None if among is None else frozenset(among),
         avoid=frozenset((slot, incarnation) for slot, incarnation in avoid),
     )
 
 
-def _member(told: dict[str, Any]) -> Member:
-    return _number(told, "slot"), _number(told, "incarnation")
+def _member(body: dict[str, Any]) -> Member:
+    return _number(body, "slot"), _number(body, "incarnation")
 
 
 def _is_member(value: Any) -> bool:
     return isinstance(value, list) and len(value) == 2 and all(type(part) is int for part in value)
 
 
-def _number(told: dict[str, Any], name: str, *, least: int = 0) -> int:
-    value = told.get(name)
+def _number(body: dict[str, Any], name: str, *, least: int = 0) -> int:
+    value = body.get(name)
     if type(value) is not int or value < least:
         raise BadRequest(f"{name} must be a whole number, {least} or more")
     return value
 
 
-def _text(told: dict[str, Any], name: str) -> str:
-    value = told.get(name)
+def _text(body: dict[str, Any], name: str) -> str:
+    value = body.get(name)
     if not isinstance(value, str):
         raise BadRequest(f"{name} must be a string")
     return value

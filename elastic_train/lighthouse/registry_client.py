@@ -1,12 +1,7 @@
-"""The registry as others see it: who is in the run and where, who has certainly ended, who gives a joiner its state.
+"""The registry's client, with a local copy of the membership.
 
-Training must not depend on it. While the registry does not answer, what it said last still holds: whoever was dead
-stays dead, and an address that is out of date is one more peer that does not answer. One that was started anew is told
-again what it does not know.
-
-One outage in the log: its beginning, a line now and then while it lasts, and its end.
-
-Several threads of a process ask again every second or sooner, and each failure would be a line.
+Training must not depend on the registry. During an outage the local copy stays valid: dead incarnations stay dead, and
+a stale address is just an unreachable peer. The client resends what a restarted registry lacks.
 """
 
 from __future__ import annotations
@@ -25,54 +20,24 @@ logger = logging.getLogger(__name__)
 
 _REMINDER_S = 60.0
 
-_LOOK_S = 1.0
-"""How long a training process waits for news."""
-_CHOICE_S = 5.0
-"""How long a joiner waits for its donors, which it can only find more slowly by itself."""
-_TELL_S = 10.0
-"""How long one waits that has something to tell."""
-
-
-class OutageLogger:
-    """What is logged of somebody who does not answer; may be used from several threads."""
-
-    def __init__(self, who: str, logger: logging.Logger, clock: Clock | None = None) -> None:
-        self._who = who
-        self._logger = logger
-        self._clock = clock or SystemClock()
-        self._since: float | None = None
-        self._said_at = 0.0
-        self._guard = threading.Lock()
-
-    def goes_on(self, error: object) -> None:
-        """A request failed; ``error`` tells how."""
-        with self._guard:
-            now = self._clock.monotonic()
-            if self._since is None:
-                self._since = self._said_at = now
-                self._logger.warning("%s does not answer and is asked again: %s", self._who, error)
-            elif now - self._said_at >= _REMINDER_S:
-                self._said_at = now
-                self._logger.warning("%s has not answered for %.0f s: %s", self._who, now - self._since, error)
-
-    def is_over(self) -> None:
-        """A request was answered."""
-        with self._guard:
-            if self._since is not None:
-                since, self._since = self._since, None
-                self._logger.info("%s answers again, after %.1f s", self._who, self._clock.monotonic() - since)
+_POLL_TIMEOUT_S = 1.0
+"""Timeout of requests that delay training."""
+_DONORS_TIMEOUT_S = 5.0
+"""Timeout of a request for donors. The fallback, polling the peers, is slower."""
+_REPORT_TIMEOUT_S = 10.0
+"""Timeout of reports."""
 
 
 class RegistryUnreachable(RuntimeError):
-    """A replica could not be registered for too long, so its peers could not find it."""
+    """Registration timed out, so peers cannot find this replica."""
 
 
 class RegistrationRefused(RuntimeError):
-    """The registry does not let this incarnation in: it has ended, as far as anybody knows."""
+    """The registry rejected this incarnation because it is recorded as ended."""
 
 
 class RegistryClient:
-    """The view of one process; may be used from several threads."""
+    """One process's client of the registry; thread-safe."""
 
     def __init__(self, url: str, token: str, *, tls: Tls | None = None) -> None:
         """
@@ -84,22 +49,22 @@ class RegistryClient:
         self._tls = tls
         self._known = Membership()
         self._registered: dict[str, Any] | None = None
-        """What was told of ourselves."""
+        """This replica's registration, kept for resending."""
         self._outage = OutageLogger("the registry of the replicas", logger)
         self._guard = threading.Lock()
 
     def register(self, slot: int, incarnation: int, addresses: Sequence[str]) -> bool:
-        """Say where the ranks of a replica are. Addresses in the order of its ranks.
+        """Register the addresses of a replica's ranks, in rank order.
 
         Returns:
-            False if nobody heard it.
+            False if the registry did not answer.
 
         Raises:
-            RegistrationRefused: the registry knows that it has ended.
+            RegistrationRefused: the incarnation is recorded as ended.
         """
         body = {"slot": slot, "incarnation": incarnation, "addresses": list(addresses)}
         try:
-            self._tell("/register", body)
+            self._report("/register", body)
         except RequestRefused as error:
             raise RegistrationRefused(f"replica {slot} could not be registered: {error}") from error
         except RequestFailed:
@@ -108,24 +73,24 @@ class RegistryClient:
         return True
 
     def ended(self, slot: int, incarnation: int) -> bool:
-        """Say that no process of an incarnation is left, nor of one before it; False if nobody heard it.
+        """Report that an incarnation and all earlier ones have ended. Return False if the request failed.
 
-        Who says so has seen it, so here it is known in any case, and ``refresh`` tells it again.
+        The end is recorded locally in any case, and ``refresh`` resends it.
         """
         with self._guard:
             self._known = self._known.with_end(slot, incarnation)
         try:
-            self._tell("/ended", {"slot": slot, "incarnation": incarnation})
+            self._report("/ended", {"slot": slot, "incarnation": incarnation})
         except RequestFailed as error:
-            logger.debug("the end of replica %d's incarnation %d could not be told: %s", slot, incarnation, error)
+            logger.debug("cannot report the end of replica %d's incarnation %d: %s", slot, incarnation, error)
             return False
         return True
 
     def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
-        """Have a replica counted as alive for so long from now; 0: no longer. A lost one is not sent again."""
+        """Report a replica as alive for ``valid_ms``; 0: no longer alive. A lost heartbeat is not retried."""
         body = {"slot": slot, "incarnation": incarnation, "id": replica_id, "valid_ms": valid_ms}
         try:
-            self._ask("/heartbeat", body, timeout_s=_LOOK_S)
+            self._request("/heartbeat", body, timeout_s=_POLL_TIMEOUT_S)
         except RequestFailed as error:
             logger.debug("replica %d's heartbeat did not reach the registry: %s", slot, error)
 
@@ -134,14 +99,14 @@ class RegistryClient:
         return set(self._known.ended) - set(self._known.peers) if self.refresh() else set()
 
     def retired(self, slot: int) -> bool:
-        """Say that a replica has been given up for good; False if nobody heard it.
+        """Report that a replica is permanently retired. Return False if the request failed.
 
-        Those known before are told with it, so that the order is the same for a registry that was started anew.
+        Earlier retirements are sent first, so that a restarted registry gets the same order.
         """
-        return self._tell_retired((*self._known.retired, slot))
+        return self._report_retired((*self._known.retired, slot))
 
     def held(self, slot: int, incarnation: int, *, outer_step: int, state_hash: int, host: str, load: int = 0) -> None:
-        """Say that a replica serves a state, as the newest of its last two. If nobody hears it, the next is told.
+        """Report the newest of the two states that a replica serves. A failed report is not retried.
 
         Args:
             state_hash: over all its ranks, signed 64 bit.
@@ -157,11 +122,11 @@ class RegistryClient:
             "load": load,
         }
         try:
-            told = self._tell("/held", body, timeout_s=_LOOK_S)
+            remote = self._report("/held", body, timeout_s=_POLL_TIMEOUT_S)
         except RequestFailed as error:
-            logger.debug("that replica %d holds outer step %d could not be told: %s", slot, outer_step, error)
+            logger.debug("cannot report that replica %d holds outer step %d: %s", slot, outer_step, error)
             return
-        self._remind(told)
+        self._resend_missing(remote)
 
     def donors(
         self,
@@ -175,20 +140,20 @@ class RegistryClient:
         among: Collection[int] | None = None,
         avoid: Collection[tuple[int, int]] = (),
     ) -> DonorList | None:
-        """Ask for replicas to fetch the state from. They count as busy until ``taken``, or until the next question.
+        """Request donors. They count as busy until ``taken`` or the next request.
 
         Args:
             host: where we run; donors on the same host are preferred.
-            at_least: least outer step that is of use.
-            count: most donors to be named, at least 1.
-            at_most: greatest outer step that is of use; None: any. A donor that was lost in the middle of a transfer
-                is replaced only by one with the same outer step.
+            at_least: lowest acceptable outer step.
+            count: maximum number of donors, at least 1.
+            at_most: highest acceptable outer step; None: any. A donor lost mid-transfer must be replaced by one with
+                the same step.
             among: slots that may be named; None: all.
-            avoid: slot and incarnation of those that have failed us.
+            avoid: slot and incarnation of donors that have failed.
 
         Returns:
-            The newest outer step that there is, and who has it, the best first: nobody, if no peer holds such a state.
-            None: the registry does not answer, or takes us for dead.
+            The newest available outer step and its donors, best first; no donors if no peer holds such a state.
+            None: the registry does not answer, or records this incarnation as ended.
         """
         body = {
             "slot": slot,
@@ -201,54 +166,53 @@ class RegistryClient:
             "avoid": sorted(avoid),
         }
         try:
-            return DonorList.from_json(self._ask("/donors", body, timeout_s=_CHOICE_S))
+            return DonorList.from_json(self._request("/donors", body, timeout_s=_DONORS_TIMEOUT_S))
         except (RequestFailed, ValueError) as error:
-            logger.debug("replica %d learns of no donors: %s", slot, error)
+            logger.debug("replica %d's request for donors failed: %s", slot, error)
             return None
 
     def taken(self, slot: int, incarnation: int) -> None:
-        """Say that we need our donors no more. If nobody hears it, they count as busy a while longer."""
+        """Release this joiner's donors. If the request fails, they count as busy a while longer."""
         try:
-            self._tell("/taken", {"slot": slot, "incarnation": incarnation}, timeout_s=_LOOK_S)
+            self._report("/taken", {"slot": slot, "incarnation": incarnation}, timeout_s=_POLL_TIMEOUT_S)
         except RequestFailed as error:
-            logger.debug("that replica %d has its state could not be told: %s", slot, error)
+            logger.debug("cannot report that replica %d has its state: %s", slot, error)
 
     def refresh(self) -> bool:
-        """Hear what is new, and tell the registry what it does not know, as one that was started anew; False if it does
-        not answer."""
+        """Update the membership, and resend what the registry lacks. Return False if it does not answer."""
         try:
-            self._remind(self._learn(self._ask("/roll", timeout_s=_LOOK_S)))
+            self._resend_missing(self._merge(self._request("/roll", timeout_s=_POLL_TIMEOUT_S)))
         except RequestFailed as error:
-            logger.debug("nothing new about the peers: %s", error)
+            logger.debug("cannot update the membership: %s", error)
             return False
         return True
 
     def roll(self) -> Membership:
-        """All that is known, just asked for; what was known before, if the registry does not answer."""
+        """Fetch the membership. Return the local copy if the registry does not answer."""
         try:
-            self._learn(self._ask("/roll", timeout_s=_LOOK_S))
+            self._merge(self._request("/roll", timeout_s=_POLL_TIMEOUT_S))
         except RequestFailed as error:
-            logger.debug("nothing new about the peers: %s", error)
+            logger.debug("cannot update the membership: %s", error)
         return self._known
 
     @property
     def known(self) -> Membership:
-        """What was last heard, without asking."""
+        """The local copy of the membership; sends no request."""
         return self._known
 
     def peers(self) -> Mapping[int, PeerEntry]:
-        """The replicas that can be asked, by slot, this one among them."""
+        """Fetch the registered replicas by slot, including this one."""
         return self.roll().peers
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Whether certainly no process of that incarnation is left."""
         return self._known.is_dead(slot, incarnation) or self.roll().is_dead(slot, incarnation)
 
-    def _tell(self, target: str, body: Mapping[str, Any], *, timeout_s: float = _TELL_S) -> Membership:
-        """What the registry knows after that. Raises RequestFailed."""
-        return self._learn(self._ask(target, body, timeout_s=timeout_s))
+    def _report(self, target: str, body: Mapping[str, Any], *, timeout_s: float = _REPORT_TIMEOUT_S) -> Membership:
+        """Send a report and return the registry's membership. Raises RequestFailed."""
+        return self._merge(self._request(target, body, timeout_s=timeout_s))
 
-    def _ask(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
+    def _request(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
         try:
             answer = request_json(self._url, target, self._token, timeout_s=timeout_s, body=body, tls=self._tls)
         except RequestRefused as error:
@@ -261,37 +225,74 @@ class RegistryClient:
         self._outage.is_over()
         return answer
 
-    def _tell_retired(self, slots: Sequence[int]) -> bool:
+    def _report_retired(self, slots: Sequence[int]) -> bool:
         for slot in slots:
             try:
-                self._tell("/retired", {"slot": slot})
+                self._report("/retired", {"slot": slot})
             except RequestFailed as error:
-                logger.debug("that replica %d is retired could not be told: %s", slot, error)
+                logger.debug("cannot report that replica %d is retired: %s", slot, error)
                 return False
         return True
 
-    def _remind(self, told: Membership) -> None:
-        """Tell the registry again what it has forgotten: of ourselves, of the dead and of the retired."""
+    def _resend_missing(self, remote: Membership) -> None:
+        """Resend what the registry lacks: ended incarnations, this registration and retired slots."""
         known = self._known
         for slot, incarnation in known.ended.items():
-            if told.ended.get(slot, -1) < incarnation:
+            if remote.ended.get(slot, -1) < incarnation:
                 self.ended(slot, incarnation)
         mine, retired = self._registered, known.retired
-        if mine is not None and mine["slot"] not in told.peers and not known.is_dead(mine["slot"], mine["incarnation"]):
+        if (
+            mine is not None
+            and mine["slot"] not in remote.peers
+            and not known.is_dead(mine["slot"], mine["incarnation"])
+        ):
             try:
                 self.register(mine["slot"], mine["incarnation"], mine["addresses"])
             except RegistrationRefused as error:
                 logger.warning("%s", error)
-        if retired[: len(told.retired)] == told.retired:
-            self._tell_retired(retired[len(told.retired) :])
+        if retired[: len(remote.retired)] == remote.retired:
+            self._report_retired(retired[len(remote.retired) :])
 
-    def _learn(self, answer: object) -> Membership:
-        """What the answer says, by itself. Raises RequestFailed."""
+    def _merge(self, answer: object) -> Membership:
+        """Merge a response into the local copy, and return the response's membership. Raises RequestFailed."""
         try:
-            told = Membership.from_json(answer)
+            remote = Membership.from_json(answer)
         except ValueError as error:
             raise RequestFailed(f"{self._url}: {error}") from error
         with self._guard:
-            # Answers may overtake each other, and a registry that was started anew knows less.
-            self._known = self._known.merged(told)
-        return told
+            # Responses may arrive out of order, and a restarted registry has less.
+            self._known = self._known.merged(remote)
+        return remote
+
+
+class OutageLogger:
+    """Logs the start and the end of a server's outage, with occasional reminders; thread-safe.
+
+    Several threads retry at least once a second, so a line per failure would flood the log.
+    """
+
+    def __init__(self, name: str, logger: logging.Logger, clock: Clock | None = None) -> None:
+        self._name = name
+        self._logger = logger
+        self._clock = clock or SystemClock()
+        self._since: float | None = None
+        self._logged_at = 0.0
+        self._guard = threading.Lock()
+
+    def goes_on(self, error: object) -> None:
+        """Record a failed request."""
+        with self._guard:
+            now = self._clock.monotonic()
+            if self._since is None:
+                self._since = self._logged_at = now
+                self._logger.warning("%s does not answer; retrying: %s", self._name, error)
+            elif now - self._logged_at >= _REMINDER_S:
+                self._logged_at = now
+                self._logger.warning("%s has not answered for %.0f s: %s", self._name, now - self._since, error)
+
+    def is_over(self) -> None:
+        """Record an answered request."""
+        with self._guard:
+            if self._since is not None:
+                since, self._since = self._since, None
+                self._logger.info("%s answers again, after %.1f s", self._name, self._clock.monotonic() - since)

@@ -1,1 +1,17 @@
-"""State that travels between replicas: what a rank holds, and the wire that carries it."""
+"""Recovery from peers: a donor serves snapshots from memory, and a joiner fetches them.
+
+- ``snapshot``: the state of one rank after an outer step
+- ``server``: the donor's side: serves status and snapshots
+- ``client``: the joiner's side: polls status and fetches snapshots
+- ``transfer``: one fetch from several donors, any of which may fail
+- ``layout``: the wire format: manifest and chunks
+- ``chunk_stream``: receives and verifies chunks from one donor
+- ``channel``: sends chunks over a process group instead of HTTP
+- ``shards``: exports, loads and hashes a rank's tensors
+- ``shared_memory``: keeps a snapshot in memory across a restart
+- ``http_server``: HTTP server that requires the run's token
+- ``http_client``: HTTP client with deadlines
+- ``http_connection``: the socket below server and client
+- ``tls``: mutual TLS
+- ``torchft_transport``: the torchft engine's transport
+"""

@@ -1,12 +1,10 @@
-"""The bytes of parts by a process group of a donor and a joiner, as a collective library moves them: NCCL and RCCL by
-RDMA where there is any, gloo by sockets of its own.
+"""Sends chunks over a process group of donor and joiner: NCCL and RCCL use RDMA if available, gloo uses sockets.
 
-Everything else stays on the connection that has shown the token: who wants which part, what is refused, and behind
-every piece of a part its checksum, sent once the piece has left. So whoever waits for the other side waits there, where
-it can be cut off, and what gets lost, late or mixed up on the group counts for nothing.
+Requests, refusals and checksums stay on the authenticated HTTP connection. Each piece's checksum is sent after the
+piece. So the joiner waits on the connection, which can be interrupted, and lost, late or reordered data is rejected.
 
-A library cannot be told to leave a single operation alone. A channel in which anything fails is closed as a whole, and
-what it was receiving into is nobody's concern any more once that returns.
+A collective library cannot cancel a single operation, so any failure closes the whole channel. After that, nothing
+writes to the receive buffers.
 """
 
 from __future__ import annotations
@@ -19,10 +17,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Annotated, Any
 
 import torch
 import torch.distributed as dist
+from pydantic import Field, TypeAdapter, ValidationError
 
 from elastic_train.device import detect, side_stream
 from elastic_train.exchange.communicator import Collective, Operation
@@ -34,13 +33,13 @@ from elastic_train.peer_ckpt.layout import Chunk, views
 DONOR, JOINER = 0, 1
 """Ranks in the group."""
 PIECE_BYTES = 4 << 20
-"""The most that goes over a channel in one operation."""
+"""Maximum bytes per channel operation."""
 CHECKSUMS = "application/x-checksums"
-"""What kind of answer says that a part comes over a channel."""
+"""Content type of a response whose chunk comes over a channel."""
 _AHEAD = 4
 """Operations that are started before the first one is waited for."""
-_NCCL_BOUND_S = 60.0
-"""The set-up of NCCL is part of the first operation, and may take so long."""
+_NCCL_TIMEOUT_S = 60.0
+"""Timeout of NCCL operations. The first one includes NCCL's set-up."""
 _LONGEST_S = 30.0
 _GREETING = 0x5A
 _CHANNELS = 64
@@ -49,7 +48,7 @@ _SHOWN = 160
 
 
 class ChannelBroken(ConnectionError):
-    """There is no channel, or none any more; its text says why."""
+    """A channel could not be opened, or has failed."""
 
 
 def library_of(device: torch.device) -> str:
@@ -57,49 +56,46 @@ def library_of(device: torch.device) -> str:
     return "gloo" if device.type == "cpu" else "nccl"
 
 
-def pieces(tensors: Sequence[torch.Tensor], part: Chunk) -> list[memoryview]:
-    """What a part is cut into on a channel: its memory in the host tensors of its section, in order.
+def pieces(tensors: Sequence[torch.Tensor], chunk: Chunk) -> list[memoryview]:
+    """Split a chunk into views of its section's host tensors, one per channel operation, in order.
 
     Raises:
-        ValueError: the section ends before the part.
+        ValueError: the section ends before the chunk.
     """
     return [
-        view[start : start + PIECE_BYTES] for view in views(tensors, part) for start in range(0, len(view), PIECE_BYTES)
+        view[start : start + PIECE_BYTES]
+        for view in views(tensors, chunk)
+        for start in range(0, len(view), PIECE_BYTES)
     ]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Invitation:
-    """Where a donor waits for one joiner. Only who has the token of the run is told."""
+    """The address at which a donor waits for one joiner. Sent only to clients with the run's token."""
 
     library: str
     host: str
-    port: int
+    port: Annotated[int, Field(strict=True, gt=0, lt=1 << 16)]
     secret: str
-    """What the place is called in the store, so that nobody comes to it by chance; who looks around there finds it."""
-    bound_s: float
-    """How long either side waits for the other, in one operation; half of it to find each other."""
+    """Random prefix in the store. It prevents accidental joins, but any client of the store can find it."""
+    bound_s: Annotated[float, Field(strict=True, gt=0, le=_LONGEST_S)]
+    """Timeout of one operation. Connecting gets half of it."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
     @classmethod
     def from_json(cls, value: object) -> Invitation:
-        """Raises ValueError if it is none."""
-        match value:
-            case {
-                "library": str(library),
-                "host": str(host),
-                "port": int(port),
-                "secret": str(secret),
-                "bound_s": int() | float() as bound_s,
-            } if 0 < port < 1 << 16 and 0 < bound_s <= _LONGEST_S:
-                return cls(library=library, host=host, port=port, secret=secret, bound_s=bound_s)
-        raise ValueError("this is no invitation to a channel")
+        """Parse the output of ``to_json``. Raises ValueError."""
+        try:
+            return TypeAdapter(cls).validate_python(value)
+        except ValidationError:
+            # Not chained: pydantic's message may quote the secret.
+            raise ValueError("invalid channel invitation") from None
 
 
 class Channel:
-    """One end of it, used by one thread at a time."""
+    """One end of a channel, used by one thread at a time."""
 
     def __init__(
         self,
@@ -110,17 +106,17 @@ class Channel:
         store: dist.TCPStore | None = None,
         on_close: Callable[[], None] = lambda: None,
     ) -> None:
-        """Meets the other side. A channel counts once a byte has gone through it.
+        """Connect to the other side, and verify the channel with one byte.
 
         Args:
-            device: where the library finds tensors: the CPU for gloo, which works on the memory of the pieces itself;
-                an accelerator for NCCL, on which some pieces have room.
+            device: the CPU for gloo, which uses the pieces' memory directly; an accelerator for NCCL, which stages a
+                few pieces there.
             rank: DONOR or JOINER.
             store: belongs to the channel from now on.
             on_close: called once, also if there is no channel.
 
         Raises:
-            ChannelBroken: nobody came, or the library can make no group of the two.
+            ChannelBroken: the other side did not connect, or the library cannot create the group.
         """
         self._device = device
         self._peer = JOINER if rank == DONOR else DONOR
@@ -135,7 +131,7 @@ class Channel:
                 raise ChannelBroken(f"the other side has {invitation.library}, this one {library_of(device)}")
             group = self._group = _make_group(device, invitation.bound_s)
             host = f"[{invitation.host}]" if ":" in invitation.host else invitation.host
-            with _told("no channel could be made"):
+            with _as_channel_error("no channel could be made"):
                 group.configure(f"{host}:{invitation.port}/{invitation.secret}", str(rank), rank, 2)
                 if device.type != "cpu":
                     self._staging = torch.empty((_AHEAD, PIECE_BYTES), dtype=torch.uint8, device=device)
@@ -145,11 +141,11 @@ class Channel:
         """Send pieces, in order.
 
         Args:
-            content: each piece is writable memory of at most ``PIECE_BYTES``, although nobody writes to it.
-            sent: called for each of them, in order, once it has left its memory. What it raises closes the channel.
+            content: pieces of at most ``PIECE_BYTES``. They must be writable, but are only read.
+            sent: called after each piece is sent, in order. An exception closes the channel.
 
         Raises:
-            ChannelBroken: the other side is gone, or took nothing for too long.
+            ChannelBroken: the other side is gone, or the send timed out.
         """
         with self._closed_on_failure():
             for piece in content:
@@ -167,12 +163,12 @@ class Channel:
         """Receive pieces of the sizes in which they are sent. If this raises, nothing touches their memory any more.
 
         Args:
-            announced: called for each of them, in order; returns once it has left the other side. Pieces behind it may
-                arrive meanwhile. What it raises closes the channel, as with the next one.
-            arrived: called with each of them.
+            announced: called for each piece, in order; must block until the other side has sent it. Later pieces may
+                arrive meanwhile. An exception in either callback closes the channel.
+            arrived: called with each received piece.
 
         Raises:
-            ChannelBroken: the other side is gone, or what it has sent did not arrive for too long.
+            ChannelBroken: the other side is gone, or the receive timed out.
         """
 
         def finish() -> None:
@@ -188,7 +184,7 @@ class Channel:
                 finish()
 
     def close(self) -> None:
-        """End it, from the thread that uses it; a second call does nothing."""
+        """Close the channel, from the thread that uses it. Idempotent."""
         self._under_way.clear()
         group, self._group = self._group, None
         if group is not None:
@@ -203,13 +199,13 @@ class Channel:
         self._begin(memoryview(greeting), is_sent=rank == DONOR)
         self._finish(is_sent=rank == DONOR)
         if greeting[0] != _GREETING:
-            raise ChannelBroken("the other side does not say what a donor says")
+            raise ChannelBroken("the other side sent a wrong greeting byte")
 
     def _begin(self, piece: memoryview, *, is_sent: bool) -> None:
         if self._group is None:
             raise ChannelBroken("it is closed")
         memory = torch.frombuffer(piece, dtype=torch.uint8)
-        with _told("the channel broke"):
+        with _as_channel_error("the channel broke"):
             if self._staging is not None:
                 # The row of the operation that was finished longest ago.
                 staged = self._staging[self._turn][: len(piece)]
@@ -221,9 +217,9 @@ class Channel:
             self._under_way.append((self._group.start(operation), memory, piece))
 
     def _finish(self, *, is_sent: bool) -> memoryview:
-        """Wait for the oldest operation: the memory that it was for."""
+        """Wait for the oldest operation and return its piece."""
         pending, memory, piece = self._under_way.popleft()
-        with _told("the channel broke"):
+        with _as_channel_error("the channel broke"):
             pending.wait()
         if self._staging is not None and not is_sent:
             torch.frombuffer(piece, dtype=torch.uint8).copy_(memory)
@@ -240,7 +236,7 @@ class Channel:
 
 
 class Channels:
-    """The channels of one donor, as many as it can afford."""
+    """The channels of one donor, up to a limit."""
 
     def __init__(self, host: str, device: torch.device, limit: int = _CHANNELS) -> None:
         """
@@ -266,11 +262,11 @@ class Channels:
 
         Args:
             bound_s: as in :class:`Invitation`; 30 s at most.
-            invite: called with what the joiner must be told.
+            invite: sends the invitation to the joiner.
 
         Raises:
-            ChannelBroken: there are too many, or nobody came.
-            OSError: it cannot wait at its address; or what ``invite`` raises.
+            ChannelBroken: the limit is reached, or the joiner did not connect.
+            OSError: listening failed, or ``invite`` raised it.
         """
         with self._guard:
             if self._count >= self._limit:
@@ -278,7 +274,7 @@ class Channels:
             self._count += 1
         try:
             bound_s = min(bound_s, _LONGEST_S)
-            with _told("no channel could be made"):
+            with _as_channel_error("no channel could be made"):
                 store = open_store(self._host, timedelta(seconds=bound_s / 2))
             invitation = Invitation(
                 library=self.library, host=self._host, port=store.port, secret=secrets.token_hex(16), bound_s=bound_s
@@ -298,12 +294,12 @@ def _make_group(device: torch.device, bound_s: float) -> Group:
     if device.type == "cpu":
         return Group(connect_s=bound_s / 2, timeout_s=bound_s)
     library = accelerator_library(detect().kind, device)
-    return Group(connect_s=bound_s / 2, timeout_s=_NCCL_BOUND_S, library=library, device=device)
+    return Group(connect_s=bound_s / 2, timeout_s=_NCCL_TIMEOUT_S, library=library, device=device)
 
 
 @contextmanager
-def _told(what: str) -> Iterator[None]:
-    """Let what a collective library raises be one exception."""
+def _as_channel_error(what: str) -> Iterator[None]:
+    """Convert a collective library's errors to ChannelBroken."""
     try:
         yield
     except RuntimeError as error:

@@ -1,7 +1,7 @@
-"""One way by which parts come from a donor: a connection, and a channel beside it if there is one.
+"""Receives chunks from one donor, over a connection and optionally a channel.
 
-A donor says with each answer which of the two it takes. Its end of a channel closes when nobody has asked for long, so
-a joiner must be ready for the other at any time.
+Each response states which of the two carries the chunk. The donor closes an idle channel, so the joiner must accept the
+connection at any time.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ _INVITATION_BYTES = 4096
 
 
 class ChunkStream:
-    """Used by one thread, which closes it."""
+    """A connection and its optional channel. One thread uses and closes it."""
 
     def __init__(self, connection: Connection, deadline: float, name: str) -> None:
         """
         Args:
-            connection: stays its owner's, who may close it from any thread to cut the stream off.
+            connection: owned by the caller, which may close it from any thread to abort the stream.
             deadline: on ``time.monotonic()``, for everything.
             name: of the donor, for the log.
         """
@@ -41,7 +41,7 @@ class ChunkStream:
         self._name = name
         self._channel: Channel | None = None
         self.arrived = 0
-        """Bytes, also of what did not count."""
+        """Bytes received, including discarded ones."""
         self.by_channel = 0
         """Those of them that came over the channel."""
 
@@ -52,77 +52,77 @@ class ChunkStream:
             self._channel = None
 
     def open_channel(self, target: str, device: torch.device, bound_s: float) -> None:
-        """Let parts come over a channel from now on.
+        """Open a channel for all further chunks.
 
         Args:
             target: of the request.
             device: where the channel's tensors are.
-            bound_s: how long the donor may take for one operation; half of it to meet.
+            bound_s: timeout of one operation. Connecting gets half of it.
 
         Raises:
-            RequestFailed: the donor has no channel to give, or none that works.
+            RequestFailed: the donor offers no working channel.
         """
         body = {"library": library_of(device), "bound_s": bound_s}
-        with self._connection.request(target, deadline=self._deadline, body=body) as answer:
-            invitation = Invitation.from_json(json.loads(answer.read(min(answer.length, _INVITATION_BYTES))))
+        with self._connection.request(target, deadline=self._deadline, body=body) as response:
+            invitation = Invitation.from_json(json.loads(response.read(min(response.length, _INVITATION_BYTES))))
             try:
                 self._channel = Channel(invitation, device, JOINER)
             except ChannelBroken:
-                # Its thread at the donor may wait for this side for a while, and answer nothing meanwhile.
-                answer.end_connection()
+                # The donor's thread may still be waiting for this side, and would not answer meanwhile.
+                response.end_connection()
                 raise
 
-    def fetch(self, target: str, tensors: Sequence[torch.Tensor], part: Chunk) -> None:
-        """Fetch a part to its place. Once this has ended, however it did, nobody writes there any more.
+    def fetch(self, target: str, tensors: Sequence[torch.Tensor], chunk: Chunk) -> None:
+        """Fetch a chunk into its tensors. Nothing writes to them after this returns or raises.
 
         Args:
-            target: of the request for that part.
+            target: of the request for that chunk.
             tensors: of its section.
 
         Raises:
-            RequestFailed: it did not arrive, or not as it was sent.
+            RequestFailed: the chunk did not arrive, or is corrupt.
         """
         if self._channel is not None:
             target += "&by=channel"
-        with self._connection.request(target, deadline=self._deadline) as answer:
-            if self._channel is not None and answer.kind == CHECKSUMS:
-                self._receive(answer, self._channel, tensors, part)
+        with self._connection.request(target, deadline=self._deadline) as response:
+            if self._channel is not None and response.kind == CHECKSUMS:
+                self._receive(response, self._channel, tensors, chunk)
                 return
             if self._channel is not None:
-                logger.info("%s has closed its end of a channel: parts come over the connection", self._name)
+                logger.info("%s has closed its end of a channel: chunks come over the connection", self._name)
                 self.close()
-            self._read(answer, tensors, part)
+            self._read(response, tensors, chunk)
 
-    def _read(self, answer: HttpResponse, tensors: Sequence[torch.Tensor], part: Chunk) -> None:
-        """From the connection, with one checksum behind everything."""
-        if answer.length != part.size + CHECKSUM_BYTES:
-            raise LayoutError(f"the part has {answer.length} bytes")
+    def _read(self, response: HttpResponse, tensors: Sequence[torch.Tensor], chunk: Chunk) -> None:
+        """Read a chunk and its trailing checksum from the connection."""
+        if response.length != chunk.size + CHECKSUM_BYTES:
+            raise LayoutError(f"the chunk has {response.length} bytes")
         digest = xxhash.xxh3_64()
-        for view in views(tensors, part):
+        for view in views(tensors, chunk):
             for start in range(0, len(view), _PIECE):
                 piece = view[start : start + _PIECE]
                 prefault(piece)
-                answer.read_into(piece)
+                response.read_into(piece)
                 digest.update(piece)
                 self.arrived += len(piece)
-        if answer.read(CHECKSUM_BYTES) != digest.digest():
-            raise _damaged(part)
+        if response.read(CHECKSUM_BYTES) != digest.digest():
+            raise _damaged(chunk)
 
-    def _receive(self, answer: HttpResponse, channel: Channel, tensors: Sequence[torch.Tensor], part: Chunk) -> None:
-        """From the channel, with a checksum on the connection for each piece, which says that it has left the donor."""
-        into = pieces(tensors, part)
-        if answer.length != CHECKSUM_BYTES * len(into):
-            raise LayoutError(f"the part comes in {answer.length / CHECKSUM_BYTES:g} pieces, not in {len(into)}")
+    def _receive(self, response: HttpResponse, channel: Channel, tensors: Sequence[torch.Tensor], chunk: Chunk) -> None:
+        """Receive a chunk from the channel. A checksum on the connection announces each sent piece."""
+        into = pieces(tensors, chunk)
+        if response.length != CHECKSUM_BYTES * len(into):
+            raise LayoutError(f"the chunk comes in {response.length / CHECKSUM_BYTES:g} pieces, not in {len(into)}")
         checksums: deque[bytes] = deque()
 
         def check(piece: memoryview) -> None:
             self.arrived += len(piece)
             self.by_channel += len(piece)
             if xxhash.xxh3_64_digest(piece) != checksums.popleft():
-                raise _damaged(part)
+                raise _damaged(chunk)
 
-        channel.receive(into, lambda: checksums.append(answer.read(CHECKSUM_BYTES)), check)
+        channel.receive(into, lambda: checksums.append(response.read(CHECKSUM_BYTES)), check)
 
 
-def _damaged(part: Chunk) -> LayoutError:
-    return LayoutError(f"bytes {part.start} to {part.stop} of {part.section} arrived damaged")
+def _damaged(chunk: Chunk) -> LayoutError:
+    return LayoutError(f"bytes {chunk.start} to {chunk.stop} of {chunk.section} arrived damaged")

@@ -1,4 +1,4 @@
-"""How a rank asks its peers: how they stand, and for a state that they have."""
+"""A rank's client of its peers: polls their status and fetches their snapshots."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Allocate = Callable[[tuple[int, ...], torch.dtype], torch.Tensor]
 """Returns a contiguous host tensor of that shape, with any content."""
 
 _STREAMS = 2
-"""Connections to a donor: while the parts of one are checked, those of the other arrive."""
+"""Connections to a donor: while the chunks of one are checked, those of the other arrive."""
 _IDLE_S = 10.0
 
 
@@ -39,17 +39,17 @@ def _no_donors(lost: Collection[Donor]) -> Sequence[Donor]:
     return ()
 
 
-def _unseen(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
+def _ignore_progress(received: int, total: int, by_donor: Mapping[Donor, int]) -> None:
     return
 
 
 class PeerClient:
-    """Asks any number of peers; may be used from several threads."""
+    """Client of any number of peers; thread-safe."""
 
     def __init__(self, token: str, *, channel_device: torch.device | None = None, tls: Tls | None = None) -> None:
         """
         Args:
-            channel_device: where the tensors of channels are, by which states are fetched; None: by connections alone.
+            channel_device: device of the channels' tensors; None: fetch over HTTP only.
         """
         self._token = token
         self._channel_device = channel_device
@@ -58,11 +58,11 @@ class PeerClient:
     def status(
         self, address: str, attempt: str = "", dead: Iterable[int] = (), timeout_s: float = 0.5
     ) -> dict[str, Any] | None:
-        """How the peer at ``address`` stands; None if it does not answer, which proves nothing about it.
+        """Return the status of the peer at ``address``; None if it does not answer, which does not prove it dead.
 
         Args:
-            attempt: the attempt that is asked about.
-            dead: slots that the asker knows to be dead in it.
+            attempt: the attempt to report on.
+            dead: slots known to be dead in that attempt.
         """
         query = urlencode({"attempt": attempt, "dead": ",".join(map(str, sorted(dead)))})
         try:
@@ -83,38 +83,38 @@ class PeerClient:
         streams: int = _STREAMS,
         idle_s: float = _IDLE_S,
         replace: Replace = _no_donors,
-        on_progress: OnProgress = _unseen,
+        on_progress: OnProgress = _ignore_progress,
         alive: Callable[[], None] = lambda: None,
         into: Allocate = _on_host,
         destination: Destination | None = None,
     ) -> Fetched:
-        """The state after an outer step, from all donors that have it, into host tensors.
+        """Fetch the state after an outer step into host tensors, from all donors that have it.
 
-        A donor is given up when it cannot be reached, says nothing for too long, sends what is damaged, writes the
-        memory anew, has other tensors than the first that answered, or has gone past that outer step. One that has
-        not come to it yet is waited for.
+        A donor is dropped if it is unreachable, times out, sends corrupt data or overwrites the snapshot. It is also
+        dropped if its tensors differ from the first responder's, or it has passed that outer step. The fetch waits for
+        a donor that has not reached the step yet.
 
         Args:
             donors: the same rank of several replicas; the first one that lives is the primary.
-            sections: those to fetch, in the order in which they are to be had.
+            sections: the sections to fetch, in order.
             want: the outer step.
-            timeout_s: bound on everything.
+            timeout_s: for the whole fetch.
             shared: sections that are equal on all donors, and come from all of them. The others come from the
                 primary alone, and so does the header.
-            joiner: who fetches, "<slot>.<incarnation>"; needed for ``taken``.
+            joiner: "<slot>.<incarnation>" of the caller; needed for ``taken``.
             streams: connections to each donor.
-            idle_s: how long a donor may say nothing.
-            replace: asked in this thread for other donors each time that some were lost.
-            on_progress: called in this thread, at least five times a second, also if nothing arrives. What is in
-                place can become less again: when the primary is replaced.
-            alive: the same; what it raises ends the transfer.
+            idle_s: idle timeout of each donor.
+            replace: called in this thread for new donors whenever some were lost.
+            on_progress: called in this thread, at least five times a second, even if nothing arrives. Progress can
+                decrease when the primary is replaced.
+            alive: called like ``on_progress``; an exception ends the transfer.
             into: called in this thread for the memory of each tensor.
-            destination: replaces ``into``, and is told section and name of the tensor as well.
+            destination: replaces ``into``, and also gets the tensor's section and name.
 
         Raises:
             Unwanted: all donors have gone past that outer step.
-            TransferFailed: it did not arrive whole.
-            ValueError: this cannot be fetched by anybody.
+            TransferFailed: the state did not arrive completely.
+            ValueError: the arguments are invalid.
         """
 
         def connect(address: str) -> Connection:
@@ -135,7 +135,7 @@ class PeerClient:
         return transfer.run(donors, replace, on_progress, alive)
 
     def taken(self, donor: Donor, outer_step: int, joiner: str, timeout_s: float = 1.0) -> bool:
-        """Tell a donor that its state is in place here, and sound. Whether it has heard of it.
+        """Notify a donor that its state is loaded and verified. Return whether the donor acknowledged it.
 
         Args:
             joiner: as it was named in the transfer.

@@ -1,7 +1,7 @@
-"""One end of a connection: heads of HTTP messages, and what follows them, with a bound on the whole of each.
+"""One end of an HTTP connection: reads headers and bodies, each within a deadline.
 
-The standard library bounds only the wait for the next byte, so that somebody who sends one now and then is never done,
-and takes megabytes of head from everybody.
+The standard library only times the wait for the next byte, so a slow sender never times out. It also accepts megabytes
+of headers from any client.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ _PIECE = 4 << 20
 
 
 class BadHead(ValueError):
-    """What came is no head of an HTTP message; its text says why."""
+    """The received bytes are not valid HTTP headers."""
 
 
 @dataclass(frozen=True)
 class Headers:
-    """What stands before the body of a request or an answer."""
+    """The start line and header fields of a request or response."""
 
     start: str
     """The first line."""
@@ -45,16 +45,16 @@ class Headers:
 
     @classmethod
     def parse(cls, content: bytes) -> Headers:
-        """Args: content: all of it, without the empty line. Raises BadHead."""
+        """Parse the bytes before the empty line. Raises BadHead."""
         start, *lines = content.decode("iso-8859-1").split("\r\n")
         if len(lines) > FIELD_LIMIT:
             raise BadHead(f"a head with {len(lines)} fields")
         fields: dict[str, str] = {}
         for line in lines:
             name, colon, value = line.partition(":")
-            # What is said twice could be understood in two ways.
+            # A repeated field would be ambiguous.
             if not colon or not _NAME.fullmatch(name) or name.lower() in fields:
-                raise BadHead(f"{line[:_SHOWN]!r} is no field, or is there twice")
+                raise BadHead(f"{line[:_SHOWN]!r} is an invalid or repeated field")
             fields[name.lower()] = value.strip(" \t")
         length = fields.get("content-length", "0")
         if "transfer-encoding" in fields or not _LENGTH.fullmatch(length):
@@ -63,7 +63,7 @@ class Headers:
 
     @property
     def is_last(self) -> bool:
-        """Whether who sent it ends the connection after this."""
+        """Whether the sender closes the connection after this message."""
         return self.fields.get("connection", "").lower() == "close"
 
 
@@ -73,7 +73,7 @@ class HttpConnection:
     def __init__(self, connection: socket.socket) -> None:
         """
         Args:
-            connection: belongs to this from now on. A TLS socket must not shake hands by itself when it connects.
+            connection: owned by this object from now on. A TLS socket must not do its handshake on connect.
         """
         self._connection = connection
         self._timeout_s = -1.0
@@ -85,7 +85,7 @@ class HttpConnection:
         self._timeout_s = 0.0
         self._connection.settimeout(self._timeout_s)
         failure = self._connection.connect_ex(place)
-        # Whoever cuts it off from now on ends the attempt, but before there was none to be ended.
+        # From here on ``cut_off`` aborts the connect. An earlier call had nothing to abort.
         if self._is_cut_off:
             raise ConnectionAbortedError("it was cut off")
         if failure == errno.EINPROGRESS:
@@ -99,13 +99,13 @@ class HttpConnection:
         self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def shake_hands(self, deadline: float, idle_s: float) -> None:
-        """Agree on the keys, if this is a TLS connection. Raises OSError."""
+        """Do the handshake, if this is a TLS connection. Raises OSError."""
         if isinstance(self._connection, ssl.SSLSocket):
-            self._bound(deadline, idle_s)
+            self._set_timeout(deadline, idle_s)
             self._connection.do_handshake()
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait for the next message to begin; False if none does, because of the time or of the other side."""
+        """Wait for the next message to begin. Return False on a timeout or a closed connection."""
         if self._held:
             return True
         try:
@@ -115,15 +115,15 @@ class HttpConnection:
         return True
 
     def read_head(self, deadline: float, idle_s: float) -> Headers:
-        """The head of the next message.
+        """Read the headers of the next message.
 
         Args:
             deadline: on ``time.monotonic()``, for the whole of it.
-            idle_s: how long the other side may say nothing.
+            idle_s: idle timeout.
 
         Raises:
-            BadHead: it is none, or a very large one.
-            OSError: the connection ends, or the time.
+            BadHead: the headers are invalid or too large.
+            OSError: closed connection or timeout.
         """
         searched = 0
         while (end := self._held.find(_END, max(0, searched - len(_END) + 1))) < 0:
@@ -136,24 +136,24 @@ class HttpConnection:
         return Headers.parse(content)
 
     def read_into(self, target: memoryview, deadline: float, idle_s: float) -> None:
-        """Fill ``target``, bytes, straight from the socket; bounds and errors as for ``read_head``."""
+        """Fill the byte view ``target`` straight from the socket; timeouts and errors as for ``read_head``."""
         if self._held:
             count = min(len(self._held), len(target))
             target[:count] = self._held[:count]
             del self._held[:count]
             target = target[count:]
         while target:
-            self._bound(deadline, idle_s)
+            self._set_timeout(deadline, idle_s)
             count = self._connection.recv_into(target)
             if not count:
                 raise ConnectionAbortedError("the connection was cut off")
             target = target[count:]
 
     def send(self, content: bytes | memoryview, deadline: float, idle_s: float) -> None:
-        """Send all of it straight from its memory; ``idle_s`` is for a few megabytes. Raises OSError."""
+        """Send ``content`` without a copy. ``idle_s`` applies to every few megabytes. Raises OSError."""
         view = memoryview(content)
         for start in range(0, len(view), _PIECE):
-            self._bound(deadline, idle_s)
+            self._set_timeout(deadline, idle_s)
             self._connection.sendall(view[start : start + _PIECE])
 
     @property
@@ -171,15 +171,15 @@ class HttpConnection:
     def send_file(self, file: int, start: int, size: int, deadline: float, idle_s: float) -> None:
         """Send bytes of a file without a copy; otherwise as ``send``.
 
-        The kernel sends the file's own pages, and may do so after this has returned: if they are written meanwhile,
-        the other side gets a mixture. Only a checksum behind them tells.
+        The kernel sends the file's own pages, possibly after this returns. If they are overwritten meanwhile, the
+        receiver gets a mixture, which only a checksum detects.
 
         Args:
             file: descriptor.
         """
         stop = start + size
         while start < stop:
-            self._bound(deadline, idle_s)
+            self._set_timeout(deadline, idle_s)
             until = time.monotonic() + self._timeout_s
             end = min(start + _PIECE, stop)
             while start < end:
@@ -193,8 +193,10 @@ class HttpConnection:
                 start += sent
 
     def cut_off(self) -> None:
-        """End the connection, from any thread: once this returns, nothing is sent of what memory holds from then on,
-        but for pages of a file that ``send_file`` has handed over before."""
+        """Shut the connection down, from any thread.
+
+        Later writes to memory are never sent, except in pages that ``send_file`` has already passed to the kernel.
+        """
         self._is_cut_off = True
         try:
             # Not TLS's own shutdown, after which a thread that is sending would go on in plain text.
@@ -204,11 +206,11 @@ class HttpConnection:
             return
 
     def close(self) -> None:
-        """Give the connection back; from the thread that uses it."""
+        """Close the socket, from the thread that uses it."""
         self._connection.close()
 
     def _receive(self, deadline: float, idle_s: float) -> bytes:
-        self._bound(deadline, idle_s)
+        self._set_timeout(deadline, idle_s)
         content = self._connection.recv(HEAD_LIMIT)
         if not content:
             raise ConnectionAbortedError("a closed connection where a message should begin or go on")
@@ -221,12 +223,12 @@ class HttpConnection:
         if left <= 0 or not room.poll(left * 1000):
             raise TimeoutError("timed out")
 
-    def _bound(self, deadline: float, idle_s: float) -> None:
+    def _set_timeout(self, deadline: float, idle_s: float) -> None:
         left = deadline - time.monotonic()
         if left <= 0:
             raise TimeoutError("timed out")
         timeout_s = min(left, idle_s)
         if timeout_s != self._timeout_s:
-            # A system call each time, which large bodies would feel.
+            # Only on a change: the system call would slow large bodies.
             self._connection.settimeout(timeout_s)
             self._timeout_s = timeout_s

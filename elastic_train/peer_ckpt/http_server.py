@@ -1,8 +1,7 @@
-"""An HTTP server that answers only who has the run's token.
+"""An HTTP server that requires the run's token. The peer servers and the registry use it.
 
-What ranks serve to their peers, and what the registry serves to the ranks, stands on it. It listens where strangers can
-reach it, inside processes that train. So whoever has not shown the token gets little: a place among a few, which the
-next stranger takes over, a few seconds, a few kilobytes, and one line of log a second for all of them together.
+It runs inside training processes, and untrusted clients can reach it. So unauthenticated connections are limited in
+number (a new one evicts the oldest), time and size. Together they cause at most one log line a second.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from elastic_train.peer_ckpt.tls import Tls
 logger = logging.getLogger(__name__)
 
 _UNPROVEN = 64
-"""Connections that have not shown the token and may be open at once, each with its thread."""
+"""Maximum of unauthenticated connections, each with its thread."""
 _HEAD_S = 5.0
 """How long the head of a request may take, with TLS's handshake if there is one."""
 _SILENCE_S = 30.0
@@ -32,46 +31,46 @@ _SILENCE_S = 30.0
 _IDLE_S = 30.0
 """How long a connection is kept for the next request."""
 _BODY_LIMIT = 1 << 20
-# A burst of peers that ask at once must not be refused, nor one that comes behind a crowd of strangers.
+# Large enough for a burst of peers, or for a peer behind many unauthenticated clients.
 _BACKLOG = 1024
-_LOOK_S = 0.05
+_POLL_S = 0.05
 _LEAVE_S = 1.0
 _QUIET_S = 1.0
 
 
 class BadRequest(ValueError):
-    """What was asked cannot be understood; its text says why."""
+    """A request is malformed."""
 
 
 class Closeable(Protocol):
-    """What has an end."""
+    """An object with ``close``."""
 
     def close(self) -> None: ...
 
 
 class HttpRequest:
-    """One request of somebody who has the token, and its answer."""
+    """One authenticated request, with the methods to respond."""
 
     def __init__(
-        self, wire: HttpConnection, peer: str, head: Headers, companions: dict[str, Closeable] | None = None
+        self, wire: HttpConnection, peer: str, head: Headers, connection_state: dict[str, Closeable] | None = None
     ) -> None:
         """
         Args:
-            peer: who asks, for the log.
-            companions: of the connection.
+            peer: the client's address, for the log.
+            connection_state: state shared by the requests of this connection.
 
         Raises:
-            BadRequest: this is the head of no request.
+            BadRequest: the request line is invalid.
         """
         match head.start.split(" "):
             case ["GET" | "POST" as command, path, "HTTP/1.0" | "HTTP/1.1" as version]:
                 pass
             case _:
-                raise BadRequest("this is no GET and no POST of HTTP/1.1")
+                raise BadRequest("expected a GET or POST of HTTP/1.1")
         self.command = command
         self.path = path
-        self.companions = {} if companions is None else companions
-        """What requests on this connection have left for later ones; closed when the connection ends."""
+        self.connection_state = {} if connection_state is None else connection_state
+        """Objects kept for later requests on this connection; closed with the connection."""
         self._wire = wire
         self._peer = peer
         self._unread = head.length
@@ -80,12 +79,12 @@ class HttpRequest:
 
     @property
     def place(self) -> str:
-        """What was asked for, without its arguments, as in ``/status``."""
+        """The path without the query, such as ``/status``."""
         return self.path.partition("?")[0]
 
     @property
     def arguments(self) -> dict[str, str]:
-        """What stands behind the question mark."""
+        """The query parameters."""
         return dict(parse_qsl(self.path.partition("?")[2], keep_blank_values=True))
 
     @property
@@ -99,7 +98,7 @@ class HttpRequest:
         return self._owed == 0 and not self._is_last
 
     def read_json(self) -> Any:
-        """What was sent along. Raises BadRequest."""
+        """Read the JSON body. Raises BadRequest."""
         if self._unread > _BODY_LIMIT:
             raise BadRequest(f"a body of {self._unread} bytes")
         body = bytearray(self._unread)
@@ -108,18 +107,18 @@ class HttpRequest:
         try:
             return json.loads(body)
         except (ValueError, RecursionError) as error:
-            raise BadRequest(f"the body is no JSON: {error}") from error
+            raise BadRequest(f"the body is not JSON: {error}") from error
 
     def answer(self, value: object) -> None:
         """Answer with JSON."""
-        self._say(HTTPStatus.OK, "application/json", json.dumps(value).encode())
+        self._send_response(HTTPStatus.OK, "application/json", json.dumps(value).encode())
 
     def refuse(self, status: HTTPStatus, text: str) -> None:
-        """Answer with an error, in words."""
-        self._say(status, "text/plain; charset=utf-8", text.encode())
+        """Respond with an error status and a message."""
+        self._send_response(status, "text/plain; charset=utf-8", text.encode())
 
     def begin(self, length: int, kind: str, status: HTTPStatus = HTTPStatus.OK) -> None:
-        """Begin an answer of so many bytes, which ``send`` must follow up with; what is left out ends the connection.
+        """Begin a response of ``length`` bytes, to be sent with ``send``. A short body ends the connection.
 
         Raises:
             OSError: as for ``send``.
@@ -127,10 +126,10 @@ class HttpRequest:
         self._transmit(self._opened(length, kind, status))
 
     def send(self, content: memoryview) -> None:
-        """Send a part of the answer, bytes, straight from its memory.
+        """Send bytes of the response without a copy.
 
         Raises:
-            OSError: the connection is gone, was cut off, or takes nothing for too long.
+            OSError: the connection is closed or timed out.
         """
         self._transmit(content)
         self._owed = (self._owed or 0) - len(content)
@@ -141,8 +140,9 @@ class HttpRequest:
         return self._wire.takes_files
 
     def send_file(self, file: int, start: int, size: int) -> None:
-        """Send bytes of a file as a part of the answer, without a copy. They are not fixed before the other side has
-        them, so a checksum must follow (``HttpConnection.send_file``).
+        """Send bytes of a file in the response, without a copy.
+
+        They can change until received, so a checksum must follow (``HttpConnection.send_file``).
 
         Args:
             file: descriptor.
@@ -156,27 +156,27 @@ class HttpRequest:
     def cut_off(self) -> None:
         """End the connection from another thread.
 
-        Once this returns, nothing is sent of what memory holds from then on, but for files' pages on their way.
+        Later writes to memory are never sent, except in file pages that are already in transit.
         """
         self._wire.cut_off()
 
-    def _say(self, status: HTTPStatus, kind: str, body: bytes) -> None:
+    def _send_response(self, status: HTTPStatus, kind: str, body: bytes) -> None:
         self._transmit(self._opened(len(body), kind, status) + body)
         self._owed = 0
 
     def _opened(self, length: int, kind: str, status: HTTPStatus) -> bytes:
         logger.debug("%s: %s %s: %d", self._peer, self.command, self.path, status)
-        # A body that nobody read would be taken for the next request.
+        # An unread body would be parsed as the next request.
         self._is_last = self._is_last or self._unread > 0
         self._owed = length
-        return _opening(status, kind, length, self._is_last)
+        return _response_head(status, kind, length, self._is_last)
 
     def _transmit(self, content: bytes | memoryview) -> None:
         self._wire.send(content, float("inf"), _SILENCE_S)
 
 
 class TokenServer:
-    """Listens from when it is made until ``close``, and answers each connection's requests in a thread of its own."""
+    """Listens from construction until ``close``, with one thread per connection."""
 
     def __init__(
         self, host: str, port: int, token: str, respond: Callable[[HttpRequest], None], *, tls: Tls | None = None
@@ -186,24 +186,24 @@ class TokenServer:
             host: name or address to listen at, and under which others connect.
             port: 0: any that is free.
             respond: called in the connection's thread; must answer or refuse the request.
-            tls: None: in plain text, for networks that are the run's own.
+            tls: None: plain text, for private networks.
 
         Raises:
             OSError: it cannot listen there.
-            ValueError: the token is empty, which would let everybody in; or TLS's files are not as they must be.
+            ValueError: the token is empty, or the TLS files are invalid.
         """
         if not token:
-            raise ValueError("a server needs a token, or it would answer everybody")
+            raise ValueError("a server needs a token, or it would accept any client")
         self._token = f"Bearer {token}".encode()
         self._respond = respond
         self._context = None if tls is None else tls.server_context()
-        self._guests = _Connections()
-        self._strangers = _RejectionLog()
+        self._connections = _Connections()
+        self._rejections = _RejectionLog()
         self._closing = threading.Event()
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
-        # Closing a socket wakes nobody who waits for it.
-        self._listener.settimeout(_LOOK_S)
+        # Closing a socket does not interrupt ``accept``.
+        self._listener.settimeout(_POLL_S)
         name = f"[{host}]" if ":" in host else host
         scheme = "http" if tls is None else "https"
         self.address = f"{scheme}://{name}:{self._listener.getsockname()[1]}"
@@ -211,14 +211,14 @@ class TokenServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening and cut off every connection; a second call does nothing."""
+        """Stop listening and cut off every connection. Idempotent."""
         self._closing.set()
-        self._guests.cut_off_all()
+        self._connections.cut_off_all()
         self._thread.join()
         self._listener.close()
-        # Who answers may be busy with something else for longer, which is no reason to wait.
-        self._guests.wait_until_gone(_LEAVE_S)
-        self._strangers.sum_up()
+        # A handler may stay busy for longer: do not wait for it.
+        self._connections.wait_until_gone(_LEAVE_S)
+        self._rejections.flush()
 
     def _listen(self) -> None:
         while not self._closing.is_set():
@@ -227,70 +227,70 @@ class TokenServer:
             except TimeoutError:
                 continue
             except OSError as error:
-                # Mostly there is no file descriptor left. That passes, and a stranger's is the first to be given up.
-                self._strangers.note(f"a connection could not be accepted: {error}")
-                self._guests.cut_off_oldest()
-                self._closing.wait(_LOOK_S)
+                # Usually a temporary lack of file descriptors. Free an unauthenticated connection's first.
+                self._rejections.note(f"a connection could not be accepted: {error}")
+                self._connections.cut_off_oldest()
+                self._closing.wait(_POLL_S)
                 continue
-            self._welcome(connection, str(place[0]))
+            self._accept(connection, str(place[0]))
 
-    def _welcome(self, connection: socket.socket, peer: str) -> None:
+    def _accept(self, connection: socket.socket, peer: str) -> None:
         try:
             if self._context is not None:
                 connection = self._context.wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
             connection.close()
-            self._strangers.note(f"a connection of {peer} ended at once: {error}")
+            self._rejections.note(f"a connection of {peer} ended at once: {error}")
             return
         wire = HttpConnection(connection)
-        if not self._guests.admit(wire):
+        if not self._connections.admit(wire):
             wire.close()
             return
-        thread = threading.Thread(target=self._attend, args=(wire, peer), name=f"answers {peer}", daemon=True)
+        thread = threading.Thread(target=self._run_connection, args=(wire, peer), name=f"answers {peer}", daemon=True)
         try:
             thread.start()
         except RuntimeError as error:
-            self._strangers.note(f"a connection of {peer} gets no thread: {error}")
-            self._guests.see_off(wire)
+            self._rejections.note(f"a connection of {peer} gets no thread: {error}")
+            self._connections.remove(wire)
 
-    def _attend(self, wire: HttpConnection, peer: str) -> None:
+    def _run_connection(self, wire: HttpConnection, peer: str) -> None:
         try:
-            self._converse(wire, peer)
+            self._serve_connection(wire, peer)
         except OSError as error:
-            if self._guests.is_proven(wire):
+            if self._connections.is_proven(wire):
                 logger.info("a connection of %s broke: %r", peer, error)
             else:
-                self._strangers.note(f"{peer} did not show the token of the run: {error}")
+                self._rejections.note(f"{peer} did not show the token of the run: {error}")
         finally:
-            self._guests.see_off(wire)
+            self._connections.remove(wire)
 
-    def _converse(self, wire: HttpConnection, peer: str) -> None:
-        companions: dict[str, Closeable] = {}
+    def _serve_connection(self, wire: HttpConnection, peer: str) -> None:
+        connection_state: dict[str, Closeable] = {}
         try:
-            self._answer_requests(wire, peer, companions)
+            self._answer_requests(wire, peer, connection_state)
         finally:
-            for companion in companions.values():
-                companion.close()
+            for resource in connection_state.values():
+                resource.close()
 
-    def _answer_requests(self, wire: HttpConnection, peer: str, companions: dict[str, Closeable]) -> None:
+    def _answer_requests(self, wire: HttpConnection, peer: str, connection_state: dict[str, Closeable]) -> None:
         deadline = time.monotonic() + _HEAD_S
         wire.shake_hands(deadline, _HEAD_S)
         while True:
             try:
                 head = wire.read_head(deadline, _HEAD_S)
                 if not self._has_token(head):
-                    self._strangers.note(f"{peer} has not the token of the run")
-                    _turn_away(wire, HTTPStatus.UNAUTHORIZED, "this needs the token of the run")
+                    self._rejections.note(f"{peer} does not have the token of the run")
+                    _reject(wire, HTTPStatus.UNAUTHORIZED, "this needs the token of the run")
                     return
-                exchange = HttpRequest(wire, peer, head, companions)
+                request = HttpRequest(wire, peer, head, connection_state)
             except (BadHead, BadRequest) as error:
-                self._strangers.note(f"{peer} sends what is no request")
-                _turn_away(wire, HTTPStatus.BAD_REQUEST, str(error))
+                self._rejections.note(f"{peer} sent an invalid request")
+                _reject(wire, HTTPStatus.BAD_REQUEST, str(error))
                 return
-            self._guests.prove(wire)
-            self._serve(exchange)
-            if not exchange.leaves_open or not wire.wait(_IDLE_S):
+            self._connections.prove(wire)
+            self._serve(request)
+            if not request.leaves_open or not wire.wait(_IDLE_S):
                 return
             deadline = time.monotonic() + _HEAD_S
 
@@ -298,21 +298,21 @@ class TokenServer:
         given = head.fields.get("authorization", "").encode("iso-8859-1")
         return hmac.compare_digest(given, self._token)
 
-    def _serve(self, exchange: HttpRequest) -> None:
+    def _serve(self, request: HttpRequest) -> None:
         try:
-            self._respond(exchange)
+            self._respond(request)
         except BadRequest as error:
-            exchange.refuse(HTTPStatus.BAD_REQUEST, str(error))
+            request.refuse(HTTPStatus.BAD_REQUEST, str(error))
         except OSError:
             raise
         except Exception:
-            logger.exception("%s could not be answered", exchange.place)
-        if not exchange.has_begun:
-            exchange.refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered")
+            logger.exception("%s could not be answered", request.place)
+        if not request.has_begun:
+            request.refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered")
 
 
 class _Connections:
-    """The connections that are open, and those among them that have not shown the token, in the order they came."""
+    """The open connections, and the unauthenticated ones in order of arrival."""
 
     def __init__(self) -> None:
         self._open: set[HttpConnection] = set()
@@ -321,9 +321,10 @@ class _Connections:
         self._changed = threading.Condition()
 
     def admit(self, wire: HttpConnection) -> bool:
-        """Give it a place, the oldest stranger's if need be, and not before that one's thread is done; False: closed.
+        """Add a connection. Return False if the server is closed.
 
-        A peer shows the token with its first bytes, so that however many strangers come, it is rarely the oldest.
+        At the limit, evict the oldest unauthenticated connection and wait for its thread. A peer sends the token in its
+        first bytes, so it is rarely the oldest.
         """
         with self._changed:
             while len(self._unproven) >= _UNPROVEN and not self._is_closed:
@@ -335,7 +336,7 @@ class _Connections:
             return not self._is_closed
 
     def prove(self, wire: HttpConnection) -> None:
-        """It has shown the token."""
+        """Mark a connection as authenticated."""
         with self._changed:
             self._unproven.pop(wire, None)
             self._changed.notify_all()
@@ -344,22 +345,22 @@ class _Connections:
         with self._changed:
             return wire not in self._unproven
 
-    def see_off(self, wire: HttpConnection) -> None:
-        """Close it, and give its place back."""
+    def remove(self, wire: HttpConnection) -> None:
+        """Close and remove a connection."""
         with self._changed:
-            # Under the lock: nobody may cut off a socket whose number belongs to another by then.
+            # Under the lock, so that no thread shuts down a descriptor that has been reused.
             wire.close()
             self._open.discard(wire)
             self._unproven.pop(wire, None)
             self._changed.notify_all()
 
     def cut_off_oldest(self) -> None:
-        """Let the oldest stranger go, if there is one."""
+        """Evict the oldest unauthenticated connection, if any."""
         with self._changed:
             self._cut_off_oldest()
 
     def cut_off_all(self) -> None:
-        """Let everybody go, and nobody in any more."""
+        """Shut down all connections, and reject new ones."""
         with self._changed:
             self._is_closed = True
             for wire in self._open:
@@ -377,11 +378,11 @@ class _Connections:
 
 
 class _RejectionLog:
-    """What is logged of those who have no business here: a line a second, however many they are."""
+    """Logs rejected connections, at most one line a second."""
 
     def __init__(self) -> None:
         self._quiet_until = 0.0
-        self._unsaid = 0
+        self._suppressed = 0
         self._guard = threading.Lock()
 
     def note(self, text: str) -> None:
@@ -389,28 +390,28 @@ class _RejectionLog:
         with self._guard:
             now = time.monotonic()
             if now < self._quiet_until:
-                self._unsaid += 1
+                self._suppressed += 1
                 return
             self._quiet_until = now + _QUIET_S
-            unsaid, self._unsaid = self._unsaid, 0
-        logger.info("%s%s", text, f"; {unsaid} like that before" if unsaid else "")
+            suppressed, self._suppressed = self._suppressed, 0
+        logger.info("%s%s", text, f"; {suppressed} like that before" if suppressed else "")
 
-    def sum_up(self) -> None:
+    def flush(self) -> None:
         """Log how many were only counted since the last line."""
         with self._guard:
-            unsaid, self._unsaid = self._unsaid, 0
-        if unsaid:
-            logger.info("%d more who did not show the token of the run", unsaid)
+            suppressed, self._suppressed = self._suppressed, 0
+        if suppressed:
+            logger.info("%d more clients did not show the token of the run", suppressed)
 
 
-def _turn_away(wire: HttpConnection, status: HTTPStatus, text: str) -> None:
+def _reject(wire: HttpConnection, status: HTTPStatus, text: str) -> None:
     body = text.encode()
-    opening = _opening(status, "text/plain; charset=utf-8", len(body), is_last=True)
+    opening = _response_head(status, "text/plain; charset=utf-8", len(body), is_last=True)
     wire.send(opening + body, float("inf"), _HEAD_S)
 
 
-def _opening(status: HTTPStatus, kind: str, length: int, is_last: bool) -> bytes:
-    """The head of an answer."""
+def _response_head(status: HTTPStatus, kind: str, length: int, is_last: bool) -> bytes:
+    """Return the status line and headers of a response."""
     lines = [f"HTTP/1.1 {status.value} {status.phrase}", f"Content-Type: {kind}", f"Content-Length: {length}"]
     if status is HTTPStatus.UNAUTHORIZED:
         lines.append("WWW-Authenticate: Bearer")

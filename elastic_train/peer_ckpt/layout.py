@@ -1,15 +1,11 @@
-"""How a snapshot is described on the wire: as at the head of a safetensors file, which runs no code.
+"""The wire format of a snapshot: a manifest, then chunks. It follows safetensors, so decoding runs no code.
 
-Eight bytes with the length of the header (little-endian), then the header: JSON with type, shape and place of each
-tensor, and what belongs to no tensor under ``__metadata__``. The bytes of the tensors lie one behind the other without
-a gap; each section's are cut into parts.
+The manifest has eight bytes of length (little-endian), a JSON header and a checksum. The header gives each tensor's
+type, shape and offsets, and everything else under ``__metadata__``.
 
-What a transfer is cut into: ranges of a section's bytes, each of which is fetched, checked and lost by itself.
-
-What a donor says of a snapshot before it sends any of it: the layout, with a checksum behind it.
-
-A part has a checksum behind it as well, which the donor computes while it sends. Without these checksums, layout and
-parts, one behind the other, are a safetensors file.
+The tensors' bytes follow without gaps. Each section is split into chunks, which are fetched, verified and retried
+separately. Each chunk ends in a checksum, which the donor computes while sending. Without the checksums, manifest and
+chunks form a safetensors file.
 """
 
 from __future__ import annotations
@@ -28,14 +24,14 @@ from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 PART_BYTES = 32 << 20
-"""The most that one part has: what is fetched again when a donor is lost in the middle of it."""
+"""Maximum chunk size. A chunk is fetched again if its donor fails in the middle."""
 _LEAST = 1 << 20
 _WANTED = 16
-"""Parts that a state should have, so that several donors can share it out."""
+"""Target number of chunks, so that several donors can share a state."""
 
 LENGTH_BYTES = 8
 HEADER_LIMIT = 64 << 20
-"""Bytes: far above what a model has, far below what would hurt."""
+"""Bytes: far more than any model needs, and still safe to allocate."""
 
 _ALIGN = 8
 _METADATA = "__metadata__"
@@ -65,12 +61,12 @@ CHECKSUM_BYTES = 8
 
 @dataclass(frozen=True, kw_only=True)
 class Chunk:
-    """Some bytes of a section, counted from the section's first."""
+    """A byte range of a section."""
 
     section: str
     start: int
     stop: int
-    """The first byte behind it."""
+    """Exclusive."""
 
     @property
     def size(self) -> int:
@@ -79,44 +75,44 @@ class Chunk:
 
 
 def part_bytes_of(size: int, most: int = PART_BYTES) -> int:
-    """How large the parts of a state of ``size`` bytes are, ``most`` at the most."""
+    """Return the chunk size for a state of ``size`` bytes, at most ``most``."""
     return min(most, max(_LEAST, size // _WANTED))
 
 
 def cut(section: str, size: int, limit: int = PART_BYTES) -> tuple[Chunk, ...]:
-    """The parts of a section of ``size`` bytes, in order and without a gap, ``limit`` bytes each but for the last.
+    """Split a section of ``size`` bytes into consecutive chunks of ``limit`` bytes. The last may be shorter.
 
     Raises:
-        ValueError: there cannot be such a section, or such parts.
+        ValueError: ``size`` or ``limit`` is out of range.
     """
     if size < 0 or limit < 1:
-        raise ValueError(f"{size} bytes cannot be cut into parts of {limit}")
+        raise ValueError(f"{size} bytes cannot be cut into chunks of {limit}")
     return tuple(Chunk(section=section, start=at, stop=min(at + limit, size)) for at in range(0, size, limit))
 
 
-def spans(sizes: Sequence[int], part: Chunk) -> Iterator[tuple[int, int, int]]:
-    """Where a part lies in tensors of those ``sizes`` (bytes), which make up its section one behind the other.
+def spans(sizes: Sequence[int], chunk: Chunk) -> Iterator[tuple[int, int, int]]:
+    """Locate a chunk in the consecutive tensors of its section, given their ``sizes`` in bytes.
 
     Yields:
         index of a tensor, and the range of its own bytes, which is never empty.
 
     Raises:
-        ValueError: the section ends before the part.
+        ValueError: the section ends before the chunk.
     """
     end = 0
     for index, size in enumerate(sizes):
         begin, end = end, end + size
-        start, stop = max(part.start, begin), min(part.stop, end)
+        start, stop = max(chunk.start, begin), min(chunk.stop, end)
         if start < stop:
             yield index, start - begin, stop - begin
-        if part.stop <= end:
+        if chunk.stop <= end:
             return
-    raise ValueError(f"{part.section} ends at byte {end}, before byte {part.stop}")
+    raise ValueError(f"{chunk.section} ends at byte {end}, before byte {chunk.stop}")
 
 
-def views(tensors: Sequence[torch.Tensor], part: Chunk) -> Iterator[memoryview]:
-    """The memory of a part in the host tensors of its section, piece by piece; ValueError as for ``spans``."""
-    for index, start, stop in spans([tensor.nbytes for tensor in tensors], part):
+def views(tensors: Sequence[torch.Tensor], chunk: Chunk) -> Iterator[memoryview]:
+    """Yield a chunk's memory in the host tensors of its section; ValueError as for ``spans``."""
+    for index, start, stop in spans([tensor.nbytes for tensor in tensors], chunk):
         yield raw_bytes(tensors[index])[start:stop]
 
 
@@ -141,7 +137,7 @@ class TensorSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """What a transfer carries, in the order in which it does."""
+    """The tensors of a transfer, in wire order."""
 
     header: Mapping[str, Any]
     """The snapshot's."""
@@ -149,24 +145,24 @@ class Layout:
     places: tuple[TensorSpec, ...]
     """Section by section."""
     part_bytes: int = PART_BYTES
-    """The most that a part has."""
+    """Maximum chunk size."""
 
     @property
     def size(self) -> int:
         """Bytes of all tensors."""
-        return sum(place.size for place in self.places)
+        return sum(spec.size for spec in self.places)
 
     def size_of(self, section: str) -> int:
         """Bytes of its tensors."""
-        return sum(place.size for place in self.places if place.section == section)
+        return sum(spec.size for spec in self.places if spec.section == section)
 
     @property
     def count(self) -> int:
-        """Of parts."""
+        """Number of chunks."""
         return sum(-(-self.size_of(section) // self.part_bytes) for section in self.sections)
 
     def parts(self) -> Iterator[Chunk]:
-        """All parts, in order."""
+        """All chunks, in order."""
         for section in self.sections:
             yield from cut(section, self.size_of(section), self.part_bytes)
 
@@ -181,7 +177,7 @@ class Layout:
         return cls(header=snapshot.header, sections=tuple(sections), places=places, part_bytes=part_bytes)
 
     def encode(self) -> bytes:
-        """Everything before the tensors. Raises KeyError for a type that the layout does not know."""
+        """Encode the length and the header. Raises KeyError for an unsupported dtype."""
         described: dict[str, Any] = {
             _METADATA: {
                 "header": json.dumps(dict(self.header)),
@@ -190,11 +186,11 @@ class Layout:
             }
         }
         end = 0
-        for place in self.places:
-            start, end = end, end + place.size
-            described[f"{place.section}/{place.name}"] = {
-                "dtype": DTYPE_NAMES[place.dtype],
-                "shape": place.shape,
+        for spec in self.places:
+            start, end = end, end + spec.size
+            described[f"{spec.section}/{spec.name}"] = {
+                "dtype": DTYPE_NAMES[spec.dtype],
+                "shape": spec.shape,
                 "data_offsets": (start, end),
             }
         text = json.dumps(described).encode()
@@ -203,7 +199,7 @@ class Layout:
 
     @classmethod
     def decode(cls, text: bytes) -> Layout:
-        """From what stands behind the length.
+        """Decode the header that follows the length.
 
         Raises:
             LayoutError: it describes no snapshot.
@@ -213,9 +209,9 @@ class Layout:
             metadata = described.pop(_METADATA)
             header, sections = json.loads(metadata["header"]), tuple(json.loads(metadata["sections"]))
             if not isinstance(header, dict):
-                raise LayoutError("the snapshot's header is no object")
+                raise LayoutError("the snapshot's header is not an object")
             if (part_bytes := int(metadata["part_bytes"])) < 1:
-                raise LayoutError(f"its parts have {part_bytes} bytes")
+                raise LayoutError(f"its chunks have {part_bytes} bytes")
             if len(set(sections)) < len(sections):
                 raise LayoutError("a section is listed twice")
             end, last, places = 0, 0, []
@@ -223,40 +219,40 @@ class Layout:
                 section, _, name = full_name.partition("/")
                 shape = tuple(entry["shape"])
                 if section not in sections or not all(type(size) is int and size >= 0 for size in shape):
-                    raise LayoutError(f"{full_name} has no place in it")
+                    raise LayoutError(f"{full_name} has an invalid shape or position")
                 if (at := sections.index(section)) < last:
                     raise LayoutError(f"{full_name} lies behind another section")
                 last = at
-                place = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
-                if entry["data_offsets"] != [end, end + place.size]:
-                    raise LayoutError(f"{full_name} is not where it must be")
-                end += place.size
-                places.append(place)
+                spec = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
+                if entry["data_offsets"] != [end, end + spec.size]:
+                    raise LayoutError(f"{full_name} has wrong offsets")
+                end += spec.size
+                places.append(spec)
             return cls(header=header, sections=sections, places=tuple(places), part_bytes=part_bytes)
         except LayoutError:
             raise
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise LayoutError(f"the header cannot be understood: {error!r}") from error
+            raise LayoutError(f"the header cannot be parsed: {error!r}") from error
 
 
 def encode_manifest(layout: Layout) -> bytes:
-    """A manifest as it is sent."""
+    """Encode a layout and append its checksum."""
     head = layout.encode()
     return head + xxhash.xxh3_64_digest(head)
 
 
-def read_manifest(answer: HttpResponse) -> Layout:
-    """The layout that a donor sends.
+def read_manifest(response: HttpResponse) -> Layout:
+    """Read and verify a donor's manifest.
 
     Raises:
-        LayoutError: it is none, or arrived damaged.
+        LayoutError: the manifest is invalid or corrupt.
         OSError: it does not arrive.
     """
-    head = answer.read(LENGTH_BYTES)
+    head = response.read(LENGTH_BYTES)
     length = int.from_bytes(head, "little")
-    if length > HEADER_LIMIT or answer.length != length + CHECKSUM_BYTES:
-        raise LayoutError(f"a header of {length} bytes in a manifest of {LENGTH_BYTES + answer.length}")
-    text = answer.read(length)
-    if answer.read(CHECKSUM_BYTES) != xxhash.xxh3_64_digest(head + text):
+    if length > HEADER_LIMIT or response.length != length + CHECKSUM_BYTES:
+        raise LayoutError(f"a header of {length} bytes in a manifest of {LENGTH_BYTES + response.length}")
+    text = response.read(length)
+    if response.read(CHECKSUM_BYTES) != xxhash.xxh3_64_digest(head + text):
         raise LayoutError("its layout arrived damaged")
     return Layout.decode(text)

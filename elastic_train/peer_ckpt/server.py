@@ -1,4 +1,4 @@
-"""What a rank says to its peers: how it stands, and the states that it publishes for those that are behind."""
+"""A rank's server for its peers: serves its status, and its snapshots to joiners."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from elastic_train.peer_ckpt.snapshot import Retired, Snapshot
 from elastic_train.peer_ckpt.tls import Tls
 
 Status = Callable[[str, frozenset[int]], Mapping[str, Any]]
-"""Given an attempt ("" if none is meant) and the slots that the asker knows to be dead in it: how this rank stands."""
+"""Returns this rank's status, given an attempt ("" for none) and the slots known to be dead in it."""
 
 Served = Callable[[Mapping[str, Any], str], None]
-"""Given a snapshot's header and a joiner, "<slot>.<incarnation>": it has put that state in place."""
+"""Called with a snapshot's header and a joiner ("<slot>.<incarnation>") that has loaded it."""
 
 _WAIT_S = 60.0
 """The longest that a peer may wait here for a state which is not published yet."""
@@ -45,21 +45,21 @@ _PIECE = 1 << 20
 """Bytes: still in the processor's cache when they are sent, after their checksum was computed."""
 _CHANNEL = "channel"
 _WORTH_A_FILE = 64 << 10
-"""Bytes: a smaller tensor is copied sooner than its pages are handed over."""
+"""Bytes: a smaller tensor is faster to copy than to send with ``sendfile``."""
 
 
 class PeerServer:
-    """Serves in threads beside the training. Peers ask for
+    """Serves peers from background threads.
 
-    ``/status?attempt=&dead=1,2``: how this rank stands;
-    ``/manifest?outer_step=&sections=a,b&wait_ms=&for=``: what those sections hold;
-    ``/part?outer_step=&section=&start=&stop=&for=``: the bytes of a part, and their checksum; with ``by=channel``, and
-    if this connection has one, only the checksums of the pieces in which the part comes over the channel;
-    ``/channel`` (POST: library, bound_s): a channel that lasts as long as this connection, and the invitation to it;
-    ``/taken?outer_step=&for=``: nothing; they say that they have the state and that it is sound.
+    ``/status?attempt=&dead=1,2``: this rank's status.
+    ``/manifest?outer_step=&sections=a,b&wait_ms=&for=``: the layout of those sections.
+    ``/part?outer_step=&section=&start=&stop=&for=``: a chunk and its checksum. With ``by=channel`` and an open channel,
+    the chunk goes over the channel, and the response has only the checksums of its pieces.
+    ``/channel`` (POST: library, bound_s): an invitation to a channel that lasts as long as this connection.
+    ``/taken?outer_step=&for=``: the joiner confirms that it has loaded and verified the state.
 
-    Without ``outer_step`` the newest is meant; ``wait_ms`` says how long it may be waited for; ``for`` is the joiner,
-    "<slot>.<incarnation>". Of an outer step that it has left behind, the manifest is empty and names the newest.
+    ``outer_step`` defaults to the newest; ``wait_ms`` limits the wait for it; ``for`` is the joiner,
+    "<slot>.<incarnation>". For an outer step that is no longer kept, the manifest is empty and names the newest.
     """
 
     def __init__(
@@ -81,18 +81,17 @@ class PeerServer:
             status: called in a thread of the server; what it returns is sent as JSON.
             on_served: called in a thread of the server, once for a joiner and a snapshot.
             keep: snapshots that are served at the same time, the newest ones.
-            part_bytes: the most that is sent, checked and lost as one.
-            memory: where tensors of snapshots may lie; from there they are sent to other hosts without a copy, if not
-                encrypted.
-            channels: those by which parts may be sent; None: they go by connections alone.
-            tls: None: in plain text, for networks that are the run's own. What goes over channels is in any case.
+            part_bytes: maximum chunk size.
+            memory: tensors in this memory are sent to other hosts without a copy, unless encrypted.
+            channels: channels for sending chunks; None: HTTP only.
+            tls: None: plain text, for private networks. Channels are never encrypted.
 
         Raises:
             OSError: it cannot listen there.
-            ValueError: the token is empty, or nothing could be served.
+            ValueError: the token is empty, or ``keep`` or ``part_bytes`` is below 1.
         """
         if keep < 1 or part_bytes < 1:
-            raise ValueError(f"{keep} snapshots in parts of {part_bytes} bytes cannot be served")
+            raise ValueError(f"{keep} snapshots in chunks of {part_bytes} bytes cannot be served")
         self._status = status
         self._on_served = on_served
         self._keep = keep
@@ -100,7 +99,7 @@ class PeerServer:
         self._memory = memory
         self._channels = channels
         self._changed = threading.Condition()
-        self._shown: list[Snapshot] = []
+        self._published: list[Snapshot] = []
         self._begun: OrderedDict[tuple[int, str], Mapping[str, Any]] = OrderedDict()
         self._taking: Counter[str] = Counter()
         self._closed = False
@@ -118,7 +117,7 @@ class PeerServer:
             return len(self._taking)
 
     def publish(self, snapshot: Snapshot) -> None:
-        """Serve this under its outer step from now on, beside the last ones that are not retired as a whole.
+        """Serve a snapshot under its outer step, beside the latest ones that are not fully retired.
 
         An older one stays as long as it is being read.
 
@@ -127,169 +126,169 @@ class PeerServer:
         """
         outer_step = _outer_step(snapshot)
         with self._changed:
-            # A rank that goes on from an earlier state has left the later ones behind.
+            # A rank that resumes from an earlier state discards the later ones.
             older = [
                 shown
-                for shown in self._shown
+                for shown in self._published
                 if _outer_step(shown) < outer_step and not all(map(shown.is_retired, shown.sections))
             ]
             every = [*older, snapshot]
-            self._shown = [shown for shown in every if shown in every[-self._keep :] or shown.is_being_read]
+            self._published = [shown for shown in every if shown in every[-self._keep :] or shown.is_being_read]
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Stop serving and cut off every transfer; a second call does nothing."""
+        """Stop serving and cut off every transfer. Idempotent."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
         self._server.close()
 
-    def _respond(self, exchange: HttpRequest) -> None:
-        match exchange.place:
+    def _respond(self, request: HttpRequest) -> None:
+        match request.place:
             case "/status":
-                self._say_status(exchange)
+                self._send_status(request)
             case "/manifest":
-                self._send_manifest(exchange)
+                self._send_manifest(request)
             case "/part":
-                self._send_part(exchange)
+                self._send_chunk(request)
             case "/channel":
-                self._open_channel(exchange)
+                self._open_channel(request)
             case "/taken":
-                self._note_taken(exchange)
+                self._note_taken(request)
             case other:
-                exchange.refuse(HTTPStatus.NOT_FOUND, f"there is no {other}")
+                request.refuse(HTTPStatus.NOT_FOUND, f"there is no {other}")
 
-    def _say_status(self, exchange: HttpRequest) -> None:
-        listed = exchange.arguments.get("dead", "")
+    def _send_status(self, request: HttpRequest) -> None:
+        listed = request.arguments.get("dead", "")
         try:
             dead = frozenset(int(slot) for slot in listed.split(",") if slot)
         except ValueError as error:
-            raise BadRequest(f"dead={listed} is no list of slots") from error
-        exchange.answer(dict(self._status(exchange.arguments.get("attempt", ""), dead)))
+            raise BadRequest(f"dead={listed} is not a list of slots") from error
+        request.answer(dict(self._status(request.arguments.get("attempt", ""), dead)))
 
-    def _send_manifest(self, exchange: HttpRequest) -> None:
-        joiner = _joiner(exchange)
-        sections = [section for section in exchange.arguments.get("sections", "").split(",") if section]
-        shown = self._await(exchange)
+    def _send_manifest(self, request: HttpRequest) -> None:
+        joiner = _joiner(request)
+        sections = [section for section in request.arguments.get("sections", "").split(",") if section]
+        shown = self._await(request)
         if shown is None:
             return
-        if (wanted := _number(exchange, "outer_step", max(shown))) not in shown:
-            # Who asks learns what there is instead.
-            self._send_layout(exchange, Layout(header={"outer_step": max(shown)}, sections=(), places=()))
+        if (wanted := _number(request, "outer_step", max(shown))) not in shown:
+            # Name the newest outer step instead.
+            self._send_layout(request, Layout(header={"outer_step": max(shown)}, sections=(), places=()))
             return
         snapshot = shown[wanted]
-        if not _may_be_read(exchange, snapshot, sections):
+        if not _may_be_read(request, snapshot, sections):
             return
         if joiner:
             self._remember(snapshot, joiner)
         size = sum(tensor.nbytes for section in sections for tensor in snapshot.sections[section].values())
         layout = Layout.of(snapshot, sections, part_bytes_of(size, self._part_bytes))
         with self._sending_to(joiner):
-            self._send_layout(exchange, layout)
+            self._send_layout(request, layout)
 
-    def _send_layout(self, exchange: HttpRequest, layout: Layout) -> None:
+    def _send_layout(self, request: HttpRequest, layout: Layout) -> None:
         manifest = encode_manifest(layout)
-        exchange.begin(len(manifest), _BYTES)
-        exchange.send(memoryview(manifest))
+        request.begin(len(manifest), _BYTES)
+        request.send(memoryview(manifest))
 
-    def _send_part(self, exchange: HttpRequest) -> None:
-        joiner = _joiner(exchange)
-        section = exchange.arguments.get("section", "")
-        part = Chunk(section=section, start=_number(exchange, "start"), stop=_number(exchange, "stop"))
-        shown = self._await(exchange)
+    def _send_chunk(self, request: HttpRequest) -> None:
+        joiner = _joiner(request)
+        section = request.arguments.get("section", "")
+        chunk = Chunk(section=section, start=_number(request, "start"), stop=_number(request, "stop"))
+        shown = self._await(request)
         if shown is None:
             return
-        if (wanted := _number(exchange, "outer_step", max(shown))) not in shown:
-            exchange.refuse(HTTPStatus.GONE, f"outer step {wanted} is not kept any more")
+        if (wanted := _number(request, "outer_step", max(shown))) not in shown:
+            request.refuse(HTTPStatus.GONE, f"outer step {wanted} is not kept any more")
             return
         snapshot = shown[wanted]
-        if not _may_be_read(exchange, snapshot, [section]):
+        if not _may_be_read(request, snapshot, [section]):
             return
-        if not part.start < part.stop <= sum(tensor.nbytes for tensor in snapshot.sections[section].values()):
-            raise BadRequest(f"{section} has no bytes {part.start} to {part.stop}")
+        if not chunk.start < chunk.stop <= sum(tensor.nbytes for tensor in snapshot.sections[section].values()):
+            raise BadRequest(f"{section} has no bytes {chunk.start} to {chunk.stop}")
         try:
-            with self._sending_to(joiner), snapshot.reading(section, exchange.cut_off) as tensors:
-                if exchange.arguments.get("by") == _CHANNEL and _CHANNEL in exchange.companions:
-                    _send_over_channel(exchange, pieces(list(tensors.values()), part))
+            with self._sending_to(joiner), snapshot.reading(section, request.cut_off) as tensors:
+                if request.arguments.get("by") == _CHANNEL and _CHANNEL in request.connection_state:
+                    _send_over_channel(request, pieces(list(tensors.values()), chunk))
                     return
-                exchange.begin(part.size + CHECKSUM_BYTES, _BYTES)
+                request.begin(chunk.size + CHECKSUM_BYTES, _BYTES)
                 digest = xxhash.xxh3_64()
                 listed = list(tensors.values())
-                for index, start, stop in spans([tensor.nbytes for tensor in listed], part):
-                    self._send_bytes(exchange, listed[index], start, stop, digest)
-                # Pages of a file may still wait in the socket when the section is retired: what is written there then
-                # does not fit this checksum, so the joiner loses the part and never takes it for whole.
-                exchange.send(memoryview(digest.digest()))
+                for index, start, stop in spans([tensor.nbytes for tensor in listed], chunk):
+                    self._send_bytes(request, listed[index], start, stop, digest)
+                # File pages may still be queued in the socket when the section is overwritten. This checksum then
+                # fails, and the joiner discards the chunk.
+                request.send(memoryview(digest.digest()))
         except Retired:
-            exchange.refuse(HTTPStatus.GONE, f"being written anew: {section}")
+            request.refuse(HTTPStatus.GONE, f"being overwritten: {section}")
 
     def _send_bytes(
-        self, exchange: HttpRequest, tensor: torch.Tensor, start: int, stop: int, digest: xxhash.xxh3_64
+        self, request: HttpRequest, tensor: torch.Tensor, start: int, stop: int, digest: xxhash.xxh3_64
     ) -> None:
-        """Send some bytes of a tensor, and let them be part of the checksum."""
+        """Send a byte range of a tensor, and add it to the checksum."""
         place = None
-        if self._memory is not None and exchange.takes_files and stop - start >= _WORTH_A_FILE:
+        if self._memory is not None and request.takes_files and stop - start >= _WORTH_A_FILE:
             place = self._memory.locate(tensor)
         content = raw_bytes(tensor)[start:stop]
         for at in range(0, len(content), _PIECE):
             piece = content[at : at + _PIECE]
             digest.update(piece)
             if place is None:
-                exchange.send(piece)
+                request.send(piece)
             else:
-                exchange.send_file(place.file, place.start + start + at, len(piece))
+                request.send_file(place.file, place.start + start + at, len(piece))
 
-    def _open_channel(self, exchange: HttpRequest) -> None:
-        match exchange.read_json():
+    def _open_channel(self, request: HttpRequest) -> None:
+        match request.read_json():
             case {"library": str(library), "bound_s": int() | float() as bound_s} if bound_s > 0:
                 pass
             case _:
                 raise BadRequest("a channel needs a library and a bound_s")
         if self._channels is None or library != self._channels.library:
-            exchange.refuse(HTTPStatus.NOT_IMPLEMENTED, f"there are no channels of {library}")
+            request.refuse(HTTPStatus.NOT_IMPLEMENTED, f"there are no channels of {library}")
             return
-        if _CHANNEL in exchange.companions:
-            exchange.refuse(HTTPStatus.CONFLICT, "this connection has a channel")
+        if _CHANNEL in request.connection_state:
+            request.refuse(HTTPStatus.CONFLICT, "this connection has a channel")
             return
         try:
-            channel = self._channels.open(bound_s, lambda invitation: exchange.answer(invitation.to_json()))
+            channel = self._channels.open(bound_s, lambda invitation: request.answer(invitation.to_json()))
         except ChannelBroken as error:
-            if exchange.has_begun:
+            if request.has_begun:
                 raise
-            exchange.refuse(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
+            request.refuse(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
             return
-        exchange.companions[_CHANNEL] = channel
+        request.connection_state[_CHANNEL] = channel
 
-    def _note_taken(self, exchange: HttpRequest) -> None:
-        outer_step, joiner = _number(exchange, "outer_step"), _joiner(exchange)
+    def _note_taken(self, request: HttpRequest) -> None:
+        outer_step, joiner = _number(request, "outer_step"), _joiner(request)
         with self._changed:
             header = self._begun.pop((outer_step, joiner), None)
         if header is None:
-            exchange.refuse(HTTPStatus.NOT_FOUND, f"{joiner} has taken nothing of outer step {outer_step} here")
+            request.refuse(HTTPStatus.NOT_FOUND, f"{joiner} has taken nothing of outer step {outer_step} here")
             return
         self._on_served(header, joiner)
-        exchange.answer({})
+        request.answer({})
 
-    def _await(self, exchange: HttpRequest) -> dict[int, Snapshot] | None:
-        """What is published once the outer step that is asked for can be; None: it is not, which was answered."""
-        wanted = _number(exchange, "outer_step", 0)
-        wait_s = min(_number(exchange, "wait_ms", 0) / 1000, _WAIT_S)
+    def _await(self, request: HttpRequest) -> dict[int, Snapshot] | None:
+        """Wait for the requested outer step and return all published snapshots; else refuse and return None."""
+        wanted = _number(request, "outer_step", 0)
+        wait_s = min(_number(request, "wait_ms", 0) / 1000, _WAIT_S)
         with self._changed:
             self._changed.wait_for(lambda: self._closed or self._newest() >= wanted, wait_s)
-            shown = {_outer_step(snapshot): snapshot for snapshot in self._shown}
+            shown = {_outer_step(snapshot): snapshot for snapshot in self._published}
         if not shown:
-            exchange.refuse(HTTPStatus.SERVICE_UNAVAILABLE, "nothing is published yet")
+            request.refuse(HTTPStatus.SERVICE_UNAVAILABLE, "nothing is published yet")
             return None
         if max(shown) < wanted:
-            exchange.refuse(HTTPStatus.SERVICE_UNAVAILABLE, f"outer step {wanted} is not published yet")
+            request.refuse(HTTPStatus.SERVICE_UNAVAILABLE, f"outer step {wanted} is not published yet")
             return None
         return shown
 
     def _newest(self) -> int:
-        return _outer_step(self._shown[-1]) if self._shown else -1
+        return _outer_step(self._published[-1]) if self._published else -1
 
     def _remember(self, snapshot: Snapshot, joiner: str) -> None:
-        """Who takes a state says so only when it is in place; by then the snapshot may be a thing of the past."""
+        """Keep the header for ``/taken``, which may arrive after the snapshot is gone."""
         with self._changed:
             self._begun[_outer_step(snapshot), joiner] = snapshot.header
             while len(self._begun) > _REMEMBERED:
@@ -308,12 +307,12 @@ class PeerServer:
                     del self._taking[joiner]
 
 
-def _send_over_channel(exchange: HttpRequest, content: list[memoryview]) -> None:
-    """Send pieces over the connection's channel, and here the checksum of each once it has left.
+def _send_over_channel(request: HttpRequest, content: list[memoryview]) -> None:
+    """Send pieces over the channel, and after each its checksum over the connection.
 
-    When the section is retired, a few may still be on their way. Their checksums are from before, and never leave.
+    Some pieces may be in transit when the section is retired. Their checksums predate that, and are never sent.
     """
-    channel = exchange.companions[_CHANNEL]
+    channel = request.connection_state[_CHANNEL]
     assert isinstance(channel, Channel)
     checksums: deque[bytes] = deque()
 
@@ -322,17 +321,17 @@ def _send_over_channel(exchange: HttpRequest, content: list[memoryview]) -> None
             checksums.append(xxhash.xxh3_64_digest(piece))
             yield piece
 
-    exchange.begin(CHECKSUM_BYTES * len(content), CHECKSUMS)
-    channel.send(checked(), lambda: exchange.send(memoryview(checksums.popleft())))
+    request.begin(CHECKSUM_BYTES * len(content), CHECKSUMS)
+    channel.send(checked(), lambda: request.send(memoryview(checksums.popleft())))
 
 
-def _may_be_read(exchange: HttpRequest, snapshot: Snapshot, sections: list[str]) -> bool:
-    """Whether those sections can be sent; if not, that was answered."""
+def _may_be_read(request: HttpRequest, snapshot: Snapshot, sections: list[str]) -> bool:
+    """Return whether the sections can be sent. If not, refuse the request."""
     if unknown := [section for section in sections if section not in snapshot.sections]:
-        exchange.refuse(HTTPStatus.NOT_FOUND, f"there is no section {', '.join(unknown)}")
+        request.refuse(HTTPStatus.NOT_FOUND, f"there is no section {', '.join(unknown)}")
         return False
     if gone := [section for section in sections if snapshot.is_retired(section)]:
-        exchange.refuse(HTTPStatus.GONE, f"being written anew: {', '.join(gone)}")
+        request.refuse(HTTPStatus.GONE, f"being overwritten: {', '.join(gone)}")
         return False
     return True
 
@@ -344,19 +343,19 @@ def _outer_step(snapshot: Snapshot) -> int:
     return outer_step
 
 
-def _number(exchange: HttpRequest, name: str, default: int | None = None) -> int:
-    """An argument that is a whole number, not below 0."""
-    text = exchange.arguments.get(name)
+def _number(request: HttpRequest, name: str, default: int | None = None) -> int:
+    """Parse a query parameter as a non-negative integer."""
+    text = request.arguments.get(name)
     if text is None and default is not None:
         return default
     if text is None or not _NUMBER.fullmatch(text):
-        raise BadRequest(f"{name}={text} is no number")
+        raise BadRequest(f"{name}={text} is not a number")
     return int(text)
 
 
-def _joiner(exchange: HttpRequest) -> str:
-    """Whom it is for; "" if that is not said."""
-    joiner = exchange.arguments.get("for", "")
+def _joiner(request: HttpRequest) -> str:
+    """Return the joiner named in the request, or ""."""
+    joiner = request.arguments.get("for", "")
     if joiner and not _JOINER.fullmatch(joiner):
-        raise BadRequest(f"for={joiner} is no <slot>.<incarnation>")
+        raise BadRequest(f"for={joiner} is not <slot>.<incarnation>")
     return joiner

@@ -1,10 +1,9 @@
-"""Copies of what one rank holds of a model and its optimizers.
+"""Exports, loads and hashes one rank's shards of a model and its optimizers.
 
-Everything here is local: a rank exports its own shards (``DTensor.to_local``), never a full tensor, never
-through ``Module.state_dict`` (whose hooks may run collectives), and always as clones on the host, so that
-training may go on mutating its own tensors.
+Everything is local (``DTensor.to_local``). ``Module.state_dict`` is avoided because its hooks may run collectives.
+Exports are clones on the host, so training may keep mutating its tensors.
 
-Hashes of tensors, block by block: blocks are hashed side by side, and any number of threads gives the same value.
+Tensors are hashed in parallel blocks. The value does not depend on the number of threads.
 """
 
 from __future__ import annotations
@@ -87,13 +86,13 @@ def export_optimizer(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
 
 @torch.no_grad()
 def load_optimizer(optimizer: torch.optim.Optimizer, source: list[dict[str, Any]]) -> None:
-    """Take over what a peer's :func:`export_optimizer` gave.
+    """Load the result of a peer's :func:`export_optimizer`.
 
     State tensors of a parameter's shape become tensors of its kind (device, sharding); others, such as a step
     counter, are cloned as they are. Moments that the optimizer has already are overwritten in place.
 
     Raises:
-        StateMismatch: another number of parameters, or shapes that differ; nothing was taken over.
+        StateMismatch: the number of parameters or a shape differs; nothing was loaded.
     """
     owned = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
     if len(owned) != len(source):
@@ -175,7 +174,7 @@ def host_blocks(tensor: torch.Tensor) -> list[int]:
 
 
 def device_blocks(tensor: torch.Tensor) -> list[int]:
-    """A multilinear hash of 32-bit numbers, computed where they lie. Integer sums are the same on every device.
+    """Compute a multilinear hash of 32-bit words on their device. Integer sums are the same on every device.
 
     It finds every change of one number, and misses any other change with a chance of 2^-32 at most.
     """

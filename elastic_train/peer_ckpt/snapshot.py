@@ -1,7 +1,7 @@
 """The state of one rank after an outer step, as its peers may read it while the rank trains on.
 
-A snapshot does not own its memory for ever: the next one may be written where it lies. So its owner retires a
-section before it writes, and whoever is reading that section at the time is cut off rather than served a mixture.
+The next snapshot may reuse the memory, so the owner retires a section before overwriting it. Readers of that section
+are disconnected, and never get mixed data.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
-_BETWEEN_PARTS_S = 1.0
-"""A peer that asks for no further part within this time has finished, or is gone."""
+_BETWEEN_CHUNKS_S = 1.0
+"""A peer that requests no further chunk within this time has finished, or is gone."""
 
 
 class Retired(Exception):
@@ -26,25 +26,25 @@ class Retired(Exception):
 
 
 class Snapshot:
-    """Tensors in named sections, and a header that says what they are. Nothing of it is ever changed."""
+    """Tensors in named sections, with a header that describes them; immutable."""
 
     def __init__(self, header: Mapping[str, Any], sections: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
         """
         Args:
-            header: outer_step, rank_hash, state_hash, history and what else a peer needs to know, as JSON has it.
-                A copy is kept as a peer will read it, so keys become strings and tuples lists.
+            header: outer_step, rank_hash, state_hash, history and other metadata. It is copied through JSON, so keys
+                become strings and tuples lists.
             sections: contiguous host tensors by name, which are not copied. The names of sections are identifiers.
 
         Raises:
             TypeError: JSON cannot express the header.
-            ValueError: a tensor or the name of a section is not as it must be.
+            ValueError: a tensor or a section name is invalid.
         """
         for section, tensors in sections.items():
             if not section.isidentifier():
                 raise ValueError(f"a section cannot be called {section!r}")
             for name, tensor in tensors.items():
                 if tensor.device.type != "cpu" or not tensor.is_contiguous():
-                    raise ValueError(f"{section}/{name} is no contiguous host tensor")
+                    raise ValueError(f"{section}/{name} is not a contiguous host tensor")
         self._header: Mapping[str, Any] = MappingProxyType(json.loads(json.dumps(dict(header))))
         self._sections: Mapping[str, Mapping[str, torch.Tensor]] = MappingProxyType(
             {section: MappingProxyType(dict(tensors)) for section, tensors in sections.items()}
@@ -66,17 +66,17 @@ class Snapshot:
     @property
     def is_being_read(self) -> bool:
         """Whether a peer is in the middle of a transfer of it."""
-        return bool(self._readers) or time.monotonic() - self._read_at < _BETWEEN_PARTS_S
+        return bool(self._readers) or time.monotonic() - self._read_at < _BETWEEN_CHUNKS_S
 
     def is_retired(self, section: str) -> bool:
         """Whether the memory of that section may hold something else by now."""
         return section in self._retired
 
     def retire(self, section: str) -> None:
-        """Give up a section: when this returns, nobody reads its memory, and nobody will.
+        """Disconnect the readers of a section, and refuse new ones.
 
-        Pages that the kernel was given to send (``HttpConnection.send_file``), or a collective library (``Channel.send``), may
-        still be on their way; the checksum behind them does not fit what is written there from now on.
+        Pages passed to ``HttpConnection.send_file`` or ``Channel.send`` may still be in transit. If they are
+        overwritten, their checksum fails.
 
         Raises:
             KeyError: there is no such section.
@@ -95,12 +95,12 @@ class Snapshot:
         """The tensors of a section, to be read inside the ``with`` only.
 
         Args:
-            cut_off: called from another thread if the section is retired meanwhile. When it returns, the memory
-                must not be read any more, or not for anything that counts; it must not wait for anything.
+            cut_off: called from another thread if the section is retired meanwhile. It must not block. After it
+                returns, data read from the memory must not be used.
 
         Raises:
             KeyError: there is no such section.
-            Retired: too late.
+            Retired: the section is already retired.
         """
         tensors, reader = self._sections[section], object()
         with self._guard:

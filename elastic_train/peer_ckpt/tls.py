@@ -1,8 +1,8 @@
-"""TLS between the processes of a run, both sides with a certificate.
+"""Mutual TLS between the processes of a run.
 
-Names are not checked: hosts come and go, and a peer is found by an address that the registry gave. What counts is who
-signed. So the authority must be the run's own, or that of runs that may trust each other: everybody who has one of its
-certificates can pretend to be any peer, though without the token of the run nobody is answered.
+Only the signature is checked, not the host name: hosts change, and addresses come from the registry. So the authority
+must belong to this run, or to runs that trust each other. Any holder of its certificates can impersonate any peer, but
+requests still need the run's token.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from elastic_train.config import PeerCkptConfig
 
 
 class TlsProblem(ValueError):
-    """A file that TLS needs is not as it must be; its text names the file."""
+    """A TLS file is missing or invalid. The message names the file."""
 
 
 @dataclass(frozen=True)
@@ -27,29 +27,29 @@ class Tls:
     key: Path
     """The certificate's private key, without a passphrase."""
     authority: Path
-    """Whoever has a certificate that was signed by one of these belongs to the run."""
+    """The authorities whose certificates are accepted."""
 
     def server_context(self) -> ssl.SSLContext:
-        """For a server, which talks only to who has a certificate.
+        """Return a server context that requires a client certificate.
 
         Raises:
-            TlsProblem: a file is missing, or is not what it should be.
+            TlsProblem: a file is missing or invalid.
         """
         context = self._context(ssl.PROTOCOL_TLS_SERVER)
-        # Nobody resumes a session, and an unread ticket would make a reset of the end of a connection.
+        # Sessions are never resumed, and an unread ticket would turn a close into a reset.
         context.num_tickets = 0
         return context
 
     def client_context(self) -> ssl.SSLContext:
-        """For a client, which talks only to a server that has a certificate; errors as for ``server_context``."""
+        """Return a client context that requires a server certificate; errors as for ``server_context``."""
         return self._context(ssl.PROTOCOL_TLS_CLIENT)
 
     def check(self) -> None:
-        """See that processes with these files would talk to each other.
+        """Check that a handshake succeeds with these files on both sides.
 
         Raises:
-            TlsProblem: a file is missing or not what it should be, or the authority did not sign the certificate, or it
-                has expired, or is not for servers and clients alike.
+            TlsProblem: a file is missing or invalid; or the certificate is expired, not signed by the authority, or not
+                valid for both servers and clients.
         """
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         client = self.client_context().wrap_bio(to_client, to_server)
@@ -87,7 +87,7 @@ class Tls:
 
 
 def tls_of(config: PeerCkptConfig) -> Tls | None:
-    """What the config says; None: peers talk in plain text."""
+    """Return the configured TLS files; None: plain text."""
     if not config.tls_certificate:
         return None
     return Tls(Path(config.tls_certificate), Path(config.tls_key), Path(config.tls_authority))
@@ -98,7 +98,7 @@ def _check_readable(file: Path) -> None:
         with file.open("rb"):
             pass
     except OSError as error:
-        # OpenSSL would not say which file it was.
+        # OpenSSL's error would not name the file.
         raise TlsProblem(f"{file} cannot be read: {error.strerror}") from error
 
 
@@ -106,4 +106,4 @@ def _trust(context: ssl.SSLContext, certificates: Path) -> None:
     try:
         context.load_verify_locations(certificates)
     except ssl.SSLError as error:
-        raise TlsProblem(f"{certificates} is no PEM file of certificates: {error}") from error
+        raise TlsProblem(f"{certificates} is not a PEM file of certificates: {error}") from error

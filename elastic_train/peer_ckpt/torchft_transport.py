@@ -1,4 +1,4 @@
-"""The first wire: torchft's HTTP transport, metered.
+"""The torchft engine's transport: torchft's HTTP transport, metered.
 
 torchft pickles what it sends and neither authenticates nor encrypts: use it on a network that you trust.
 """
@@ -26,7 +26,7 @@ class TorchftTransfer:
 
 
 class MeteredHTTPTransport(HTTPTransport):
-    """torchft's HTTPTransport that says when it receives, how much, and under which name it can be reached."""
+    """torchft's HTTPTransport with a receive callback, transfer statistics and a configurable host name."""
 
     def __init__(self, *, timeout_s: float, chunks: int, advertise_host: str, on_receive: Callable[[], None]) -> None:
         """

@@ -1,12 +1,11 @@
-"""One state fetched from several donors at once, of which any may die, stall or send what is damaged.
+"""Fetches one state from several donors at once. Any of them may die, stall or send corrupt data.
 
-Sections that are the same on all donors are fetched from all of them, part by part; the others come from one donor,
-the primary. Who fails is left out from then on: its unfinished parts go to the others, and only if it was the primary,
-what it alone has begins anew with the next one. Every part goes straight to its place in the new tensors, and counts
-once it has the checksum that its donor sent behind it.
+Shared sections come from all donors, chunk by chunk. The others come from one donor, the primary. A failed donor is
+dropped, and the others take its unfinished chunks. If it was the primary, the unshared sections restart with the next
+one. Each chunk is written straight into the new tensors, and counts once its checksum matches.
 
-One thread, the caller's, decides: it takes layouts up, allots the work and looks for other donors. The threads of a
-donor read, check and report; they let go of the new tensors before their work is given to anybody else.
+The caller's thread accepts layouts, assigns work and replaces donors. Each donor's threads read, verify and report.
+They stop writing to the tensors before their work is reassigned.
 """
 
 from __future__ import annotations
@@ -29,15 +28,15 @@ from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.1
-"""How long the caller's thread waits at most before it looks around again."""
+_POLL_S = 0.1
+"""Poll interval of the caller's thread."""
 _PATIENCE = 0.8
-"""Of the allowed silence: how long a donor may wait for a state that it is just about to publish."""
+"""Fraction of the idle timeout that a donor may wait for a state that it is about to publish."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Donor:
-    """One rank of a replica that holds what is wanted."""
+    """One rank of a replica that holds the requested state."""
 
     slot: int
     incarnation: int
@@ -51,17 +50,17 @@ class Fetched:
 
     snapshot: Snapshot
     primary: Donor
-    """Whose header it has, and whose are the sections that are not shared."""
+    """The source of the header and of the unshared sections."""
     donors: Mapping[Donor, int]
     """The bytes that came from each; donors that gave none are not listed."""
     refetched: int
-    """Bytes that arrived in vain and were fetched once more."""
+    """Bytes that were discarded and fetched again."""
     by_channel: int = 0
-    """Bytes that came over channels, also in vain."""
+    """Bytes received over channels, including discarded ones."""
 
 
 class TransferFailed(Exception):
-    """A state did not arrive whole; its text says why, of every donor. Nothing of it may be used."""
+    """A state arrived incomplete and must not be used. The message gives the cause for each donor."""
 
 
 class Unwanted(TransferFailed):
@@ -73,24 +72,24 @@ class Unwanted(TransferFailed):
 
 
 Replace = Callable[[Collection[Donor]], Sequence[Donor]]
-"""Given the donors that are lost: others, as far as there are any. Those that are known already are ignored."""
+"""Returns replacements for the lost donors, if any. Donors already known are ignored."""
 
 OnProgress = Callable[[int, int, Mapping[Donor, int]], None]
-"""Given the bytes that are in place, those of everything (0: not known yet), and what each donor gave of them."""
+"""Called with the verified bytes, the total (0: not known yet), and the bytes per donor."""
 
 Destination = Callable[[TensorSpec], torch.Tensor]
 """Returns the contiguous host tensor into which that one is received."""
 
 
 class _Download:
-    """Sections that are fetched together, and how far they are. Who uses it holds the transfer's lock."""
+    """Sections that are fetched together, and their progress. Guarded by the transfer's lock."""
 
     def __init__(self, sections: Sequence[str]) -> None:
         self.sections = tuple(sections)
         self.layout: Layout | None = None
         self.tensors: dict[str, dict[str, torch.Tensor]] = {}
         self.settled: Counter[_DonorSession] = Counter()
-        """Bytes whose checksums were right, by who sent them."""
+        """Verified bytes per donor."""
         self.missing: deque[Chunk] = deque()
         self.in_flight = 0
 
@@ -100,9 +99,9 @@ class _Download:
         return not self.sections or (self.layout is not None and not self.missing and not self.in_flight)
 
     def begin(self, layout: Layout, into: Destination) -> None:
-        """Let parts be taken, into new tensors or into those of an earlier beginning."""
+        """Queue all chunks. Allocate the tensors, unless those of an earlier start fit."""
         if self.layout is None or self.layout.places != layout.places:
-            # The old ones go first: there is never room for two.
+            # Free the old tensors first: there is no room for both.
             self.tensors = {section: {} for section in self.sections}
             for place in layout.places:
                 tensor = into(place)
@@ -117,25 +116,25 @@ class _Download:
 
 
 class _DonorSession:
-    """One donor, as long as it is of use."""
+    """The connections, threads and state of one donor."""
 
     def __init__(self, donor: Donor) -> None:
         self.donor = donor
         self.lost: str | None = None
-        """Why it is of no use any more."""
+        """Why the donor was dropped."""
         self.newer: int | None = None
         """The outer step that it has instead, if that is the reason."""
         self.offers: dict[_Download, Layout] = {}
-        """How it says that they are laid out."""
+        """The donor's layout of each download."""
         self.serves: set[_Download] = set()
-        """Those of which it may be asked for parts."""
+        """The downloads whose chunks this donor may serve."""
         self.connections: list[Connection] = []
         self.threads: list[threading.Thread] = []
         self.running = 0
         """Threads that may still touch the new tensors."""
         self.streams: list[ChunkStream] = []
         self.takes_channels = True
-        """Whether there is no reason yet to think that it has none to give."""
+        """False once opening a channel has failed."""
 
 
 class Transfer:
@@ -157,8 +156,8 @@ class Transfer:
     ) -> None:
         """
         Args:
-            connect: a connection to an address, not connected yet, that gives up after a silence of ``idle_s``.
-            channel_device: where the tensors of channels are; None: parts come over the connections.
+            connect: returns an unopened connection to an address, with the idle timeout ``idle_s``.
+            channel_device: where the tensors of channels are; None: chunks come over the connections.
 
         The others are those of ``PeerClient.fetch``.
         """
@@ -181,7 +180,7 @@ class Transfer:
         self._own = _Download([section for section in sections if section not in shared])
         self._primary: _DonorSession | None = None
         self._reference: _DonorSession | None = None
-        self._links: dict[Donor, _DonorSession] = {}
+        self._sessions: dict[Donor, _DonorSession] = {}
         self._changed = threading.Condition()
         self._replaced: set[Donor] = set()
         self._news = False
@@ -190,7 +189,7 @@ class Transfer:
     def run(
         self, donors: Sequence[Donor], replace: Replace, on_progress: OnProgress, alive: Callable[[], None]
     ) -> Fetched:
-        """Everything, in this thread and in some that end before it returns or raises.
+        """Run the transfer. All its threads end before this returns or raises.
 
         Raises:
             TransferFailed: it did not arrive whole.
@@ -198,14 +197,14 @@ class Transfer:
         try:
             self._add(donors)
             while True:
-                self._look_around(replace)
+                self._poll(replace)
                 finished = self._finished()
                 alive()
                 on_progress(*self._progress())
                 if finished:
                     break
                 with self._changed:
-                    self._changed.wait_for(lambda: self._news, _LOOK_S)
+                    self._changed.wait_for(lambda: self._news, _POLL_S)
                     self._news = False
                 if time.monotonic() > self._deadline:
                     raise TransferFailed(f"it did not arrive within {self._timeout_s:g} s{self._reasons()}")
@@ -213,106 +212,108 @@ class Transfer:
             self._end()
         return self._fetched()
 
-    # What the caller's thread decides.
+    # In the caller's thread.
 
     def _add(self, donors: Iterable[Donor]) -> None:
         for donor in donors:
-            if donor not in self._links:
-                link = self._links[donor] = _DonorSession(donor)
+            if donor not in self._sessions:
+                session = self._sessions[donor] = _DonorSession(donor)
                 if self._shared.sections:
-                    self._ask_for(link, self._shared)
+                    self._request_manifest(session, self._shared)
 
-    def _look_around(self, replace: Replace) -> None:
-        """Take up what the donors say, and see that there are donors."""
-        for link in self._living():
+    def _poll(self, replace: Replace) -> None:
+        """Accept new layouts, and replace lost donors."""
+        for session in self._living():
             with self._changed:
-                offers = [(work, layout) for work, layout in link.offers.items() if work not in link.serves]
-            for work, layout in offers:
-                self._take_up(link, work, layout)
-        lost = {link.donor for link in self._links.values() if link.lost is not None}
+                offers = [
+                    (download, layout) for download, layout in session.offers.items() if download not in session.serves
+                ]
+            for download, layout in offers:
+                self._accept_layout(session, download, layout)
+        lost = {session.donor for session in self._sessions.values() if session.lost is not None}
         if lost != self._replaced and not self._finished():
             self._replaced = lost
             self._add(replace(lost))
         self._find_primary()
-        # Who is lost only since then comes first to be replaced.
-        if len(self._replaced) == len(self._links) and not self._finished():
+        # A donor lost since the check above gets its replacement in the next poll.
+        if len(self._replaced) == len(self._sessions) and not self._finished():
             text = f"no donor is left{self._reasons()}"
-            newer = [link.newer for link in self._links.values() if link.newer is not None]
-            if newer and len(newer) == len(self._links):
+            newer = [session.newer for session in self._sessions.values() if session.newer is not None]
+            if newer and len(newer) == len(self._sessions):
                 raise Unwanted(text, max(newer))
             raise TransferFailed(text)
 
-    def _take_up(self, link: _DonorSession, work: _Download, layout: Layout) -> None:
-        """Let parts be fetched as a donor describes them, if that is how the others do."""
-        if work is self._shared and self._reference is not None:
-            reference = self._reference.offers[work]
+    def _accept_layout(self, session: _DonorSession, download: _Download, layout: Layout) -> None:
+        """Start fetching from a donor, if its layout matches the other donors'."""
+        if download is self._shared and self._reference is not None:
+            reference = self._reference.offers[download]
             if (layout.places, layout.part_bytes) != (reference.places, reference.part_bytes):
-                self._lose(link, f"it has other tensors than replica {self._reference.donor.slot}")
+                self._drop(session, f"it has other tensors than replica {self._reference.donor.slot}")
                 return
         else:
-            # Nobody else looks at the work as long as no donor serves it.
+            # No other thread uses the download until a donor serves it.
             try:
-                work.begin(layout, self._into)
+                download.begin(layout, self._into)
             except (RuntimeError, MemoryError, OverflowError) as error:
                 raise TransferFailed(f"there is no memory for {layout.size} bytes: {error}") from error
-            if work is self._shared:
-                self._reference = link
+            if download is self._shared:
+                self._reference = session
         with self._changed:
-            hauls = bool(link.serves)
-            link.serves.add(work)
+            is_fetching = bool(session.serves)
+            session.serves.add(download)
             self._changed.notify_all()
-        if not hauls:
+        if not is_fetching:
             for number in range(self._streams):
-                self._start(link, f"parts {number}", self._haul)
+                self._start(session, f"chunks {number}", self._fetch_chunks)
 
     def _find_primary(self) -> None:
-        """See that some donor is asked for what only one can give."""
+        """Choose a primary for the unshared sections, if one is needed."""
         primary = self._primary
         if self._own.finished or (primary is not None and (primary.lost is None or primary.running)):
             return
-        for link in self._living():
-            self._primary = link
-            self._ask_for(link, self._own)
+        for session in self._living():
+            self._primary = session
+            self._request_manifest(session, self._own)
             return
 
-    def _ask_for(self, link: _DonorSession, work: _Download) -> None:
-        self._start(link, "manifest", lambda link, connection: self._describe(link, work, connection))
+    def _request_manifest(self, session: _DonorSession, download: _Download) -> None:
+        self._start(session, "manifest", lambda session, connection: self._read_manifest(session, download, connection))
 
-    def _start(self, link: _DonorSession, name: str, run: Callable[[_DonorSession, Connection], None]) -> None:
-        """A thread with a connection of its own, both of which end with the link."""
-        connection = self._connect(link.donor.address)
+    def _start(self, session: _DonorSession, name: str, run: Callable[[_DonorSession, Connection], None]) -> None:
+        """Start a thread with its own connection. Both end with the session."""
+        connection = self._connect(session.donor.address)
 
         def body() -> None:
             try:
                 with connection:
-                    run(link, connection)
+                    run(session, connection)
             except (RequestFailed, OSError, ValueError) as error:
-                self._lose(link, str(error))
+                self._drop(session, str(error))
             except Exception as error:
-                logger.exception("fetching from replica %d broke", link.donor.slot)
-                self._lose(link, repr(error))
+                logger.exception("fetching from replica %d broke", session.donor.slot)
+                self._drop(session, repr(error))
             finally:
                 with self._changed:
-                    link.running -= 1
-                    self._tell()
+                    session.running -= 1
+                    self._notify()
 
-        thread = threading.Thread(target=body, name=f"{name} of replica {link.donor.slot}", daemon=True)
+        thread = threading.Thread(target=body, name=f"{name} of replica {session.donor.slot}", daemon=True)
         with self._changed:
-            if link.lost is not None:
+            if session.lost is not None:
                 return
-            link.connections.append(connection)
-            link.running += 1
+            session.connections.append(connection)
+            session.running += 1
         try:
             thread.start()
         except RuntimeError as error:
             with self._changed:
-                link.running -= 1
-            self._lose(link, str(error))
+                session.running -= 1
+            self._drop(session, str(error))
         else:
-            link.threads.append(thread)
+            session.threads.append(thread)
 
     def _living(self) -> list[_DonorSession]:
-        return [link for link in self._links.values() if link.lost is None]
+        return [session for session in self._sessions.values() if session.lost is None]
 
     def _finished(self) -> bool:
         with self._changed:
@@ -321,11 +322,15 @@ class Transfer:
     def _progress(self) -> tuple[int, int, Mapping[Donor, int]]:
         with self._changed:
             settled = self._shared.settled + self._own.settled
-            total = sum(work.layout.size for work in (self._shared, self._own) if work.layout is not None)
-        return settled.total(), total, {link.donor: size for link, size in settled.items()}
+            total = sum(download.layout.size for download in (self._shared, self._own) if download.layout is not None)
+        return settled.total(), total, {session.donor: size for session, size in settled.items()}
 
     def _reasons(self) -> str:
-        lost = [f"replica {link.donor.slot}: {link.lost}" for link in self._links.values() if link.lost is not None]
+        lost = [
+            f"replica {session.donor.slot}: {session.lost}"
+            for session in self._sessions.values()
+            if session.lost is not None
+        ]
         return f": {'; '.join(lost)}" if lost else ""
 
     def _fetched(self) -> Fetched:
@@ -334,7 +339,7 @@ class Transfer:
         header = described.offers[self._own if self._own.sections else self._shared].header
         tensors = self._own.tensors | self._shared.tensors
         received, _, donors = self._progress()
-        streams = [stream for link in self._links.values() for stream in link.streams]
+        streams = [stream for session in self._sessions.values() for stream in session.streams]
         by_channel = sum(stream.by_channel for stream in streams)
         if self._channel_device is not None:
             logger.info("%d bytes of outer step %d came over channels", by_channel, self._want)
@@ -347,107 +352,107 @@ class Transfer:
         )
 
     def _end(self) -> None:
-        """No thread is left, and nobody touches the tensors."""
+        """Stop and join all threads, so that none touches the tensors."""
         with self._changed:
             self._over = True
-            for link in self._links.values():
-                for connection in link.connections:
+            for session in self._sessions.values():
+                for connection in session.connections:
                     connection.close()
             self._changed.notify_all()
-        for link in self._links.values():
-            for thread in link.threads:
+        for session in self._sessions.values():
+            for thread in session.threads:
                 thread.join()
 
-    # What the threads of the donors do.
+    # In the donors' threads.
 
-    def _describe(self, link: _DonorSession, work: _Download, connection: Connection) -> None:
+    def _read_manifest(self, session: _DonorSession, download: _Download, connection: Connection) -> None:
         """Read a manifest."""
-        target = self._target("manifest", sections=",".join(work.sections), wait_ms=self._wait_ms)
+        target = self._target("manifest", sections=",".join(download.sections), wait_ms=self._wait_ms)
         with connection.request(target, deadline=self._deadline) as answer:
             layout = read_manifest(answer)
             outer_step = layout.header.get("outer_step")
             if outer_step != self._want:
                 if type(outer_step) is int and outer_step > self._want:
-                    link.newer = outer_step
+                    session.newer = outer_step
                 raise LayoutError(f"it has outer step {outer_step}, not {self._want}")
-            if layout.sections != work.sections:
+            if layout.sections != download.sections:
                 raise LayoutError(f"it has the sections {', '.join(map(str, layout.sections))}")
         with self._changed:
-            link.offers[work] = layout
-            self._tell()
+            session.offers[download] = layout
+            self._notify()
 
-    def _haul(self, link: _DonorSession, connection: Connection) -> None:
-        """Fetch parts, as long as there are any that this donor can give."""
-        stream = ChunkStream(connection, self._deadline, f"replica {link.donor.slot}")
+    def _fetch_chunks(self, session: _DonorSession, connection: Connection) -> None:
+        """Fetch chunks, as long as there are any that this donor can give."""
+        stream = ChunkStream(connection, self._deadline, f"replica {session.donor.slot}")
         with self._changed:
-            link.streams.append(stream)
+            session.streams.append(stream)
         with closing(stream):
-            self._open_channel(link, stream)
-            while (taken := self._take(link)) is not None:
-                work, part = taken
+            self._open_channel(session, stream)
+            while (taken := self._take(session)) is not None:
+                download, chunk = taken
                 is_right = False
                 try:
-                    target = self._target("part", section=part.section, start=part.start, stop=part.stop)
-                    stream.fetch(target, list(work.tensors[part.section].values()), part)
+                    target = self._target("part", section=chunk.section, start=chunk.start, stop=chunk.stop)
+                    stream.fetch(target, list(download.tensors[chunk.section].values()), chunk)
                     is_right = True
                 finally:
                     with self._changed:
-                        work.in_flight -= 1
-                        if is_right and not self._is_over(link):
-                            work.settled[link] += part.size
+                        download.in_flight -= 1
+                        if is_right and not self._is_over(session):
+                            download.settled[session] += chunk.size
                         else:
-                            work.missing.appendleft(part)
-                        self._tell()
+                            download.missing.appendleft(chunk)
+                        self._notify()
 
-    def _open_channel(self, link: _DonorSession, stream: ChunkStream) -> None:
-        """If there are to be channels; a donor that has none to give is as good without."""
-        if self._channel_device is None or not link.takes_channels:
+    def _open_channel(self, session: _DonorSession, stream: ChunkStream) -> None:
+        """Open a channel if configured. Fall back to the connection if the donor offers none."""
+        if self._channel_device is None or not session.takes_channels:
             return
         try:
             stream.open_channel(self._target("channel"), self._channel_device, self._idle_s)
         except RequestFailed as error:
-            self._do_without_channels(link, str(error))
+            self._do_without_channels(session, str(error))
 
-    def _do_without_channels(self, link: _DonorSession, reason: str) -> None:
+    def _do_without_channels(self, session: _DonorSession, reason: str) -> None:
         with self._changed:
-            is_known = not link.takes_channels or self._is_over(link)
-            link.takes_channels = False
+            is_known = not session.takes_channels or self._is_over(session)
+            session.takes_channels = False
         if not is_known:
-            logger.info("parts of replica %d come over connections, not channels: %s", link.donor.slot, reason)
+            logger.info("chunks of replica %d come over connections, not channels: %s", session.donor.slot, reason)
 
-    def _take(self, link: _DonorSession) -> tuple[_Download, Chunk] | None:
-        """What this donor is to give next; waits for it. None: nothing any more."""
+    def _take(self, session: _DonorSession) -> tuple[_Download, Chunk] | None:
+        """Wait for this donor's next chunk. Return None when the session is over."""
         with self._changed:
-            while not self._is_over(link):
-                # What only the primary can give goes first, also while it still says what that is: others can give
-                # the rest meanwhile.
-                waits = link is self._primary and self._own not in link.serves and not self._own.finished
-                for work in (self._own,) if waits else (self._own, self._shared):
-                    if work in link.serves and work.missing:
-                        work.in_flight += 1
-                        return work, work.missing.popleft()
+            while not self._is_over(session):
+                # The primary serves the unshared sections first, and waits for their manifest. Other donors serve the
+                # rest meanwhile.
+                waits = session is self._primary and self._own not in session.serves and not self._own.finished
+                for download in (self._own,) if waits else (self._own, self._shared):
+                    if download in session.serves and download.missing:
+                        download.in_flight += 1
+                        return download, download.missing.popleft()
                 self._changed.wait()
         return None
 
-    def _lose(self, link: _DonorSession, reason: str) -> None:
-        """Leave a donor out from now on, and cut off what its threads are doing."""
+    def _drop(self, session: _DonorSession, reason: str) -> None:
+        """Drop a donor and abort its requests."""
         with self._changed:
-            if self._is_over(link):
+            if self._is_over(session):
                 return
-            link.lost = reason
-            for connection in link.connections:
+            session.lost = reason
+            for connection in session.connections:
                 connection.close()
-            self._tell()
-        logger.info("replica %d is no donor any more: %s", link.donor.slot, reason)
+            self._notify()
+        logger.info("dropped replica %d as a donor: %s", session.donor.slot, reason)
 
-    def _is_over(self, link: _DonorSession) -> bool:
-        return self._over or link.lost is not None
+    def _is_over(self, session: _DonorSession) -> bool:
+        return self._over or session.lost is not None
 
-    def _tell(self) -> None:
-        """Wake everybody, the caller's thread too."""
+    def _notify(self) -> None:
+        """Wake all threads, including the caller's."""
         self._news = True
         self._changed.notify_all()
 
     def _target(self, place: str, **arguments: object) -> str:
-        whom = {"for": self._joiner} if self._joiner else {}
-        return f"/{place}?{urlencode({'outer_step': self._want, **arguments, **whom})}"
+        joiner = {"for": self._joiner} if self._joiner else {}
+        return f"/{place}?{urlencode({'outer_step': self._want, **arguments, **joiner})}"

@@ -62,7 +62,7 @@ def test_the_newest_outer_step_is_given() -> None:
     assert chosen(wish(at_least=6), *holders) == []
 
 
-def test_who_lost_a_donor_gets_another_with_the_same_outer_step() -> None:
+def test_a_joiner_that_lost_a_donor_gets_another_with_the_same_outer_step() -> None:
     holders = holder(0, state(3), state(4)), holder(1, state(4), state(5)), holder(2, state(5))
     assert chosen(replace(wish(at_least=4), at_most=4), *holders) == [0, 1]
     assert chosen(replace(wish(at_least=4), at_most=4, avoid=frozenset({(0, 0)})), *holders) == [1]
@@ -73,7 +73,7 @@ def test_only_what_most_hold_is_given() -> None:
     assert chosen(wish(), holder(0, state(3, 1)), holder(1, state(3, -2))) == [1]
 
 
-def test_neither_the_joiner_nor_who_failed_it_nor_another_slot_is_chosen() -> None:
+def test_neither_the_joiner_nor_a_failed_donor_nor_another_slot_is_chosen() -> None:
     holders = [holder(slot, state(1)) for slot in range(4)]
     assert chosen(wish(2), *holders) == [3, 0, 1]
     assert chosen(replace(wish(2), avoid=frozenset({(3, 0), (0, 1)})), *holders) == [0, 1]
@@ -118,15 +118,15 @@ def test_a_lease_lasts_until_its_joiner_is_done_or_asks_again() -> None:
     leases = Leases()
     leases.give((5, 0), [(0, 0), (1, 0)], now=0.0)
     leases.give((6, 0), [(1, 0)], now=0.0)
-    assert leases.load(nobody_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2}
+    assert leases.load(none_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2}
     # One that helps those that it has already.
     leases.give((5, 0), [(2, 0)], now=1.0)
-    assert leases.load(nobody_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2, (2, 0): 1}
+    assert leases.load(none_is_dead, now=1.0) == {(0, 0): 1, (1, 0): 2, (2, 0): 1}
     leases.end((5, 0))
-    assert leases.load(nobody_is_dead, now=1.0) == {(1, 0): 1}
+    assert leases.load(none_is_dead, now=1.0) == {(1, 0): 1}
     leases.end((6, 0))
     leases.end((6, 0))
-    assert leases.load(nobody_is_dead, now=1.0) == {}
+    assert leases.load(none_is_dead, now=1.0) == {}
 
 
 def test_a_lease_ends_with_either_side() -> None:
@@ -141,11 +141,11 @@ def test_a_joiner_that_says_nothing_is_forgotten() -> None:
     leases = Leases()
     leases.give((5, 0), [(0, 0)], now=0.0)
     leases.give((6, 0), [(0, 0)], now=1.0)
-    assert leases.load(nobody_is_dead, now=LEASE_S) == {(0, 0): 1}
-    assert leases.load(nobody_is_dead, now=2 * LEASE_S) == {}
+    assert leases.load(none_is_dead, now=LEASE_S) == {(0, 0): 1}
+    assert leases.load(none_is_dead, now=2 * LEASE_S) == {}
 
 
-def nobody_is_dead(slot: int, incarnation: int) -> bool:
+def none_is_dead(slot: int, incarnation: int) -> bool:
     return False
 
 
@@ -223,7 +223,7 @@ def test_a_new_incarnation_has_nothing_of_the_old() -> None:
         registry.donors(wish(0, incarnation=0))
 
 
-def test_who_cannot_be_asked_is_no_donor() -> None:
+def test_an_unreachable_replica_is_no_donor() -> None:
     registry = Registry()
     registry.held(0, 3, state(1), host="a", load=0)
     assert members(registry, wish()) == []

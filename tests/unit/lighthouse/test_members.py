@@ -42,7 +42,7 @@ def test_an_incarnation_is_dead_once_it_has_ended_or_a_newer_one_is_there() -> N
     assert dead(roll.with_peer(0, entry(3))) == {(0, 0), (0, 1), (0, 2)}
 
 
-def test_an_end_takes_only_who_has_ended_off_the_roll() -> None:
+def test_an_end_removes_only_the_ended_incarnation() -> None:
     roll = Membership().with_peer(0, entry(1)).with_peer(1, entry(0))
     assert roll.with_end(0, 0).peers == roll.peers
     assert roll.with_end(0, 1).peers == {1: entry(0)}
@@ -56,13 +56,13 @@ def test_the_dead_do_not_come_back() -> None:
     assert ended.with_end(0, 1) == ended
 
 
-def test_who_registers_again_has_new_addresses() -> None:
+def test_a_replica_that_registers_again_has_new_addresses() -> None:
     moved = PeerEntry(incarnation=1, addresses=("http://c:1",))
     assert Membership().with_peer(0, entry(1)).with_peer(0, moved).peers == {0: moved}
 
 
 @given(NEWS, NEWS)
-def test_news_never_bring_anybody_back_to_life(
+def test_news_never_bring_a_replica_back_to_life(
     before: list[tuple[bool, int, int]], news: list[tuple[bool, int, int]]
 ) -> None:
     assert dead(after(before)) <= dead(after(news, after(before)))
@@ -80,7 +80,7 @@ def test_together_two_rolls_know_all_of_the_dead(
 
 
 @given(NEWS, RETIRED)
-def test_a_roll_can_be_sent(news: list[tuple[bool, int, int]], retired: list[int]) -> None:
+def test_a_membership_can_be_sent(news: list[tuple[bool, int, int]], retired: list[int]) -> None:
     roll = after(news, without(retired))
     assert Membership.from_json(json.loads(json.dumps(roll.to_json()))) == roll
 
@@ -97,7 +97,7 @@ def test_the_longer_list_of_the_retired_counts(news: list[tuple[bool, int, int]]
 
 def test_an_order_that_is_known_is_not_changed(caplog: pytest.LogCaptureFixture) -> None:
     assert without([3]).merged(without([1, 3])).retired == (3,)
-    assert "(1, 3) were told to be retired, but (3,) are known to be" in caplog.text
+    assert "(1, 3) conflict with the known order (3,)" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -117,6 +117,6 @@ def test_an_order_that_is_known_is_not_changed(caplog: pytest.LogCaptureFixture)
         {"peers": {}, "ended": {}, "retired": [None]},
     ],
 )
-def test_what_is_no_roll_is_refused(value: Any) -> None:
-    with pytest.raises(ValueError, match="this is no roll"):
+def test_an_invalid_membership_is_refused(value: Any) -> None:
+    with pytest.raises(ValueError, match="invalid Membership"):
         Membership.from_json(value)

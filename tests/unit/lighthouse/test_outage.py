@@ -17,7 +17,7 @@ def test_a_line_at_first_then_one_a_minute_and_one_at_the_end(caplog: pytest.Log
     outage.is_over()
     outage.is_over()
     assert caplog.messages == [
-        "it does not answer and is asked again: refused",
+        "it does not answer; retrying: refused",
         "it has not answered for 60 s: refused",
         "it has not answered for 120 s: refused",
         "it answers again, after 140.0 s",

@@ -67,7 +67,7 @@ def test_replicas_find_each_other(server: RegistryServer, directory: RegistryCli
     assert directory.peers() == other.peers() == expected
 
 
-def test_an_end_reaches_everybody(server: RegistryServer, directory: RegistryClient) -> None:
+def test_an_end_reaches_every_client(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
     assert not directory.is_dead(0, 2)
     assert directory.is_dead(0, 1)
@@ -83,7 +83,7 @@ def test_a_newer_incarnation_proves_that_the_older_is_gone(server: RegistryServe
     assert not directory.is_dead(0, 3)
 
 
-def test_who_is_not_known_is_not_dead(directory: RegistryClient) -> None:
+def test_an_unknown_replica_is_not_dead(directory: RegistryClient) -> None:
     assert not directory.is_dead(5, 0)
 
 
@@ -99,7 +99,7 @@ def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer,
     directory.register(0, 1, RANKS)
 
 
-def test_a_registry_that_starts_anew_revives_nobody(server: RegistryServer, directory: RegistryClient) -> None:
+def test_a_registry_that_starts_anew_revives_no_replica(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
     directory.ended(1, 0)
     port = int(server.url.rpartition(":")[2])
@@ -126,9 +126,7 @@ def test_one_that_was_given_what_is_known_says_it_from_the_beginning() -> None:
         server.close()
 
 
-def test_one_that_starts_anew_is_told_again_by_those_who_know(
-    server: RegistryServer, directory: RegistryClient
-) -> None:
+def test_one_that_starts_anew_is_told_again_by_its_clients(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 1, RANKS)
     directory.ended(1, 0)
     for slot in (3, 2):
@@ -145,14 +143,14 @@ def test_one_that_starts_anew_is_told_again_by_those_who_know(
         successor.close()
 
 
-def test_who_has_seen_an_end_knows_it_though_nobody_heard(server: RegistryServer, directory: RegistryClient) -> None:
+def test_an_end_is_kept_locally_if_its_report_fails(server: RegistryServer, directory: RegistryClient) -> None:
     server.close()
     assert not directory.ended(1, 0)
     assert directory.is_dead(1, 0)
     assert not directory.is_dead(1, 1)
 
 
-def test_who_cannot_register_learns_why(server: RegistryServer) -> None:
+def test_a_replica_that_cannot_register_learns_why(server: RegistryServer) -> None:
     with pytest.raises(RegistrationRefused, match=r"replica 0 could not be registered: .*401"):
         RegistryClient(server.url, "another").register(0, 0, RANKS)
     directory = RegistryClient(server.url, TOKEN)
@@ -166,7 +164,7 @@ def test_who_cannot_register_learns_why(server: RegistryServer) -> None:
 def test_a_registry_that_is_away_is_a_line_and_not_a_flood(
     server: RegistryServer, directory: RegistryClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, logger="elastic_train.peer_ckpt")
+    caplog.set_level(logging.INFO, logger="elastic_train.lighthouse")
     port = int(server.url.rpartition(":")[2])
     server.close()
     for _ in range(20):
@@ -178,9 +176,9 @@ def test_a_registry_that_is_away_is_a_line_and_not_a_flood(
             directory.roll()
     finally:
         successor.close()
-    told = [record.getMessage() for record in caplog.records if record.name.endswith("directory")]
+    told = [record.getMessage() for record in caplog.records if record.name.endswith("registry_client")]
     assert [text.partition(" of the replicas ")[2].split(",")[0].split(":")[0] for text in told] == [
-        "does not answer and is asked again",
+        "does not answer; retrying",
         "answers again",
     ]
 

@@ -41,7 +41,7 @@ def successor_of(server: RegistryServer) -> RegistryServer:
     return RegistryServer("127.0.0.1", int(server.url.rpartition(":")[2]), TOKEN)
 
 
-def test_a_joiner_learns_who_has_the_newest_state(directory: RegistryClient) -> None:
+def test_a_joiner_gets_the_donors_with_the_newest_state(directory: RegistryClient) -> None:
     for slot in (0, 1):
         directory.register(slot, 2, RANKS[: slot + 1])
         hold(directory, slot, slot + 4, incarnation=2)
@@ -51,7 +51,7 @@ def test_a_joiner_learns_who_has_the_newest_state(directory: RegistryClient) -> 
     assert directory.donors(3, 0, "b", at_least=6, count=2) == DonorList()
 
 
-def test_a_joiner_says_whom_it_can_use(directory: RegistryClient) -> None:
+def test_a_joiner_can_restrict_its_donors(directory: RegistryClient) -> None:
     for slot in range(4):
         directory.register(slot, 0, RANKS)
         hold(directory, slot, 4)
@@ -82,7 +82,7 @@ def test_the_dead_neither_give_nor_take(directory: RegistryClient) -> None:
     assert directory.donors(0, 0, "a", at_least=0, count=1) is None
 
 
-def test_nobody_waits_for_a_registry_that_is_away(server: RegistryServer, directory: RegistryClient) -> None:
+def test_no_client_waits_for_a_registry_that_is_away(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 0, RANKS)
     server.close()
     hold(directory, 0, 4)
@@ -91,7 +91,7 @@ def test_nobody_waits_for_a_registry_that_is_away(server: RegistryServer, direct
     assert not directory.retired(2)
 
 
-def test_everybody_learns_of_the_retired_in_one_order(server: RegistryServer, directory: RegistryClient) -> None:
+def test_every_client_learns_of_the_retired_in_one_order(server: RegistryServer, directory: RegistryClient) -> None:
     other = RegistryClient(server.url, TOKEN)
     for teller, slot in ((directory, 3), (other, 1), (directory, 3)):
         assert teller.retired(slot)
@@ -179,5 +179,5 @@ def test_without_the_token_nothing_is_told_or_taken(server: RegistryServer, targ
     ],
 )
 def test_what_is_no_list_of_donors_is_refused(value: Any) -> None:
-    with pytest.raises(ValueError, match="this is no list of donors"):
+    with pytest.raises(ValueError, match="invalid DonorList"):
         DonorList.from_json(value)

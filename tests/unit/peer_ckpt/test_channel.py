@@ -1,4 +1,4 @@
-"""Parts that come over process groups: what arrives, and what is left when somebody fails."""
+"""Chunks that come over process groups: what arrives, and what is left when one side fails."""
 
 import gc
 import os
@@ -123,14 +123,14 @@ def test_a_part_is_cut_where_its_tensors_and_pieces_end() -> None:
         pieces(tensors, Chunk(section="a", start=1, stop=PIECE_BYTES + 9))
 
 
-def test_nobody_is_waited_for_without_end() -> None:
+def test_the_wait_for_a_joiner_times_out() -> None:
     channels = Channels(HOST, CPU)
     with pytest.raises(ChannelBroken, match="no channel could be made"):
         channels.open(BRIEF_S, lambda invitation: None)
     assert channels.count == 0
 
 
-def test_who_was_invited_by_nobody_finds_nobody() -> None:
+def test_an_expired_invitation_opens_no_channel() -> None:
     invited: list[Invitation] = []
     with pytest.raises(ChannelBroken):
         Channels(HOST, CPU).open(BRIEF_S, invited.append)
@@ -175,9 +175,9 @@ def test_both_sides_need_the_same_library() -> None:
 def test_what_is_no_invitation_is_not_taken_for_one(wrong: dict[str, Any]) -> None:
     right = Invitation(library="gloo", host=HOST, port=1, secret="a", bound_s=2.5)
     assert Invitation.from_json(right.to_json()) == right
-    with pytest.raises(ValueError, match="no invitation"):
+    with pytest.raises(ValueError, match="invalid channel invitation"):
         Invitation.from_json(right.to_json() | wrong)
-    with pytest.raises(ValueError, match="no invitation"):
+    with pytest.raises(ValueError, match="invalid channel invitation"):
         Invitation.from_json([])
 
 
@@ -281,7 +281,7 @@ class Flipping(Channels):
 
 
 class World:
-    """Replicas of one rank each, and whatever stands between them and who asks."""
+    """Replicas of one rank each, and whatever stands between them and the joiner."""
 
     def __init__(self) -> None:
         self.servers: dict[int, PeerServer] = {}
@@ -478,7 +478,7 @@ def blank(tensors: dict[str, torch.Tensor]) -> list[torch.Tensor]:
 def test_a_part_that_is_refused_is_not_waited_for_and_the_next_comes(world: World) -> None:
     with streaming(world.replica(0)) as stream:
         world.snapshots[0].retire("inner")
-        with pytest.raises(RequestFailed, match="410 being written anew: inner"):
+        with pytest.raises(RequestFailed, match="410 being overwritten: inner"):
             stream.fetch(
                 target(Chunk(section="inner", start=0, stop=100)),
                 blank(inner(0)),
@@ -505,7 +505,7 @@ def test_a_donor_whose_end_was_idle_for_long_sends_over_the_connection(
         assert (stream.arrived, stream.by_channel) == (2 * part.size, 0)
     assert all(map(torch.equal, taken, inner(3).values()))
     assert [text for text in caplog.messages if "closed its end" in text] == [
-        "replica 3 has closed its end of a channel: parts come over the connection"
+        "replica 3 has closed its end of a channel: chunks come over the connection"
     ]
 
 
@@ -522,7 +522,7 @@ def test_a_donor_without_a_channel_gives_its_parts_over_connections(
 
 def test_a_channel_that_cannot_be_made_costs_the_donor_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     class Elsewhere(Channels):
-        """Its joiners are sent to where nobody is."""
+        """Its joiners are sent to a place without a donor."""
 
         def open(self, bound_s: float, invite: Callable[[Invitation], None]) -> Channel:
             return super().open(

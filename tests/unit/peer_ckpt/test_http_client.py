@@ -58,7 +58,7 @@ def get(connection: Connection, target: str, body: object = None) -> object:
 
 @contextmanager
 def scripted(*scripts: Callable[[socket.socket], None]) -> Iterator[str]:
-    """Somebody who does this with the first connection, that with the second, and takes no further one."""
+    """A server that does this with the first connection, that with the second, and takes no further one."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
@@ -170,7 +170,7 @@ def test_what_is_no_answer_is_a_failed_request(content: bytes) -> None:
 
 
 @pytest.mark.parametrize("beginning", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n"])
-def test_who_says_a_little_now_and_then_is_given_up_in_the_end(beginning: bytes) -> None:
+def test_a_server_that_sends_a_little_now_and_then_is_given_up_in_the_end(beginning: bytes) -> None:
     def dribble(taken: socket.socket) -> None:
         taken.sendall(beginning)
         try:
@@ -197,7 +197,7 @@ def wait_for_the_end(taken: socket.socket) -> None:
         return
 
 
-def test_who_says_nothing_is_given_up_sooner() -> None:
+def test_a_server_that_sends_nothing_is_given_up_sooner() -> None:
     with (
         scripted(wait_for_the_end) as address,
         Connection(address, TOKEN, idle_s=0.05) as connection,
@@ -237,7 +237,7 @@ def test_another_thread_can_close_it_in_the_middle() -> None:
 
 
 def test_another_thread_can_close_it_while_it_connects() -> None:
-    # A full queue of connections that nobody accepts: the next one is not answered.
+    # A full queue of connections that are never accepted: the next one is not answered.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener, ExitStack() as waiting:
         for _ in range(3):
             one = waiting.enter_context(socket.socket())

@@ -1,4 +1,4 @@
-"""Heads of messages, as they come in over a socket, in pieces, from anybody."""
+"""Heads of messages, as they come in over a socket, in pieces, from any client."""
 
 import socket
 import time

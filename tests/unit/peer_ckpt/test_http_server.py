@@ -125,7 +125,7 @@ def test_a_request_that_makes_no_sense_is_refused(server: TokenServer, head: byt
     assert said.startswith(b"HTTP/1.1 400 Bad Request\r\n")
 
 
-def test_a_body_that_nobody_reads_is_no_request(server: TokenServer) -> None:
+def test_an_unread_body_is_no_request(server: TokenServer) -> None:
     hidden = b"GET /hidden HTTP/1.1\r\n" + AUTHORIZED + b"\r\n"
     said = say(server, b"POST /refuses HTTP/1.1\r\nContent-Length: %d\r\n%b\r\n%b" % (len(hidden), AUTHORIZED, hidden))
     assert said.startswith(b"HTTP/1.1 410 Gone\r\n")
@@ -167,7 +167,7 @@ def test_a_wrong_token_ends_the_connection(server: TokenServer) -> None:
     said = say(server, wrong + right)
     assert said.startswith(b"HTTP/1.1 401 ")
     assert said.count(b"HTTP/1.1") == 1
-    # Nor is one who had it once believed from then on.
+    # Nor is a client that had it once believed from then on.
     said = say(server, right + wrong + right)
     assert said.count(b"HTTP/1.1 200 ") == 1
     assert said.count(b"HTTP/1.1 401 ") == 1
@@ -260,7 +260,7 @@ def test_strangers_are_counted_rather_than_logged(
         for _ in range(5):
             say(server, b"GET / HTTP/1.1\r\nAuthorization: Bearer secret\r\n\r\n")
     assert [record.levelno for record in caplog.records] == [logging.INFO] * 2
-    assert "127.0.0.1 has not the token of the run" in caplog.text
+    assert "127.0.0.1 does not have the token of the run" in caplog.text
     assert "4 more" in caplog.text
     assert "secret" not in caplog.text
 

@@ -1,4 +1,4 @@
-"""What one rank's server says to whoever asks it, over a real connection."""
+"""What one rank's server responds to its clients, over a real connection."""
 
 import logging
 import threading
@@ -193,7 +193,7 @@ def test_what_is_about_to_be_published_can_be_waited_for(server: PeerServer) -> 
     assert seen == [200]
 
 
-def test_who_waits_for_a_state_is_not_kept_by_a_server_that_closes(server: PeerServer) -> None:
+def test_a_joiner_waiting_for_a_state_is_not_kept_by_a_server_that_closes(server: PeerServer) -> None:
     failed: list[str] = []
 
     def ask() -> None:
@@ -216,8 +216,8 @@ def test_only_a_section_that_is_there_can_be_fetched(server: PeerServer) -> None
     assert get(server.address, "/manifest?sections=outer,other") == (404, b"there is no section other")
     assert get(server.address, "/part?section=other&start=0&stop=1") == (404, b"there is no section other")
     made.retire("inner")
-    assert get(server.address, "/manifest?sections=outer,inner") == (410, b"being written anew: inner")
-    assert get(server.address, "/part?section=inner&start=0&stop=1") == (410, b"being written anew: inner")
+    assert get(server.address, "/manifest?sections=outer,inner") == (410, b"being overwritten: inner")
+    assert get(server.address, "/part?section=inner&start=0&stop=1") == (410, b"being overwritten: inner")
     assert manifest(server.address, "sections=outer").sections == ("outer",)
 
 

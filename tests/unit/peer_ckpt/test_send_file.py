@@ -31,7 +31,7 @@ STEP = 4
 PART = 128 << 10
 HOST = "127.0.0.1"
 OTHER_HOST = "127.0.0.2"
-"""Who connects to it does so from ``HOST``."""
+"""Its clients connect from ``HOST``."""
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_a_file_that_ends_too_early_is_an_error(file: int, ends: tuple[HttpConne
         ends[0].send_file(file, 0, 4, soon(), TIMEOUT_S)
 
 
-def test_who_waits_for_room_is_cut_off(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
+def test_a_blocked_sender_is_cut_off(file: int, ends: tuple[HttpConnection, socket.socket]) -> None:
     wire, there = ends
     os.truncate(file, 64 << 20)
     failures: list[OSError] = []
@@ -212,7 +212,7 @@ def test_what_is_written_while_it_is_on_its_way_does_not_fit_its_checksum(file: 
         with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
             target = f"/part?section=outer&start={start}&stop={stop}&for=1.0"
             connection.sendall(f"GET {target} HTTP/1.1\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
-            # The head comes first; the rest has left the server's hands, and nobody has read it.
+            # The head comes first; the rest has left the server's hands, and is still unread.
             head = read_head(connection)
             wait_until(lambda: server.load == 0)
             snapshot.retire("outer")

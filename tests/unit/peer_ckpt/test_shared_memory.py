@@ -382,10 +382,10 @@ def test_a_section_without_a_proper_name_is_refused(file: int, caplog: pytest.Lo
     memory_in(file)
     write_index(file, Index(header={}, sections={"a/b": {}}))
     assert memory_in(file).remains is None
-    assert "of no use" in caplog.text
+    assert "is unusable" in caplog.text
 
 
-def test_a_file_that_nobody_used_holds_nothing(file: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unused_file_holds_nothing(file: int, caplog: pytest.LogCaptureFixture) -> None:
     assert memory_in(file).remains is None
     assert not caplog.records
 

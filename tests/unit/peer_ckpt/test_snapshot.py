@@ -45,8 +45,8 @@ def test_a_header_that_json_does_not_know_is_refused() -> None:
     [
         ({"a/b": {}}, "cannot be called"),
         ({"a,b": {}}, "cannot be called"),
-        ({"a": {"w": torch.ones(2, 3).T}}, "a/w is no contiguous host tensor"),
-        ({"a": {"w": torch.ones(2, device="meta")}}, "a/w is no contiguous host tensor"),
+        ({"a": {"w": torch.ones(2, 3).T}}, "a/w is not a contiguous host tensor"),
+        ({"a": {"w": torch.ones(2, device="meta")}}, "a/w is not a contiguous host tensor"),
     ],
 )
 def test_what_cannot_be_sent_as_it_lies_is_refused(sections: dict[str, dict[str, torch.Tensor]], words: str) -> None:
@@ -61,7 +61,7 @@ def test_tensors_are_not_copied() -> None:
         assert tensors["weight"].data_ptr() == memory.data_ptr()
 
 
-def test_who_reads_a_retired_section_is_cut_off() -> None:
+def test_a_reader_of_a_retired_section_is_cut_off() -> None:
     made, outer, inner = snapshot(), Cut(), Cut()
     with made.reading("outer", outer), made.reading("outer", outer), made.reading("inner", inner):
         made.retire("outer")
@@ -70,14 +70,14 @@ def test_who_reads_a_retired_section_is_cut_off() -> None:
     assert not made.is_retired("inner")
 
 
-def test_who_has_read_is_left_alone() -> None:
+def test_a_finished_reader_is_left_alone() -> None:
     made = snapshot()
     with made.reading("outer", never):
         pass
     made.retire("outer")
 
 
-def test_who_failed_to_read_is_left_alone() -> None:
+def test_a_failed_reader_is_left_alone() -> None:
     made = snapshot()
     with pytest.raises(OSError, match="gone"), made.reading("outer", never):
         raise OSError("gone")

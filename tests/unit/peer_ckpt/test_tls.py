@@ -1,4 +1,4 @@
-"""Certificates of a run, made by openssl: who belongs to it is served, and nobody else."""
+"""Certificates of a run, made by openssl: only its members are served."""
 
 import json
 import shutil
@@ -93,7 +93,7 @@ def test_a_member_still_needs_the_token(member: Tls) -> None:
         request_json(address, "/", "another", timeout_s=TIMEOUT_S, tls=member)
 
 
-def test_a_certificate_of_another_authority_lets_nobody_in(member: Tls, stranger: Tls) -> None:
+def test_a_certificate_of_another_authority_is_rejected(member: Tls, stranger: Tls) -> None:
     with serving(member) as address, pytest.raises(RequestFailed):
         request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S, tls=stranger)
 
@@ -114,7 +114,7 @@ def test_the_token_is_not_sent_in_plain_text(member: Tls, monkeypatch: pytest.Mo
         request_json(address, "/", TOKEN, timeout_s=TIMEOUT_S)
 
 
-def test_who_does_not_shake_hands_is_let_go(member: Tls, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_without_a_handshake_is_let_go(member: Tls, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "_HEAD_S", 0.1)
     with serving(member) as address:
         port = int(address.rpartition(":")[2])
@@ -173,7 +173,7 @@ def test_a_key_of_something_else_is_named(member: Tls, stranger: Tls) -> None:
         mixed.client_context()
 
 
-def test_nobody_is_asked_for_a_passphrase(member: Tls, tmp_path: Path) -> None:
+def test_there_is_no_prompt_for_a_passphrase(member: Tls, tmp_path: Path) -> None:
     locked = tmp_path / "locked.key"
     openssl("ec", "-in", member.key, "-out", locked, "-aes256", "-passout", "pass:secret")
     with pytest.raises(TlsProblem, match=r"locked\.key has a passphrase"):

@@ -189,7 +189,7 @@ def test_the_last_donor_is_replaced_at_whatever_moment_it_dies(world: World, mon
     find_primary = Transfer._find_primary
 
     def behind_its_death(transfer: Transfer) -> None:
-        if len(transfer._links) == 1:
+        if len(transfer._sessions) == 1:
             meddler.close()
             wait_until(lambda: not transfer._living())
         find_primary(transfer)
@@ -396,7 +396,7 @@ def ends(*arguments: Any) -> Any:
 @pytest.mark.parametrize(
     "settings", [{"alive": ends}, {"on_progress": ends}, {"into": ends}, {"replace": ends}], ids=lambda s: next(iter(s))
 )
-def test_whoever_asks_can_end_it(world: World, settings: dict[str, Any]) -> None:
+def test_the_caller_can_end_it(world: World, settings: dict[str, Any]) -> None:
     donor = world.replica(0)
     if "replace" in settings:
         world.servers[0].close()
@@ -465,14 +465,14 @@ WHOLE = described({"outer_step": STEP}, ["outer"], torch.ones(4))
         (b"nonsense\r\n\r\n", "nonsense"),
         (answered(b""), "too early"),
         (answered((1 << 62).to_bytes(8, "little") + bytes(100)), "a header of"),
-        (answered(NO_LAYOUT + xxhash.xxh3_64_digest(NO_LAYOUT)), "cannot be understood"),
+        (answered(NO_LAYOUT + xxhash.xxh3_64_digest(NO_LAYOUT)), "cannot be parsed"),
         (answered(WHOLE[:-1] + bytes(1)), "its layout arrived damaged"),
         (answered(WHOLE + bytes(7)), "a header of"),
         (answered(WHOLE, len(WHOLE) + 16), "replica 0"),
         (answered(described({"outer_step": STEP}, ["inner"], torch.ones(4))), "has the sections inner"),
         (answered(described({}, ["outer"], torch.ones(4))), "it has outer step None"),
         # It answers the same to everything.
-        (answered(WHOLE), "the part has"),
+        (answered(WHOLE), "the chunk has"),
     ],
 )
 def test_an_answer_that_is_no_snapshot_is_a_failed_transfer(answer: bytes, words: str) -> None:
