@@ -2,7 +2,7 @@
 
 It knows what elastic_train uses: names that are taken (409) or absent (404), labels by which objects are listed and
 deleted, bodies that are validated, patches, pods that are deleted with a grace, objects that go with their owners. It
-does no watch, since nobody asks for one.
+does no watch, since no client asks for one.
 """
 
 import contextlib
@@ -150,7 +150,7 @@ class KubeApi:
             self.changed.notify_all()
 
     def delete_pod(self, name: str, grace: int = 30) -> None:
-        """As somebody does with kubectl."""
+        """As a user does with kubectl."""
         with self.changed:
             self._delete("pods", name, grace)
 

@@ -1,4 +1,4 @@
-"""A real sshd on a host that is a network namespace: it lets in whoever has the key that the test has made."""
+"""A real sshd on a host that is a network namespace: it accepts the key that the test has made."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def missing() -> list[str]:
 
 
 def make_keys(folder: Path) -> None:
-    """One key for the servers, and one for who may come in."""
+    """One key for the servers, and one for the clients."""
     for name in ("server", "client"):
         command = ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / name))
         subprocess.run(command, check=True, timeout=60)
@@ -33,7 +33,7 @@ def make_keys(folder: Path) -> None:
 
 
 def server_command(folder: Path) -> list[str]:
-    """It serves until it is ended, and ends with nobody else's settings."""
+    """It serves until it is ended, and uses only its own settings."""
     sshd = shutil.which("sshd", path=_WAY)
     assert sshd is not None
     settings = {

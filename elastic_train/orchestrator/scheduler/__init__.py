@@ -1,4 +1,25 @@
-"""Where hosts come from, one module for each scheduler. The rest of the orchestrator knows only what is named here."""
+"""Schedulers allocate the hosts of replicas.
+
+To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to the config, and extend ``make_queue``.
+
+- ``interface``: ``Scheduler``, ``Allocation`` and ``Host``
+- ``local``: all replicas on this machine
+- ``host_worker``: the program that runs on every other host
+- ``worker_command``: its command line and environment
+- ``worker_link``: the controller's connection to it
+- ``worker_scheduler``: base of schedulers that start the workers themselves
+- ``ssh``: the "ssh" and "process" schedulers
+- ``queue``: ``BatchQueue``, the interface to a batch system
+- ``batch``: the scheduler for any ``BatchQueue``
+- ``slurm``: SLURM's queue and job scripts
+- ``slurm_commands``: runs SLURM's commands and parses their output
+- ``kubernetes``: Kubernetes' queue
+- ``kubernetes_objects``: the pods, Secret and MonarchMesh of a job
+- ``kubernetes_api``: requests to the API server
+- ``kubernetes_yaml``: objects as YAML
+- ``skypilot``: SkyPilot's queue
+- ``skypilot_sdk``: calls SkyPilot in its own interpreter
+"""
 
 from __future__ import annotations
 
@@ -15,11 +36,11 @@ __all__ = ["Allocation", "Host", "Scheduler", "check_scheduler", "make_queue", "
 
 
 def make_scheduler(config: RunConfig, logs: Path, note: Callable[[str], object]) -> Scheduler:
-    """The scheduler that the config names. Imports Monarch, which reads its environment then.
+    """Create the configured scheduler. This imports Monarch, which reads its environment at import.
 
     Args:
-        logs: folder for what hosts print.
-        note: told what a person should know, in a line.
+        logs: folder for the hosts' output.
+        note: called with one-line messages for the user.
     """
     match config.scheduler.kind:
         case "local":
@@ -43,7 +64,7 @@ def make_scheduler(config: RunConfig, logs: Path, note: Callable[[str], object])
 def check_scheduler(config: RunConfig) -> None:
     """
     Raises:
-        EnvironmentProblem: what is needed to ask for hosts is not here.
+        EnvironmentProblem: the scheduler's tools are missing or do not work.
     """
     match config.scheduler.kind:
         case "slurm":
@@ -59,10 +80,10 @@ def check_scheduler(config: RunConfig) -> None:
 
 
 def make_queue(config: RunConfig, logs: Path) -> BatchQueue:
-    """The batch system that the config names.
+    """Create the queue of the configured batch system.
 
     Args:
-        logs: folder for what hosts print.
+        logs: folder for the hosts' output.
     """
     match config.scheduler.kind:
         case "slurm":
@@ -70,7 +91,7 @@ def make_queue(config: RunConfig, logs: Path) -> BatchQueue:
         case "kubernetes":
             from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 
-            # The run's folder has its name, and what hosts print is two below.
+            # The run is named after its folder, two levels above the hosts' logs.
             return KubernetesQueue(config.scheduler.kubernetes, run=logs.parents[1].name, logs=logs)
         case "skypilot":
             from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue

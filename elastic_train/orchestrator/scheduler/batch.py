@@ -1,9 +1,7 @@
-"""Replicas on hosts that a batch system gives: one job for each allocation.
+"""Allocates hosts from a batch system: one job per allocation.
 
-The batch system is asked as little as can be. Whether hosts that were given are still there is told by their own
-connections, so that a question that is not answered, or answered wrongly, costs nobody his hosts.
-
-Which hosts have failed lately, by the names that a batch system gives them.
+The batch system is polled as little as possible. Host loss is detected on the hosts' own connections, so a failed or
+wrong poll never costs a replica its hosts.
 """
 
 from __future__ import annotations
@@ -20,7 +18,13 @@ from typing import Any, TypeVar
 from monarch.job import JobState, JobTrait
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.orchestrator.scheduler.interface import Allocation, Host, HostFailed, Scheduler, attempts
+from elastic_train.orchestrator.scheduler.interface import (
+    Allocation,
+    Host,
+    HostFailed,
+    Scheduler,
+    retry_until_cancelled,
+)
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,
     JobLook,
@@ -49,33 +53,9 @@ _MARK_BYTES = 3
 _CANCEL_S = 30.0
 """How long the next job, or the end of the run, waits for one to be cancelled."""
 _CALLS = 16
-"""Of the batch system, at the same time."""
+"""Maximum of concurrent calls to the batch system."""
 _REASON_S = 3.0
-"""How long the batch system's word on a lost host may take: the loss itself is known already."""
-
-
-class FailedHosts:
-    """Times are seconds of one clock."""
-
-    def __init__(self, cool_down_s: float) -> None:
-        """
-        Args:
-            cool_down_s: how long a failure counts.
-        """
-        self._cool_down_s = cool_down_s
-        self._failed_at: dict[str, float] = {}
-
-    def failed(self, names: Iterable[str], now: float) -> None:
-        """Those had better not be given for a while."""
-        self._failed_at |= dict.fromkeys(names, now)
-
-    def names(self, now: float) -> tuple[str, ...]:
-        """Those whose failure still counts."""
-        return tuple(sorted(name for name, at in self._failed_at.items() if now - at < self._cool_down_s))
-
-    def forget(self) -> None:
-        """There are no others: all may be given again."""
-        self._failed_at.clear()
+"""Timeout for querying why a host was lost. The loss itself is already known."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -84,12 +64,12 @@ class BatchHost(Host):
 
     link: WorkerLink
     why: Callable[[], Awaitable[str]]
-    """Asks what the batch system says of its loss."""
+    """Queries the batch system for the reason of the loss."""
 
     async def lost(self) -> str:
         await self.link.over()
         how = "its connection ended"
-        return f"{how} ({said})" if (said := await self.why()) else how
+        return f"{how} ({reason})" if (reason := await self.why()) else how
 
     def strike(self) -> None:
         self.link.strike()
@@ -110,22 +90,22 @@ class BatchJob(JobTrait):
         self._queue = queue
         self.request = request
         self.number = ""
-        """The job's name in the batch system's words, once it was submitted."""
+        """The batch system's job id, once submitted."""
         self.callers: list[ConnectedWorker] = []
-        """The workers on its hosts, once they have called."""
+        """The workers on its hosts, once connected."""
         self.ports: list[int] = []
         """Where they listen."""
 
     def look(self) -> JobLook:
-        """How it stands.
+        """Poll the job's status.
 
         Raises:
-            QueueUnreachable: the batch system does not say.
+            QueueUnreachable: the batch system did not answer.
         """
         return self._queue.look(self.number)
 
     def can_run(self, spec: JobTrait) -> bool:
-        """No job is used for another purpose than its own."""
+        """Return False: jobs are never reused."""
         return False
 
     def _create(self, client_script: str | None) -> None:
@@ -137,8 +117,8 @@ class BatchJob(JobTrait):
         """Each host as a mesh of its own, under the number of its part."""
         return JobState(
             {
-                str(part): mesh_at(f"{self.request.name.replace('-', '_')}_{part}", caller.address, port)
-                for part, (caller, port) in enumerate(zip(self.callers, self.ports, strict=True))
+                str(part): mesh_at(f"{self.request.name.replace('-', '_')}_{part}", worker.address, port)
+                for part, (worker, port) in enumerate(zip(self.callers, self.ports, strict=True))
             }
         )
 
@@ -147,12 +127,12 @@ class BatchJob(JobTrait):
 
 
 class BatchScheduler(Scheduler):
-    """Asks a batch system for the hosts of one replica at a time."""
+    """Submits one job for the hosts of each replica."""
 
     def __init__(self, config: RunConfig, queue: BatchQueue, note: Callable[[str], object]) -> None:
         """
         Args:
-            note: told what a person should know, in a line.
+            note: called with one-line messages for the user.
         """
         self._config = config
         self._settings = config.scheduler
@@ -160,28 +140,30 @@ class BatchScheduler(Scheduler):
         self._note = note
         self._rendezvous = WorkerRendezvous()
         self._opening = asyncio.Lock()
-        self._avoidance = FailedHosts(config.scheduler.cool_down_s)
+        self._failed_hosts = FailedHosts(config.scheduler.cool_down_s)
         self._mark = secrets.token_hex(_MARK_BYTES)
         """Sets the jobs of this run apart from those of others."""
         self._asked = 0
         self._has_given = False
         self._threads = ThreadPoolExecutor(_CALLS, thread_name_prefix="batch")
         self._held: set[BatchJob] = set()
-        """Jobs whose hosts were given."""
+        """Jobs whose hosts are allocated."""
         self._ending: dict[BatchJob, asyncio.Task[None]] = {}
-        """Jobs that may live though they are not wanted any more, and what sees to it that they end."""
+        """Released jobs that may still run, with the tasks that cancel them."""
 
     @property
     def is_local(self) -> bool:
         return False
 
     async def allocate(self, name: str) -> Allocation:
-        def say(failure: BaseException) -> None:
+        def on_failure(failure: BaseException) -> None:
             self._note(f"{name}: no hosts: {failure}")
 
         await self._open()
-        asking = attempts(HostFailed, QueueUnreachable, JobRefused, say=say, pause_max_s=_PAUSE_MAX_S)
-        return await asking(self._ask_for, name)
+        asking = retry_until_cancelled(
+            HostFailed, QueueUnreachable, JobRefused, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S
+        )
+        return await asking(self._try_allocate, name)
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         assert isinstance(allocation, BatchAllocation)
@@ -189,9 +171,9 @@ class BatchScheduler(Scheduler):
         links = [host.link for host in allocation.hosts if isinstance(host, BatchHost)]
         lost = [host.name for host in allocation.hosts if isinstance(host, BatchHost) and host.link.is_over]
         if failed:
-            self._avoidance.failed(lost or allocation.host_names, _now())
+            self._failed_hosts.failed(lost or allocation.host_names, _now())
         ended = await asyncio.gather(*(link.end() for link in links))
-        # Whatever the batch system takes for it, nothing runs there any more.
+        # Nothing runs there any more, whatever status the batch system reports.
         self._give_up(allocation.job)
         if not all(ended):
             await asyncio.sleep(gone_by - _now())
@@ -205,7 +187,7 @@ class BatchScheduler(Scheduler):
         for job, ending in self._ending.items():
             ending.cancel()
             called = job.number or job.request.name
-            self._note(f"job {called} could not be cancelled: look whether it has ended, or cancel it by hand")
+            self._note(f"job {called} could not be cancelled: check whether it has ended, or cancel it by hand")
         self._threads.shutdown(wait=False)
 
     async def _open(self) -> None:
@@ -221,21 +203,21 @@ class BatchScheduler(Scheduler):
                     "another port, or 0 for any"
                 ) from error
 
-    async def _ask_for(self, name: str) -> BatchAllocation:
+    async def _try_allocate(self, name: str) -> BatchAllocation:
         try:
-            allocation = await self._ask(name)
+            allocation = await self._run_job(name)
         except JobRefused as refusal:
             if not self._has_given:
                 raise EnvironmentProblem(f"{name} gets no hosts: {refusal}") from refusal
-            # What it gave before it may give again: it may be a bound on jobs, or the nodes are too few for now.
+            # Earlier jobs were accepted, so this may be temporary: a job limit, or too few nodes.
             raise
         self._has_given = True
         return allocation
 
-    async def _ask(self, name: str) -> BatchAllocation:
-        """One job, from its request to the last of its hosts."""
+    async def _run_job(self, name: str) -> BatchAllocation:
+        """Submit one job and wait for all its hosts."""
         self._asked += 1
-        avoid = self._avoidance.names(_now()) if self._queue.can_avoid else ()
+        avoid = self._failed_hosts.names(_now()) if self._queue.can_avoid else ()
         request = job_request(
             self._config,
             self._queue,
@@ -245,40 +227,40 @@ class BatchScheduler(Scheduler):
             avoid=avoid,
         )
         job = BatchJob(self._queue, request)
-        party = self._rendezvous.expect(request.name, request.hosts)
-        submitting = asyncio.ensure_future(self._apart(job.apply))
+        expected = self._rendezvous.expect(request.name, request.hosts)
+        submitting = asyncio.ensure_future(self._in_thread(job.apply))
         try:
             await self._submitted(job, submitting)
-            return await self._arrived(name, job, party)
+            return await self._arrived(name, job, expected)
         except BaseException:
-            # Nobody else may call for it, and whoever gives up waiting for its end leaves that under way.
+            # Reject further workers of this job. The cancellation continues even if this wait is interrupted.
             self._rendezvous.forget(request.name)
-            await asyncio.wait({self._give_up(job, party.callers, submitting)}, timeout=_CANCEL_S)
+            await asyncio.wait({self._give_up(job, expected.callers, submitting)}, timeout=_CANCEL_S)
             raise
         finally:
             self._rendezvous.forget(request.name)
 
     async def _submitted(self, job: BatchJob, submitting: asyncio.Future[None]) -> None:
         try:
-            # Shielded: a job that is submitted while somebody gives up would be nobody's.
+            # Shielded: a job submitted while the caller is cancelled would leak.
             await asyncio.shield(submitting)
         except JobRefused as refusal:
             if avoid := job.request.avoid:
-                self._avoidance.forget()
+                self._failed_hosts.forget()
                 raise HostFailed(f"none without {', '.join(avoid)}, which has failed: {refusal}") from refusal
             raise
         logger.info("job %s is %s", job.request.name, job.number)
 
-    async def _arrived(self, name: str, job: BatchJob, party: JobWorkers) -> BatchAllocation:
-        callers = await self._all_called(name, job, party)
+    async def _arrived(self, name: str, job: BatchJob, expected: JobWorkers) -> BatchAllocation:
+        callers = await self._all_connected(name, job, expected)
         job.callers = callers
-        listening = [asyncio.ensure_future(caller.link.port()) for caller in callers]
+        listening = [asyncio.ensure_future(worker.link.port()) for worker in callers]
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
-            for caller, port in zip(callers, listening, strict=True):
+            for worker, port in zip(callers, listening, strict=True):
                 if not port.done() or (number := port.result()) is None:
-                    self._avoidance.failed([caller.host], _now())
-                    raise HostFailed(f"{caller.host} called, but did not start a worker: see logs/hosts")
+                    self._failed_hosts.failed([worker.host], _now())
+                    raise HostFailed(f"{worker.host} called, but did not start a worker: see logs/hosts")
                 job.ports.append(number)
         finally:
             for port in listening:
@@ -286,31 +268,31 @@ class BatchScheduler(Scheduler):
         meshes = job.state(cached_path=None)
         hosts = tuple(
             BatchHost(
-                name=caller.host,
+                name=worker.host,
                 mesh=getattr(meshes, str(part)),
-                address=caller.address,
+                address=worker.address,
                 place=f"{job.request.name}.{part}",
-                link=caller.link,
+                link=worker.link,
                 why=partial(self._reason, job),
             )
-            for part, caller in enumerate(callers)
+            for part, worker in enumerate(callers)
         )
         self._held.add(job)
         return BatchAllocation(name=name, hosts=hosts, job=job)
 
-    async def _all_called(self, name: str, job: BatchJob, party: JobWorkers) -> list[ConnectedWorker]:
+    async def _all_connected(self, name: str, job: BatchJob, expected: JobWorkers) -> list[ConnectedWorker]:
         """Wait for the hosts, however long the job is pending.
 
         Raises:
-            HostFailed: the job has ended, or its hosts do not call.
+            HostFailed: the job has ended, or its hosts do not connect.
         """
-        complete = asyncio.ensure_future(party.complete())
-        said, runs_since = "", None
+        complete = asyncio.ensure_future(expected.complete())
+        reason, runs_since = "", None
         try:
             while True:
                 await asyncio.wait({complete}, timeout=self._settings.poll_s)
-                look = None if complete.done() else await self._look(job, complete)
-                # Whatever was said of the job before: its hosts are here.
+                look = None if complete.done() else await self._poll(job, complete)
+                # Connected hosts override any polled status.
                 if complete.done():
                     return complete.result()
                 if look is None:
@@ -318,16 +300,16 @@ class BatchScheduler(Scheduler):
                 match look.phase:
                     case JobPhase.PENDING:
                         runs_since = None
-                        if look.reason not in ("", said):
-                            said = look.reason
-                            self._note(f"{name}: job {job.number} waits for hosts: {said}")
-                        if job.request.avoid and not self._avoidance.names(_now()):
+                        if look.reason not in ("", reason):
+                            reason = look.reason
+                            self._note(f"{name}: job {job.number} waits for hosts: {reason}")
+                        if job.request.avoid and not self._failed_hosts.names(_now()):
                             raise HostFailed(f"none without {', '.join(job.request.avoid)}, which may serve again")
                     case JobPhase.RUNNING:
                         runs_since = runs_since or _now()
                         if _now() - runs_since > self._settings.start_timeout_s:
-                            called = {caller.host for caller in party.callers}
-                            self._avoidance.failed(set(look.hosts) - called, _now())
+                            called = {worker.host for worker in expected.callers}
+                            self._failed_hosts.failed(set(look.hosts) - called, _now())
                             raise HostFailed(
                                 f"job {job.number} runs, but its hosts did not call within scheduler.start_timeout_s = "
                                 f"{self._settings.start_timeout_s:g} s: see logs/hosts"
@@ -338,17 +320,17 @@ class BatchScheduler(Scheduler):
             complete.cancel()
 
     async def _reason(self, job: BatchJob) -> str:
-        """What the batch system says of a job; empty: nothing, or not soon."""
+        """Return the batch system's reason for a job's status; empty if there is none in time."""
         try:
-            look = await asyncio.wait_for(self._apart(job.look), _REASON_S)
+            look = await asyncio.wait_for(self._in_thread(job.look), _REASON_S)
         except (QueueUnreachable, TimeoutError) as error:
-            logger.info("nobody says how job %s is: %s", job.number, str(error) or type(error).__name__)
+            logger.info("status of job %s unknown: %s", job.number, str(error) or type(error).__name__)
             return ""
         return f"{self._settings.kind}: {look.reason}" if look.reason else ""
 
-    async def _look(self, job: BatchJob, complete: asyncio.Future[list[ConnectedWorker]]) -> JobLook | None:
-        """How a job stands; None: there was no answer, or not before all its hosts have called."""
-        looking = asyncio.ensure_future(self._apart(job.look))
+    async def _poll(self, job: BatchJob, complete: asyncio.Future[list[ConnectedWorker]]) -> JobLook | None:
+        """Poll a job's status. Return None if the poll fails, or all hosts connect first."""
+        looking = asyncio.ensure_future(self._in_thread(job.look))
         either: set[asyncio.Future[Any]] = {looking, complete}
         try:
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -362,7 +344,7 @@ class BatchScheduler(Scheduler):
     def _give_up(
         self, job: BatchJob, callers: Sequence[ConnectedWorker] = (), submitting: asyncio.Future[None] | None = None
     ) -> asyncio.Task[None]:
-        """See to it that a job ends, and what has come of it, whoever waits for that."""
+        """Return a task that ends a job and its workers. The task runs even if it is not awaited."""
         self._held.discard(job)
         if (under_way := self._ending.get(job)) is not None:
             return under_way
@@ -373,18 +355,44 @@ class BatchScheduler(Scheduler):
     async def _end(
         self, job: BatchJob, callers: Sequence[ConnectedWorker], submitting: asyncio.Future[None] | None
     ) -> None:
-        await asyncio.gather(*(caller.link.end() for caller in callers))
+        await asyncio.gather(*(worker.link.end() for worker in callers))
         if submitting is not None:
             await asyncio.wait({submitting})
             if not submitting.cancelled() and (error := submitting.exception()) is not None:
                 logger.info("job %s was not submitted: %s", job.request.name, error)
         if job.number:
-            cancelling = attempts(QueueUnreachable, say=partial(_uncancelled, job), pause_max_s=_CANCEL_PAUSE_MAX_S)
-            await cancelling(self._apart, job.kill)
+            cancelling = retry_until_cancelled(
+                QueueUnreachable, on_failure=partial(_uncancelled, job), pause_max_s=_CANCEL_PAUSE_MAX_S
+            )
+            await cancelling(self._in_thread, job.kill)
 
-    async def _apart(self, call: Callable[[], T]) -> T:
-        """What the batch system answers, in threads that nothing else waits for."""
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        """Run a blocking call to the batch system in a dedicated thread pool."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, call)
+
+
+class FailedHosts:
+    """Recently failed hosts, by their names in the batch system. Times are seconds of one clock."""
+
+    def __init__(self, cool_down_s: float) -> None:
+        """
+        Args:
+            cool_down_s: how long a failure counts.
+        """
+        self._cool_down_s = cool_down_s
+        self._failed_at: dict[str, float] = {}
+
+    def failed(self, names: Iterable[str], now: float) -> None:
+        """Record a failure of these hosts."""
+        self._failed_at |= dict.fromkeys(names, now)
+
+    def names(self, now: float) -> tuple[str, ...]:
+        """Return the hosts that are still cooling down."""
+        return tuple(sorted(name for name, at in self._failed_at.items() if now - at < self._cool_down_s))
+
+    def forget(self) -> None:
+        """Allow all hosts again, because there are no others."""
+        self._failed_at.clear()
 
 
 def _uncancelled(job: BatchJob, failure: BaseException) -> None:

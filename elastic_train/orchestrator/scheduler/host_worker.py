@@ -1,9 +1,9 @@
-"""The program that is started on a host: gives the controller processes there, as long as it is wanted.
+"""The program that runs on each host and lets the controller start processes there.
 
-A remote shell gives it input and output, or it calls the controller and has both by that connection. It stays between
-that and Monarch's worker, so that everything on the host ends when the input does, whether the controller is done with
-the host or has died, and whatever Monarch is busy with. The input also brings a line a second; without them the host is
-cut off, and ends too. On its output it says where the worker listens, and in the end that nothing is left.
+Its stdin and stdout lead to the controller, through a remote shell or its own connection. Monarch's worker runs as its
+child, so it can end all processes even while Monarch is busy. It does so when stdin closes (the controller released the
+host or died), or when the heartbeats, one line a second, stop. On stdout it reports the worker's port, and finally that
+all processes have ended.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from elastic_train.orchestrator.visible_devices import find
 logger = logging.getLogger(__name__)
 
 LISTENING = "listening"
-"""Begins the line that tells the worker's port."""
+"""Prefix of the line with the worker's port."""
 ENDED = "ended"
-"""The line that says that nothing is left on the host."""
+"""Output line: all processes on the host have ended."""
 STRIKE = "strike"
-"""The line of input that ends everything at once, without a word, as a host ends that loses its power."""
+"""Input line: kill everything at once and silently, like a power failure."""
 
 CALL = "call"
-"""Begins the line by which one that calls says who it is: secret, job, part, address, host."""
+"""Prefix of a connecting worker's first line: token, job, host index, address, host name."""
 TOKEN_VARIABLE = "ELASTIC_TRAIN_CALL_TOKEN"
-"""Has the secret that a caller shows."""
+"""Holds the token that the worker sends."""
 
 _CALL_S = 60.0
-"""How long the way to the controller may take to come up."""
+"""How long to retry connecting to the controller."""
 _CONNECT_S = 10.0
 _CALL_PAUSE_S = 1.0
 _PR_SET_PDEATHSIG = 1
@@ -54,15 +54,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Serve until the input ends, or the worker does; 0 in the first case."""
     parser = argparse.ArgumentParser(description=__doc__)
     way = parser.add_mutually_exclusive_group(required=True)
-    way.add_argument("--address", help="at which the controller and other hosts reach this one")
-    way.add_argument("--call", help="where the controller listens, host:port: has input and output from there")
-    parser.add_argument("--job", default="-", help="for which it calls")
+    way.add_argument("--address", help="address of this host, for the controller and other hosts")
+    way.add_argument("--call", help="host:port of the controller; the connection replaces stdin and stdout")
+    parser.add_argument("--job", default="-", help="name of this host's job")
     parser.add_argument("--part_variable", default="", help="variable with the number of this host in its job")
     parser.add_argument("--host_variable", default="", help="variable with the name of this host")
-    parser.add_argument("--folder", help="to work in, if it is there")
-    parser.add_argument("--position", type=int, default=0, help="among the replicas on this host, from 0")
-    parser.add_argument("--replicas", type=int, default=1, help="that share this host")
-    parser.add_argument("--procs", type=int, default=1, help="of each replica")
+    parser.add_argument("--folder", help="working folder, if it exists")
+    parser.add_argument("--position", type=int, default=0, help="index among the replicas on this host, from 0")
+    parser.add_argument("--replicas", type=int, default=1, help="number of replicas on this host")
+    parser.add_argument("--procs", type=int, default=1, help="processes per replica")
     parser.add_argument("--isolation", type=float, default=60.0, help="seconds without input after which it ends")
     given = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
@@ -79,9 +79,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for name, value in host_environment(address, given.replicas, given.procs).items():
         os.environ.setdefault(name, value)
     os.environ.update(accelerators.share(given.position, given.procs))
-    # Who takes the host away says so to every process by SIGTERM. The ranks hear it; until they leave, the others stay.
+    # Preemption sends SIGTERM to every process. The ranks handle it; the others must live until the ranks leave.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    # What loses its parent becomes a child of this process, so that nothing on the host can get lost.
+    # Adopt orphans, so that no process on the host escapes the cleanup.
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
     port = _free_port(address)
     forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
@@ -89,23 +89,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if worker == 0:
         _work(f"tcp://{bracketed(address)}:{port}")
     with forks:
-        _say(f"{LISTENING} {port}")
+        _send(f"{LISTENING} {port}")
         wanted = _wait(worker, given.isolation)
     _end_all_below()
-    _say(ENDED)
+    _send(ENDED)
     return 0 if wanted else 1
 
 
 def _call(where: str, job: str, part_variable: str, host_variable: str) -> str:
-    """Call the controller, which from then on has the input and the output; the address from which it is reached.
+    """Connect stdin and stdout to the controller. Return the connection's local address.
 
     Raises:
-        EnvironmentProblem: it is not reached, or this host does not know which part of the job it is.
+        EnvironmentProblem: the controller is unreachable, or this host's index in the job is missing.
     """
     host, _, port = where.rpartition(":")
     part = os.environ.get(part_variable, "")
     if part_variable and not part.isdecimal():
-        raise EnvironmentProblem(f"this host does not know which one of its job it is: {part_variable} is {part!r}")
+        raise EnvironmentProblem(f"this host's index in its job is unknown: {part_variable} is {part!r}")
     token = os.environ.pop(TOKEN_VARIABLE, "-")
     name = os.environ.get(host_variable) or socket.gethostname()
     connection = _connect(host.strip("[]"), int(port))
@@ -132,7 +132,7 @@ def _connect(host: str, port: int) -> socket.socket:
 
 
 def host_environment(address: str, replicas: int, procs: int) -> dict[str, str]:
-    """What the processes of a replica on this host need to know of it, unless somebody has told them already."""
+    """Return the default environment for a replica's processes on this host."""
     interface = interface_of(address)
     if not interface:
         logger.warning("no interface of this host has the address %s; gloo chooses one by itself", address)
@@ -151,12 +151,12 @@ def interface_of(address: str) -> str:
 
 
 def _work(address: str) -> None:
-    """Monarch's worker, in a process that does not outlive its parent."""
+    """Run Monarch's worker in this process, which dies with its parent."""
     parent = os.getppid()
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
-    # The output is for what the controller waits for, and so is the input.
+    # stdin and stdout are reserved for the protocol with the controller.
     os.dup2(2, 1)
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
@@ -169,7 +169,7 @@ def _work(address: str) -> None:
 
 
 def _wait(worker: int, isolation_s: float) -> bool:
-    """Returns when the input has ended, or brings nothing any more, or (False) the worker has ended."""
+    """Wait until stdin closes or times out (True), or the worker ends (False)."""
     ended = os.pidfd_open(worker)
     waiting = select.poll()
     waiting.register(0, select.POLLIN)
@@ -177,19 +177,19 @@ def _wait(worker: int, isolation_s: float) -> bool:
     while True:
         found = waiting.poll(isolation_s * 1000)
         if not found:
-            logger.error("nothing was heard of the controller for %g s: everything here ends", isolation_s)
+            logger.error("no heartbeat from the controller for %g s: ending all processes on this host", isolation_s)
             return True
         for descriptor, _ in found:
             if descriptor == ended:
                 return False
             try:
-                said = os.read(0, 1 << 10)
+                received = os.read(0, 1 << 10)
             except OSError as error:
                 logger.error("the input broke off: %s", error)
                 return True
-            if not said:
+            if not received:
                 return True
-            if STRIKE.encode() in said:
+            if STRIKE.encode() in received:
                 _kill_all_below()
                 os.kill(os.getpid(), signal.SIGKILL)
                 # The first process of a container cannot kill itself.
@@ -197,7 +197,7 @@ def _wait(worker: int, isolation_s: float) -> bool:
 
 
 def _end_all_below() -> None:
-    """Kill whatever this process has started, and see it gone."""
+    """Kill and reap all descendants."""
     while True:
         _kill_all_below()
         try:
@@ -214,16 +214,16 @@ def _kill_all_below() -> None:
             continue
 
 
-def _say(line: str) -> None:
+def _send(line: str) -> None:
     try:
         os.write(1, f"{line}\n".encode())
     except OSError:
-        # Nobody is left who would hear it.
+        # The controller is gone.
         return
 
 
 def _free_port(address: str) -> int:
-    # A new one for each worker: one client that comes again to a port that it has used before waits in vain.
+    # A new port for each worker: a client that reconnects to a port it has used before hangs.
     with socket.create_server((address, 0), family=family_of(address)) as server:
         return int(server.getsockname()[1])
 

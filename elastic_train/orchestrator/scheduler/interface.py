@@ -1,7 +1,4 @@
-"""What the orchestrator asks of a scheduler.
-
-Hosts are asked for again when none could be had: for as long as somebody wants them, after pauses that grow.
-"""
+"""The interface between the orchestrator and a scheduler, and the retry loop that schedulers share."""
 
 from __future__ import annotations
 
@@ -14,11 +11,11 @@ from typing import Any
 from tenacity import AsyncRetrying, RetryCallState, retry_if_exception_type, wait_exponential
 
 PAUSE_S = 1.0
-"""Before the second attempt; it doubles with each in a row."""
+"""Delay before the first retry; it doubles with each further one."""
 
 
 class HostFailed(Exception):
-    """A host does not start what gives it processes; the text says why."""
+    """A host failed to start its worker."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -26,13 +23,13 @@ class Host:
     """One host of an allocation."""
 
     name: str
-    """For people."""
+    """Display name."""
     mesh: Any
     """Monarch's HostMesh of this host alone."""
     address: str
-    """At which other hosts reach what listens there."""
+    """Its address for other hosts."""
     place: str = ""
-    """Name that no other host of any allocation has, for files on it; empty: this machine, whoever it is for."""
+    """Name for its files, unique across all allocations; empty: this machine."""
 
     @property
     def is_here(self) -> bool:
@@ -40,18 +37,18 @@ class Host:
         return not self.place
 
     async def lost(self) -> str:
-        """Returns once it shows to be lost, and how. Where nothing shows it, never."""
+        """Wait until the host is lost, and return the reason. Never returns if a loss cannot be detected."""
         await asyncio.Event().wait()
-        raise AssertionError("nobody sets it")
+        raise AssertionError("the event is never set")
 
     def strike(self) -> None:
-        """Let it fail, on purpose: everything on it ends at once."""
+        """Inject a host failure: kill everything on it at once."""
         raise NotImplementedError("this host may not fail on purpose")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Allocation:
-    """Hosts that were given for one purpose."""
+    """Hosts that were allocated together."""
 
     name: str
     hosts: tuple[Host, ...]
@@ -68,7 +65,7 @@ class Allocation:
 
 
 class Scheduler(ABC):
-    """Gives hosts and takes them back."""
+    """Allocates and releases hosts."""
 
     @property
     @abstractmethod
@@ -77,38 +74,40 @@ class Scheduler(ABC):
 
     @abstractmethod
     async def allocate(self, name: str) -> Allocation:
-        """Hosts for ``name``; waits until there are. One that has failed is given only if no other is free."""
+        """Wait for hosts for ``name``. A failed host is used only if no other is free."""
 
     @abstractmethod
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         """End everything that runs there, and give the hosts back.
 
         Args:
-            failed: others are better, for a while.
-            within_s: when what runs there will have ended by itself; a lost host, which cannot say that it has, is
-                waited for as long.
+            failed: avoid these hosts for a while.
+            within_s: time until the processes end by themselves. A lost host cannot confirm their end, so the release
+                waits this long.
         """
 
     async def close(self) -> None:
-        """Give back what is still held and would outlive the controller, and stop listening."""
+        """Release all hosts that would outlive the controller, and stop listening."""
         return
 
 
-def attempts(*failures: type[Exception], say: Callable[[BaseException], object], pause_max_s: float) -> AsyncRetrying:
-    """Calls what it is given until that ends in another way than by one of ``failures``.
+def retry_until_cancelled(
+    *failures: type[Exception], on_failure: Callable[[BaseException], object], pause_max_s: float
+) -> AsyncRetrying:
+    """Return a retry loop that retries on ``failures`` with exponential backoff, until cancelled.
 
     Args:
-        say: told of each of them.
+        on_failure: called with each failure.
     """
 
-    def said(state: RetryCallState) -> None:
+    def report(state: RetryCallState) -> None:
         assert state.outcome is not None
         failure = state.outcome.exception()
         assert failure is not None
-        say(failure)
+        on_failure(failure)
 
     return AsyncRetrying(
         retry=retry_if_exception_type(failures),
         wait=wait_exponential(multiplier=PAUSE_S, max=pause_max_s),
-        before_sleep=said,
+        before_sleep=report,
     )

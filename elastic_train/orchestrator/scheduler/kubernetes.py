@@ -1,10 +1,7 @@
-"""Kubernetes as a batch system: a job is some pods and a Secret with their variables, or a MonarchMesh and a Secret.
+"""Kubernetes as a batch system: a job is a Secret with its variables, plus pods or a MonarchMesh.
 
-Monarch has a job class for the second. It sets the transport of the whole process when it is made, in place of the one
-that other hosts reach us by, and the client's global configuration when it is used, takes over an object of the same
-name, and gives its objects no owner. So only its object is used here, and made by ourselves.
-
-What the pods of a job say of it.
+Monarch's own job class for a MonarchMesh is not used. It overrides the process's transport and the client's global
+configuration. It also takes over an object of the same name, and sets no owner on its objects.
 """
 
 from __future__ import annotations
@@ -37,116 +34,17 @@ Pod = Mapping[str, Any]
 
 POD_NAME_VARIABLE = "ELASTIC_TRAIN_POD_NAME"
 POD_UID_VARIABLE = "ELASTIC_TRAIN_POD_UID"
-"""In the controller's own pod: what this run makes goes with it."""
+"""Set in the controller's pod. The run's objects are deleted with that pod."""
 
 _CANCEL_GRACE_S = 5
-"""Nothing on a host that is given back has anything left to do."""
+"""Short, because a released host has no work left."""
 _REFUSALS = (400, 401, 403, 404, 405, 409, 413, 422)
-"""What the server has understood, and does not do."""
+"""HTTP statuses of requests that the server rejects."""
 _TAKEN = "AlreadyExists"
-"""Somebody else's object has the name, so that nothing of what there is of it is ours."""
+"""The name belongs to a foreign object, which must not be deleted."""
 _CONFLICT = "Conflict"
-"""Two have changed the same at a time, such as the count of a quota: it may be tried again."""
+"""A concurrent update, such as of a quota's count. A retry may succeed."""
 _HIDDEN = "(secret)"
-
-
-def look_at(pods: Sequence[Pod], parts: int, *, made_by: str = "") -> JobLook:
-    """How a job stands by its pods, as the API server has them now.
-
-    Args:
-        parts: of how many pods it is.
-        made_by: who makes them after the job was asked for; empty: all were there from the start.
-    """
-    hosts = tuple(node for pod in pods if (node := pod.get("spec", {}).get("nodeName")))
-    for pod in pods:
-        if reason := _end_of(pod):
-            return JobLook(phase=JobPhase.ENDED, reason=reason, hosts=hosts)
-    if missing := parts - len(pods):
-        if made_by:
-            waits = f"{made_by} has made {len(pods)} of {parts} pods"
-            return JobLook(phase=JobPhase.PENDING, reason=waits, hosts=hosts)
-        return JobLook(phase=JobPhase.ENDED, reason=f"{missing} of its {parts} pods gone", hosts=hosts)
-    for pod in pods:
-        if reason := _wait_of(pod):
-            return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
-    doubts = [doubt for pod in pods if (doubt := _doubt_of(pod))]
-    return JobLook(phase=JobPhase.RUNNING, reason=doubts[0] if doubts else "", hosts=hosts)
-
-
-def parts_of(pods: Sequence[Pod]) -> int:
-    """Of how many pods a job is, as each of them says; 0: there are none."""
-    return int(pods[0]["metadata"]["labels"][PARTS_LABEL]) if pods else 0
-
-
-def _end_of(pod: Pod) -> str:
-    """How a pod has ended or is about to; empty: it has not."""
-    name, status = pod["metadata"]["name"], pod.get("status", {})
-    ended = [state for container in _containers(status) if (state := _terminated(container)) is not None]
-    is_over = status.get("phase") in ("Failed", "Succeeded")
-    is_taken = "deletionTimestamp" in pod["metadata"]
-    # A container that was started again has ended: its worker is another one, for which nobody waits.
-    if not (is_over or is_taken or ended):
-        return ""
-    causes = [
-        _joined(status.get("reason"), status.get("message")),
-        *(_joined(condition.get("reason"), condition.get("message")) for condition in _disrupted(status)),
-        *(_exit(state) for state in ended),
-    ]
-    what = "is being deleted" if is_taken else "has ended"
-    return _joined(f"pod {name} {what}", "; ".join(cause for cause in causes if cause))
-
-
-def _wait_of(pod: Pod) -> str:
-    """Why a pod does not run yet; empty: it runs."""
-    name, status = pod["metadata"]["name"], pod.get("status", {})
-    if status.get("phase", "Pending") != "Pending":
-        return ""
-    for condition in status.get("conditions") or ():
-        if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
-            return _joined(f"pod {name}", _joined(condition.get("reason"), condition.get("message")))
-    for container in _containers(status):
-        if waiting := container.get("state", {}).get("waiting"):
-            return _joined(f"pod {name}", _joined(waiting.get("reason"), waiting.get("message")))
-    return (
-        f"pod {name}: not scheduled yet" if "nodeName" not in pod.get("spec", {}) else f"pod {name}: its node starts it"
-    )
-
-
-def _doubt_of(pod: Pod) -> str:
-    """What speaks against a pod that runs as far as is known; empty: nothing."""
-    name, status = pod["metadata"]["name"], pod.get("status", {})
-    node = pod.get("spec", {}).get("nodeName", "its node")
-    if status.get("phase") == "Unknown":
-        return f"pod {name}: {node} does not answer"
-    for condition in status.get("conditions") or ():
-        # Our containers have no probes, so that a pod which runs is ready for as long as its node is.
-        if condition.get("type") == "Ready" and condition.get("status") != "True":
-            why = _joined(condition.get("reason"), condition.get("message"))
-            return _joined(f"pod {name} is not ready, so {node} may not be either", why)
-    return ""
-
-
-def _containers(status: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    yield from status.get("containerStatuses") or ()
-
-
-def _terminated(container: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    now, before = container.get("state") or {}, container.get("lastState") or {}
-    return now.get("terminated") or before.get("terminated")
-
-
-def _disrupted(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    conditions = status.get("conditions") or ()
-    return [each for each in conditions if each.get("type") == "DisruptionTarget" and each.get("status") == "True"]
-
-
-def _exit(state: Mapping[str, Any]) -> str:
-    code = f"exit code {state['exitCode']}" if "exitCode" in state else ""
-    return ", ".join(part for part in (state.get("reason", ""), code, state.get("message", "")) if part)
-
-
-def _joined(head: str | None, tail: str | None) -> str:
-    return ": ".join(part.strip() for part in (head, tail) if part)
 
 
 class KubernetesQueue(BatchQueue):
@@ -166,7 +64,7 @@ class KubernetesQueue(BatchQueue):
         """
         Args:
             run: name of the run, which all its objects carry as a label.
-            logs: folder for what the pods print, which is lost with them; None: it is.
+            logs: folder in which to save the pods' logs before deletion; None: discard them.
         """
         self._settings = settings
         self._run = objects.label_of(run)
@@ -176,7 +74,7 @@ class KubernetesQueue(BatchQueue):
 
     @cached_property
     def _api(self) -> KubernetesApi:
-        """Only when it is asked: what would be asked can be told without.
+        """Created on first use, so that ``describe`` works without a cluster.
 
         Raises:
             EnvironmentProblem: there is no client, or there are no credentials.
@@ -186,20 +84,20 @@ class KubernetesQueue(BatchQueue):
     def check(self) -> None:
         """
         Raises:
-            EnvironmentProblem: the cluster is not reached, or does not let us look at pods.
+            EnvironmentProblem: the cluster is unreachable, or forbids listing pods.
         """
         try:
             self._api.pods(f"{objects.RUN_LABEL}={self._run}")
         except ApiFailed as error:
             raise EnvironmentProblem(
-                f"the cluster at {self._api.server} does not show us the pods of namespace {self._settings.namespace}: "
+                f"the cluster at {self._api.server} does not list the pods of namespace {self._settings.namespace}: "
                 f"{error}"
             ) from error
 
     def submit(self, request: JobRequest) -> str:
         job = request.name
         try:
-            # First, so that no pod ever waits for it, on a node that it has.
+            # First, so that no pod holds a node while it waits for the Secret.
             self._api.create_secret(objects.secret(request, self._run, self._owner))
             owners = [self._create_mesh(request)] if self._is_mesh else self._create_pods(request)
             self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in owners]}})
@@ -270,19 +168,19 @@ class KubernetesQueue(BatchQueue):
 
     def _delete(self, job: str) -> None:
         if self._is_mesh:
-            self._absent_is_right(lambda: self._api.delete_mesh(objects.mesh_name(job)))
+            self._ignore_missing(lambda: self._api.delete_mesh(objects.mesh_name(job)))
         else:
             self._api.delete_pods(_of_job(job), _CANCEL_GRACE_S)
         self._api.delete_secrets(_of_job(job))
 
     def _undo(self, job: str) -> None:
-        """Take back what was made of a job. What that misses ends by itself: nobody expects its call."""
+        """Delete a partly created job. Leftover pods end by themselves, because the controller rejects them."""
         try:
             self._delete(job)
         except ApiFailed as error:
-            logger.warning("what was made of job %s could not be deleted: %s", job, error)
+            logger.warning("the objects of job %s could not be deleted: %s", job, error)
 
-    def _absent_is_right(self, delete: Callable[[], None]) -> None:
+    def _ignore_missing(self, delete: Callable[[], None]) -> None:
         try:
             delete()
         except ApiFailed as error:
@@ -296,7 +194,7 @@ class KubernetesQueue(BatchQueue):
             for pod in self._api.pods(self._selector(job)):
                 self._keep_log(pod["metadata"]["name"], self._logs)
         except ApiFailed as error:
-            logger.info("what the pods of job %s printed is lost: %s", job, error)
+            logger.info("cannot save the pod logs of job %s: %s", job, error)
 
     def _keep_log(self, pod: str, folder: Path) -> None:
         try:
@@ -304,8 +202,8 @@ class KubernetesQueue(BatchQueue):
             folder.mkdir(parents=True, exist_ok=True)
             (folder / f"{pod}.log").write_text(printed)
         except (ApiFailed, OSError) as error:
-            # It has not started, its node is gone, or there is no room here: it is deleted all the same.
-            logger.info("what pod %s printed is lost: %s", pod, error)
+            # The pod has not started, its node is gone, or the disk is full. Delete it anyway.
+            logger.info("cannot save the log of pod %s: %s", pod, error)
 
 
 def _of_job(job: str) -> str:
@@ -315,3 +213,102 @@ def _of_job(job: str) -> str:
 def _owner(environ: Mapping[str, str]) -> Owner | None:
     name, uid = environ.get(POD_NAME_VARIABLE, ""), environ.get(POD_UID_VARIABLE, "")
     return Owner(api_version="v1", kind="Pod", name=name, uid=uid) if name and uid else None
+
+
+def look_at(pods: Sequence[Pod], parts: int, *, made_by: str = "") -> JobLook:
+    """Derive a job's status from its pods.
+
+    Args:
+        parts: the job's number of pods.
+        made_by: the operator that creates the pods later; empty: all were created at submission.
+    """
+    hosts = tuple(node for pod in pods if (node := pod.get("spec", {}).get("nodeName")))
+    for pod in pods:
+        if reason := _end_of(pod):
+            return JobLook(phase=JobPhase.ENDED, reason=reason, hosts=hosts)
+    if missing := parts - len(pods):
+        if made_by:
+            waits = f"{made_by} has made {len(pods)} of {parts} pods"
+            return JobLook(phase=JobPhase.PENDING, reason=waits, hosts=hosts)
+        return JobLook(phase=JobPhase.ENDED, reason=f"{missing} of its {parts} pods gone", hosts=hosts)
+    for pod in pods:
+        if reason := _wait_of(pod):
+            return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
+    warnings = [warning for pod in pods if (warning := _warning_of(pod))]
+    return JobLook(phase=JobPhase.RUNNING, reason=warnings[0] if warnings else "", hosts=hosts)
+
+
+def parts_of(pods: Sequence[Pod]) -> int:
+    """Return a job's number of pods, from their label; 0 if there are none."""
+    return int(pods[0]["metadata"]["labels"][PARTS_LABEL]) if pods else 0
+
+
+def _end_of(pod: Pod) -> str:
+    """How a pod has ended or is about to; empty: it has not."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    ended = [state for container in _containers(status) if (state := _terminated(container)) is not None]
+    is_over = status.get("phase") in ("Failed", "Succeeded")
+    is_taken = "deletionTimestamp" in pod["metadata"]
+    # A restarted container counts as ended: the controller does not expect its new worker.
+    if not (is_over or is_taken or ended):
+        return ""
+    causes = [
+        _joined(status.get("reason"), status.get("message")),
+        *(_joined(condition.get("reason"), condition.get("message")) for condition in _disrupted(status)),
+        *(_exit(state) for state in ended),
+    ]
+    what = "is being deleted" if is_taken else "has ended"
+    return _joined(f"pod {name} {what}", "; ".join(cause for cause in causes if cause))
+
+
+def _wait_of(pod: Pod) -> str:
+    """Why a pod does not run yet; empty: it runs."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    if status.get("phase", "Pending") != "Pending":
+        return ""
+    for condition in status.get("conditions") or ():
+        if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
+            return _joined(f"pod {name}", _joined(condition.get("reason"), condition.get("message")))
+    for container in _containers(status):
+        if waiting := container.get("state", {}).get("waiting"):
+            return _joined(f"pod {name}", _joined(waiting.get("reason"), waiting.get("message")))
+    return (
+        f"pod {name}: not scheduled yet" if "nodeName" not in pod.get("spec", {}) else f"pod {name}: its node starts it"
+    )
+
+
+def _warning_of(pod: Pod) -> str:
+    """Return why a running pod may be unhealthy, or ""."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    node = pod.get("spec", {}).get("nodeName", "its node")
+    if status.get("phase") == "Unknown":
+        return f"pod {name}: {node} does not answer"
+    for condition in status.get("conditions") or ():
+        # Our containers have no probes, so that a pod which runs is ready for as long as its node is.
+        if condition.get("type") == "Ready" and condition.get("status") != "True":
+            why = _joined(condition.get("reason"), condition.get("message"))
+            return _joined(f"pod {name} is not ready, so {node} may not be either", why)
+    return ""
+
+
+def _containers(status: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    yield from status.get("containerStatuses") or ()
+
+
+def _terminated(container: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    now, before = container.get("state") or {}, container.get("lastState") or {}
+    return now.get("terminated") or before.get("terminated")
+
+
+def _disrupted(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    conditions = status.get("conditions") or ()
+    return [each for each in conditions if each.get("type") == "DisruptionTarget" and each.get("status") == "True"]
+
+
+def _exit(state: Mapping[str, Any]) -> str:
+    code = f"exit code {state['exitCode']}" if "exitCode" in state else ""
+    return ", ".join(part for part in (state.get("reason", ""), code, state.get("message", "")) if part)
+
+
+def _joined(head: str | None, tail: str | None) -> str:
+    return ": ".join(part.strip() for part in (head, tail) if part)

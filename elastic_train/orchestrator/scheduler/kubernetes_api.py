@@ -1,6 +1,6 @@
-"""The few questions that are asked of a Kubernetes API server, by the official client, with the credentials of one run.
+"""Requests to a Kubernetes API server, through the official client, with the credentials of one run.
 
-Nothing of the client's that is global to the process is touched. Objects go and come as the server has them.
+The client's global state is not touched. Objects are plain dictionaries in the server's format.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ _LOG_BYTES = 8 << 20
 
 
 class ApiFailed(Exception):
-    """A request was answered with a refusal or not at all; the text says how."""
+    """A request was refused or got no response."""
 
     def __init__(self, status: int, reason: str, text: str) -> None:
         """
         Args:
             status: HTTP's; 0: there was no answer.
-            reason: the API server's own word, such as AlreadyExists.
+            reason: the API server's reason, such as AlreadyExists.
         """
         super().__init__(text)
         self.status = status
@@ -46,7 +46,7 @@ class KubernetesApi:
     """One namespace of a cluster."""
 
     def __init__(self, settings: KubernetesConfig, environ: Mapping[str, str] = os.environ) -> None:
-        """Reads credentials; asks nothing yet.
+        """Read the credentials; send no request yet.
 
         Raises:
             EnvironmentProblem: there is no client, or there are no credentials.
@@ -63,27 +63,27 @@ class KubernetesApi:
 
     @property
     def server(self) -> str:
-        """Where it is."""
+        """The API server's URL."""
         return str(self._client.configuration.host)
 
     def pods(self, selector: str) -> list[Object]:
-        """Those with these labels, as they are now: a cached answer could lack one that was made a moment ago."""
+        """List matching pods, uncached. A cached list could miss a new pod."""
         with _answers():
             answer = self._core.list_namespaced_pod(self._namespace, label_selector=selector, **_raw())
             return list(_object(answer)["items"])
 
     def create_pod(self, pod: Object) -> Object:
-        """It, as made."""
+        """Create a pod and return it."""
         with _answers():
             return _object(self._core.create_namespaced_pod(self._namespace, pod, **_raw()))
 
     def create_secret(self, secret: Object) -> Object:
-        """It, as made."""
+        """Create a Secret and return it."""
         with _answers():
             return _object(self._core.create_namespaced_secret(self._namespace, secret, **_raw()))
 
     def patch_secret(self, name: str, change: Object) -> None:
-        """Put other values in the place of some; a list is one value."""
+        """Apply a merge patch, which replaces lists as a whole."""
         with _answers():
             answer = self._core.patch_namespaced_secret(
                 name, self._namespace, change, _content_type="application/merge-patch+json", **_raw()
@@ -91,7 +91,7 @@ class KubernetesApi:
             _object(answer)
 
     def delete_pods(self, selector: str, grace_s: int) -> None:
-        """Those with these labels; it is right if there are none."""
+        """Delete matching pods, if any."""
         with _answers():
             answer = self._core.delete_collection_namespaced_pod(
                 self._namespace, label_selector=selector, grace_period_seconds=grace_s, **_raw()
@@ -99,13 +99,13 @@ class KubernetesApi:
             _object(answer)
 
     def delete_secrets(self, selector: str) -> None:
-        """Those with these labels; it is right if there are none."""
+        """Delete matching Secrets, if any."""
         with _answers():
             answer = self._core.delete_collection_namespaced_secret(self._namespace, label_selector=selector, **_raw())
             _object(answer)
 
     def log_of(self, pod: str) -> str:
-        """The end of what a pod has printed."""
+        """Return the tail of a pod's log."""
         with _answers():
             answer = self._core.read_namespaced_pod_log(
                 pod, self._namespace, tail_lines=_LOG_LINES, limit_bytes=_LOG_BYTES, **_raw(_LOG_TIMEOUT_S)
@@ -113,21 +113,21 @@ class KubernetesApi:
             return str(answer.data.decode(errors="replace"))
 
     def mesh(self, name: str) -> Object:
-        """A MonarchMesh."""
+        """Read a MonarchMesh."""
         with _answers():
             return dict(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_timeout()))
 
     def create_mesh(self, mesh: Object) -> Object:
-        """It, as made."""
+        """Create a MonarchMesh and return it."""
         with _answers():
-            # Else the server would drop what it does not know, such as a podTemplate of another form.
+            # Otherwise the server drops unknown fields, such as a podTemplate of another form.
             answer = self._custom.create_namespaced_custom_object(
                 *self._mesh_path, mesh, field_validation="Strict", **_timeout()
             )
             return dict(answer)
 
     def delete_mesh(self, name: str) -> None:
-        """With all its pods."""
+        """Delete a MonarchMesh and its pods."""
         with _answers():
             self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **_timeout())
 
@@ -158,10 +158,10 @@ def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> An
             )
     except (config.ConfigException, OSError, ValueError, KeyError, TypeError) as error:
         raise EnvironmentProblem(
-            f"how the cluster is reached cannot be read ({error}): set scheduler.kubernetes.kubeconfig and .context, "
+            f"the cluster's credentials cannot be read ({error}): set scheduler.kubernetes.kubeconfig and .context, "
             "or run in a pod with a service account"
         ) from error
-    # An answer that does not come is the caller's to judge: it asks again soon enough.
+    # The caller handles timeouts and retries.
     configuration.retries = False
     return configuration
 
@@ -182,7 +182,7 @@ def _object(answer: Any) -> Object:
 def _answers() -> Iterator[None]:
     """
     Raises:
-        ApiFailed: whatever was wrong with the request or its answer.
+        ApiFailed: the request or its response failed in any way.
     """
     from kubernetes.client.exceptions import ApiException
     from kubernetes.config import ConfigException
@@ -198,11 +198,11 @@ def _answers() -> Iterator[None]:
     except ConfigException as error:
         raise ApiFailed(0, "", f"the credentials could not be renewed: {error}") from error
     except (ValueError, LookupError, TypeError) as error:
-        raise ApiFailed(0, "", f"what answers is no API server: {error}") from error
+        raise ApiFailed(0, "", f"the response is not from an API server: {error}") from error
 
 
 def _status_of(error: Any) -> tuple[str, str]:
-    """The server's word for a refusal and its sentence; a proxy before it may have answered in its place."""
+    """Return the reason and message of a refusal, which may come from a proxy."""
     try:
         status = json.loads(error.body)
         return str(status["reason"]), str(status["message"])

@@ -1,4 +1,4 @@
-"""The objects of a job in Kubernetes, as the API server is given them. Pure: what is made here is what is shown."""
+"""Builds the Kubernetes objects of a job. Pure, so ``describe`` shows exactly what is submitted."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ APP = "elastic-train"
 APP_LABEL = "app.kubernetes.io/name"
 COMPONENT_LABEL = "app.kubernetes.io/component"
 RUN_LABEL = "elastic-train/run"
-"""Has the name of the run's folder: by it everything that a run has made is found, and deleted."""
+"""The name of the run's folder. Selects all objects of a run, also for deletion."""
 JOB_LABEL = "elastic-train/job"
 PARTS_LABEL = "elastic-train/parts"
-"""Of how many pods the job is."""
+"""The job's number of pods."""
 PART_LABEL = "elastic-train/part"
 
 MESH_GROUP, MESH_VERSION, MESH_PLURAL = "monarch.pytorch.org", "v1alpha1", "monarchmeshes"
 MESH_LABEL = "monarch.pytorch.org/mesh-name"
-"""What Monarch's operator puts on the pods of a MonarchMesh."""
+"""Set by Monarch's operator on the pods of a MonarchMesh."""
 _MESH_INDEX_LABEL = "apps.kubernetes.io/pod-index"
 _MESH_PORT = 26600
-"""Monarch's own. Nothing listens there: the worker finds a free port and tells it."""
+"""Monarch's default, unused: the worker picks a free port and reports it."""
 
 _CONTAINER = "worker"
 _WARN = "import os, signal; os.kill(-1, signal.SIGTERM)"
@@ -38,7 +38,7 @@ _WARN = "import os, signal; os.kill(-1, signal.SIGTERM)"
 
 @dataclass(frozen=True, kw_only=True)
 class Owner:
-    """An object whose end is that of what it owns."""
+    """An object whose deletion also deletes its dependents."""
 
     api_version: str
     kind: str
@@ -46,12 +46,12 @@ class Owner:
     uid: str
 
     def reference(self) -> Object:
-        """As an object names its owner."""
+        """Return the ``ownerReferences`` entry."""
         return {"apiVersion": self.api_version, "kind": self.kind, "name": self.name, "uid": self.uid}
 
     @classmethod
     def of(cls, made: Mapping[str, Any], *, api_version: str = "v1", kind: str = "Pod") -> Owner:
-        """An object that the API server has made. Its answers to lists leave out what kind it is."""
+        """Build from an object that the API server created. List responses omit the kind."""
         metadata = made["metadata"]
         return cls(api_version=api_version, kind=kind, name=metadata["name"], uid=metadata["uid"])
 
@@ -63,7 +63,7 @@ def label_of(name: str) -> str:
 
 
 def job_labels(request: JobRequest, run: str) -> dict[str, str]:
-    """What all objects of a job carry."""
+    """Return the labels of all objects of a job."""
     return {
         APP_LABEL: APP,
         COMPONENT_LABEL: _CONTAINER,
@@ -74,7 +74,7 @@ def job_labels(request: JobRequest, run: str) -> dict[str, str]:
 
 
 def secret(request: JobRequest, run: str, owner: Owner | None) -> Object:
-    """The variables of a job's hosts. The run's secret is among them, so they are in no pod's description."""
+    """Return the Secret with the hosts' variables. They include the run's token, so no pod spec holds them."""
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -126,7 +126,7 @@ def mesh(
 
 
 def volumes_of(settings: KubernetesConfig) -> tuple[list[Object], list[Object]]:
-    """What is mounted into pods, and where."""
+    """Return the pods' volumes and their mounts."""
     sources: list[Object] = []
     mounts: list[Object] = []
     for number, volume in enumerate(map(forms.volume, settings.volumes)):
@@ -142,7 +142,7 @@ def volumes_of(settings: KubernetesConfig) -> tuple[list[Object], list[Object]]:
 
 
 def image_of(settings: KubernetesConfig) -> tuple[Object, Object]:
-    """What a container and its pod say of their image."""
+    """Return the image fields of a container and of its pod."""
     container: Object = {"image": settings.image}
     if settings.image_pull_policy != "auto":
         container["imagePullPolicy"] = settings.image_pull_policy
@@ -159,7 +159,7 @@ def amounts(entries: tuple[str, ...]) -> Object:
 
 
 def from_field(name: str, path: str) -> Object:
-    """A variable that has what the pod says of itself."""
+    """Return an environment variable that is read from a field of the pod."""
     return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
 
 
@@ -179,7 +179,7 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, index_label: str)
             from_field(NODE_VARIABLE, "spec.nodeName"),
         ],
         "envFrom": [{"secretRef": {"name": name}} for name in (*settings.environment_from, request.name)],
-        # A pod that is taken away hears of it by a signal to its first process alone, and the ranks are others.
+        # Eviction signals only the pod's first process, so this hook signals the ranks.
         "lifecycle": {"preStop": {"exec": {"command": [request.command[0], "-c", _WARN]}}},
         **amounts(settings.resources),
         **({"volumeMounts": mounts} if mounts else {}),
@@ -216,7 +216,7 @@ def _toleration(taint: forms.Toleration) -> Object:
 
 
 def _elsewhere(nodes: tuple[str, ...]) -> Object:
-    # By the node's own name, which its label kubernetes.io/hostname need not have; such a term takes one name.
+    # Match the node's name, which may differ from its label kubernetes.io/hostname. Each term takes one name.
     terms = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
     required = {"nodeSelectorTerms": [{"matchFields": terms}]}
     return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}

@@ -10,10 +10,10 @@ from elastic_train.orchestrator.scheduler.kubernetes_api import MISSING
 
 
 def to_yaml(objects: Iterable[dict[str, Any]]) -> str:
-    """One document for each; text of several lines stays readable.
+    """Return one YAML document per object, with multi-line text as blocks.
 
     Raises:
-        EnvironmentProblem: what writes YAML is not installed.
+        EnvironmentProblem: PyYAML is not installed.
     """
     try:
         import yaml

@@ -13,7 +13,7 @@ def this_machine(address: str) -> Host:
 
 
 class LocalScheduler(Scheduler):
-    """This machine, for everything."""
+    """Allocates this machine to every replica."""
 
     def __init__(self, address: str = "127.0.0.1") -> None:
         """

@@ -1,4 +1,4 @@
-"""What a batch system is asked, in words that fit all of them. One module for each implements it."""
+"""The common interface to batch systems. Each system implements it in its own module."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ from enum import StrEnum
 
 
 class QueueUnreachable(Exception):
-    """A question was not answered, which says nothing of the job; the text says why."""
+    """The batch system did not answer, so the job's status is unknown."""
 
 
 class JobRefused(Exception):
-    """The batch system does not take a job, and would not take it the next time either; the text says why."""
+    """The batch system rejected a job, and a retry would fail too."""
 
 
 class JobPhase(StrEnum):
-    """Where a job stands."""
+    """The phase of a job."""
 
     PENDING = "pending"
     """It waits, also for its hosts to start."""
     RUNNING = "running"
     ENDED = "ended"
-    """It has ended, was taken away, or nobody knows it any more."""
+    """It has ended, was preempted, or is unknown to the batch system."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobRequest:
-    """Hosts that are asked for, and what each of them is to run."""
+    """A request for hosts, with the command that each runs."""
 
     name: str
-    """Letters, digits and "-", at most 63; no other job of this run, nor of another, has it."""
+    """Letters, digits and "-", at most 63; unique across all runs."""
     hosts: int
     command: tuple[str, ...]
     """Runs once on each host, until it ends by itself or the job is cancelled."""
     environment: Mapping[str, str] = field(repr=False)
-    """For the command, beside what the host has; part of it is secret, so it belongs in no argument and no log."""
+    """Added to the host's environment. It contains secrets: keep it out of arguments and logs."""
     avoid: tuple[str, ...] = ()
     """Names of hosts, as the batch system names them, that have failed."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobLook:
-    """What the batch system says of a job."""
+    """A job's status, as the batch system reports it."""
 
     phase: JobPhase
     reason: str = ""
-    """Why it waits or how it ended, in the batch system's words and for people."""
+    """The batch system's reason why the job waits or ended, for display."""
     hosts: tuple[str, ...] = ()
     """Names of its hosts, once they are known."""
 
@@ -56,24 +56,24 @@ class BatchQueue(ABC):
     """A batch system. Calls block, may come from any thread, and take seconds at most."""
 
     part_variable: str
-    """Variable of the environment that tells each host of a job its number, from 0."""
+    """Environment variable with each host's index in the job, from 0."""
     host_variable: str = ""
-    """Variable that has the host's name as the batch system has it; empty: that is the host's own name."""
+    """Environment variable with the host's name in the batch system; empty: use the hostname."""
 
     can_avoid: bool = True
-    """Whether ``JobRequest.avoid`` means anything to it."""
+    """Whether ``JobRequest.avoid`` is supported."""
 
     @abstractmethod
     def submit(self, request: JobRequest) -> str:
-        """Ask for hosts; the job's name in the batch system's words.
+        """Submit a job and return its id.
 
         Raises:
-            JobRefused: it never gets any.
+            JobRefused: the job is rejected permanently.
             QueueUnreachable: it did not get through.
         """
 
     def rehearse(self, request: JobRequest) -> None:
-        """Ask whether it would be taken, and for nothing more. Where nobody can be asked that, it is.
+        """Check that a job would be accepted, without submitting it. The default accepts every job.
 
         Raises:
             JobRefused: it would not.
@@ -83,15 +83,15 @@ class BatchQueue(ABC):
 
     @abstractmethod
     def look(self, job: str) -> JobLook:
-        """How a job stands.
+        """Poll a job's status.
 
         Raises:
-            QueueUnreachable: there was no answer, or one that says nothing of this job though it may live.
+            QueueUnreachable: there was no answer, or an inconclusive one.
         """
 
     @abstractmethod
     def cancel(self, job: str) -> None:
-        """End a job, whatever its state; nothing is wrong if it has ended already.
+        """Cancel a job in any state, even one that has ended.
 
         Raises:
             QueueUnreachable: it did not get through.
@@ -99,4 +99,4 @@ class BatchQueue(ABC):
 
     @abstractmethod
     def describe(self, request: JobRequest) -> str:
-        """Exactly what ``submit`` would hand over, for people, with secrets left out."""
+        """Return exactly what ``submit`` would send, for display, without secrets."""

@@ -26,11 +26,11 @@ from elastic_train.orchestrator.scheduler.queue import (
 logger = logging.getLogger(__name__)
 
 _PROGRAM = Path(skypilot_sdk.__file__)
-# Not by its name, which would put its folder before the standard library, and both have a module named queue.
+# Not run as a script: its folder would come first on the path, and shadow the standard library's queue.
 _RUN = "import runpy, sys; runpy.run_path(sys.argv[1], run_name='__main__')"
 _TIMEOUT_S = 120.0
 _CHECK_TIMEOUT_S = 300.0
-"""The first question starts SkyPilot's own API server, if none is set up."""
+"""The first call starts SkyPilot's own API server, if none is set up."""
 _HIDDEN = "(secret)"
 _RESOURCES = ("infra", "accelerators", "instance_type", "cpus", "memory", "use_spot", "image_id", "disk_size")
 _OVER = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
@@ -136,7 +136,7 @@ class SkypilotQueue(BatchQueue):
 
 
 def look_of(answer: dict[str, Any]) -> JobLook:
-    """How a job stands, by its request for machines, its cluster and the command there."""
+    """Derive a job's status from those of its launch, its cluster and its command."""
     launch, cluster, job = answer["launch"], answer["cluster"], answer["job"]
     hosts = tuple(name.strip() for name in answer["nodes"].split(",") if name.strip())
     is_asking = launch in ("PENDING", "WAITING", "RUNNING")
@@ -148,7 +148,7 @@ def look_of(answer: dict[str, Any]) -> JobLook:
     if cluster is None:
         return JobLook(phase=JobPhase.ENDED, reason="its machines are gone")
     if cluster != "UP":
-        # Once it was launched, that is what is left of a cluster of which machines were taken away.
+        # After the launch, any other state means that the cluster has lost machines.
         return JobLook(phase=JobPhase.ENDED, reason=answer["reason"] or f"the cluster is {cluster}", hosts=hosts)
     if job in _OVER:
         return JobLook(phase=JobPhase.ENDED, reason=f"the command is {job}: see `sky logs`", hosts=hosts)

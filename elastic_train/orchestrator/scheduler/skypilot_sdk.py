@@ -1,7 +1,7 @@
-"""Asks SkyPilot one question: a program for the interpreter that has skypilot, which need not have anything of ours.
+"""Makes one call to SkyPilot. Runs in SkyPilot's interpreter, so it imports nothing of elastic_train.
 
-SkyPilot wants an older click than elastic_train, so the two cannot be installed together. The question comes as JSON on
-standard input, the answer goes as JSON to standard output; what SkyPilot prints goes to standard error.
+SkyPilot needs an older click than elastic_train, so the two cannot be installed together. The request is JSON on stdin,
+and the response JSON on stdout. SkyPilot's own output goes to stderr.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 Answer = dict[str, Any]
 
-# What SkyPilot says to a launch that it has understood and will not do, however often it is asked.
+# Launch errors that a retry cannot fix.
 _REFUSALS = (
     "InvalidCloudConfigs",
     "InvalidClusterNameError",
@@ -28,7 +28,7 @@ _REFUSALS = (
 
 
 def check(sky: Any) -> Answer:
-    """Whether its API server answers."""
+    """Return the version of SkyPilot's API server."""
     return {"version": str(sky.api_info().version)}
 
 
@@ -43,7 +43,7 @@ def launch(
     resources: dict[str, Any],
     idle_minutes: int,
 ) -> Answer:
-    """Ask for machines that run something and take themselves down afterwards; does not wait for them."""
+    """Launch machines that run a command and then shut down. Do not wait for them."""
     task = sky.Task(
         name=cluster,
         setup=setup or None,
@@ -57,7 +57,7 @@ def launch(
 
 
 def look(sky: Any, *, cluster: str, request: str) -> Answer:
-    """How a request for machines stands, and they."""
+    """Return the status of a launch, its cluster and its command."""
     answer: Answer = {"launch": None, "said": "", "cluster": None, "reason": "", "nodes": "", "job": None}
     launches = sky.api_status(request_ids=[request]) if request else []
     if launches:
@@ -65,7 +65,7 @@ def look(sky: Any, *, cluster: str, request: str) -> Answer:
         answer["said"] = launches[0].status_msg or ""
         if launches[0].status == "FAILED":
             answer["said"] = _failure_of(sky, request)
-    # AUTO asks the cloud itself about what may vanish: machines on spot, and those that take themselves down.
+    # AUTO queries the cloud for machines that may vanish: spot machines, and those that shut themselves down.
     found = sky.get(sky.status(cluster_names=[cluster], refresh=sky.StatusRefreshMode.AUTO))
     if found:
         answer["cluster"] = found[0].status.value
@@ -78,7 +78,7 @@ def look(sky: Any, *, cluster: str, request: str) -> Answer:
 
 
 def cancel(sky: Any, *, cluster: str, request: str) -> Answer:
-    """Ask for no more machines, and take those down that there are; their end is not waited for."""
+    """Cancel the launch and shut its machines down, without waiting."""
     if request:
         sky.get(sky.api_cancel(request_ids=[request], silent=True))
     if sky.get(sky.status(cluster_names=[cluster], refresh=sky.StatusRefreshMode.NONE)):
@@ -90,7 +90,7 @@ QUESTIONS: dict[str, Callable[..., Answer]] = {"check": check, "launch": launch,
 
 
 def main() -> None:
-    """Answer the question on standard input."""
+    """Handle the request on stdin."""
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     question = json.load(sys.stdin)
@@ -105,7 +105,7 @@ def _answer(name: str, arguments: dict[str, Any]) -> Answer:
         return {"missing": str(error)}
     try:
         return QUESTIONS[name](sky, **arguments)
-    # Whatever SkyPilot raises, also on behalf of its server or of a cloud, is told in one way.
+    # Report all errors of SkyPilot, its server and the clouds in one format.
     except Exception as error:
         kind = type(error).__name__
         is_refusal = name == "launch" and (kind in _REFUSALS or isinstance(error, ValueError))
@@ -117,7 +117,7 @@ def _failure_of(sky: Any, request: str) -> str:
         sky.get(request)
     except Exception as error:
         return f"{type(error).__name__}: {' '.join(str(error).split())}"
-    return "it failed and does not say why"
+    return "the launch failed without a reason"
 
 
 if __name__ == "__main__":

@@ -1,7 +1,4 @@
-"""SLURM as a batch system: one job for each allocation.
-
-What is handed to sbatch: the text of a script, and the environment in which it runs.
-"""
+"""SLURM as a batch system: one job per allocation, with the script and environment that sbatch gets."""
 
 from __future__ import annotations
 
@@ -34,133 +31,7 @@ _DEVICES = frozenset(
 )
 
 _GRACE_S = 10.0
-"""Beside the replica's own time to leave."""
-
-
-def hosts_script(request: JobRequest, settings: SlurmConfig, *, output: Path, exclude: str, grace_s: float) -> str:
-    """The script of one replica's job: its command once on each node.
-
-    Args:
-        output: file for what the hosts print.
-        exclude: nodes that are not wanted, as SLURM writes lists.
-        grace_s: how long before its time is over the replica is told to leave.
-    """
-    options = {
-        "job-name": request.name,
-        "nodes": str(request.hosts),
-        "ntasks-per-node": "1",
-        "output": _pattern(output),
-        # It tells the processes on the nodes, and not the shell.
-        "signal": f"TERM@{math.ceil(grace_s)}",
-        **_shared(settings),
-        "qos": settings.qos,
-        "partition": settings.partition,
-        "reservation": settings.reservation,
-        "constraint": settings.constraint,
-        "time": settings.time_limit,
-        "gpus-per-node": str(settings.gpus_per_node or ""),
-        "gres": settings.gres,
-        "cpus-per-task": str(settings.cpus_per_task or ""),
-        "mem": settings.mem,
-        "exclude": exclude,
-    }
-    # Another job is asked for instead: one that comes again by itself would find nobody who waits for it.
-    flags = ["no-requeue", *(["exclusive"] if settings.exclusive else [])]
-    srun = [
-        *("srun", "--ntasks-per-node=1", "--export=ALL"),
-        # One of several hosts that ends must leave the others the time to end in order, and to say so. They do not
-        # outlive it: the controller gives the allocation back as a whole, and SLURM ends a job whose node fails.
-        "--kill-on-bad-exit=0",
-        # All cores of the job are for the one task of each node, and the ranks that it starts.
-        "--cpu-bind=none",
-        *(["--label"] if request.hosts > 1 else []),
-        # SLURM 22.05 and newer does not take it from the job.
-        *([f"--cpus-per-task={settings.cpus_per_task}"] if settings.cpus_per_task else []),
-        *settings.srun_options,
-    ]
-    return _script(options, flags, settings.extra, settings.setup, [*srun, *request.command])
-
-
-def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, *, output: Path, drain_s: float) -> str:
-    """The script of the job in which the controller runs.
-
-    Args:
-        name: what to call the job.
-        output: file for what the controller prints, of all lives of the job.
-        drain_s: how long before its time is over the run begins to end.
-    """
-    options = {
-        "job-name": name,
-        "nodes": "1",
-        "ntasks": "1",
-        "cpus-per-task": str(settings.controller_cpus),
-        "output": _pattern(output),
-        "open-mode": "append",
-        "signal": f"B:{TIME_IS_UP}@{math.ceil(drain_s)}",
-        **_shared(settings),
-        "qos": settings.controller_qos,
-        "partition": settings.controller_partition or settings.partition,
-        "time": settings.controller_time_limit,
-        "mem": settings.controller_mem,
-    }
-    flags = ["requeue" if settings.controller_requeue else "no-requeue"]
-    return _script(options, flags, settings.controller_extra, settings.setup, command)
-
-
-def job_environment(environ: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """What a job finds in its environment: what is here, but for what an outer job and its node have left.
-
-    Args:
-        own: what the job is to have beside.
-    """
-    kept = {
-        name: value
-        for name, value in environ.items()
-        if name in _KEPT or not (name in _DEVICES or name.startswith(_LEFT_OVER))
-    }
-    return kept | dict(own)
-
-
-def _shared(settings: SlurmConfig) -> dict[str, str]:
-    return {
-        "account": settings.account,
-        "nice": str(settings.nice or ""),
-        "comment": settings.comment,
-        # The secret is in it, and in nothing that others could read.
-        "export": "ALL",
-    }
-
-
-def _script(
-    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
-) -> str:
-    return "\n".join(_lines(options, flags, extra, setup, command)) + "\n"
-
-
-def _lines(
-    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
-) -> Iterator[str]:
-    yield "#!/bin/bash"
-    yield from (f"#SBATCH --{name}={_value(value)}" for name, value in options.items() if value)
-    yield from (f"#SBATCH --{flag}" for flag in flags)
-    yield from (f"#SBATCH {_option(option)}" for option in extra)
-    yield from setup
-    yield f"exec {shlex.join(command)}"
-
-
-def _option(option: str) -> str:
-    name, equals, value = option.partition("=")
-    return f"{name}={_value(value)}" if equals else option
-
-
-def _value(value: str) -> str:
-    """As sbatch reads it, which takes quotes and comments for what they are in a shell, and little else."""
-    return f'"{value}"' if any(char.isspace() or char == "#" for char in value) else value
-
-
-def _pattern(path: Path) -> str:
-    """A path that is not to be read as a pattern."""
-    return str(path).replace("%", "%%")
+"""Added to the replica's own time to drain."""
 
 
 class SlurmQueue(BatchQueue):
@@ -172,14 +43,14 @@ class SlurmQueue(BatchQueue):
     def __init__(self, config: RunConfig, logs: Path) -> None:
         """
         Args:
-            logs: folder for what hosts print, which they must have as well.
+            logs: folder for the hosts' output; it must exist on the hosts too.
         """
         self._settings = config.scheduler.slurm
         self._grace_s = config.recovery.preemption_grace_s + _GRACE_S
         self._logs = logs.absolute()
         self._lock = threading.Lock()
         self._doubtful: set[str] = set()
-        """Names of jobs that were perhaps submitted, but by numbers that nobody has heard."""
+        """Names of jobs that may have been submitted, but whose ids never arrived."""
 
     def submit(self, request: JobRequest) -> str:
         self._cancel_doubtful()
@@ -199,7 +70,7 @@ class SlurmQueue(BatchQueue):
         answered = slurm_commands.squeue(job)
         answer = None if answered is None else slurm_commands.find(answered, job)
         if answer is None:
-            # An answer may be empty by mistake; only the word that there is no such job ends it.
+            # squeue may omit a live job. Only an explicit "no such job" counts as its end.
             state = slurm_commands.state(job)
             if not state:
                 return JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
@@ -229,7 +100,7 @@ class SlurmQueue(BatchQueue):
         wanted = slurm_commands.names(self._settings.nodelist)
         if not wanted:
             return ",".join(filter(None, (self._settings.exclude, *avoid)))
-        # To sbatch a list of nodes is what a job must have, all of it.
+        # sbatch's --nodelist would require all listed nodes, so exclude the others instead.
         there = slurm_commands.all_nodes()
         if unknown := sorted(set(wanted) - set(there)):
             raise JobRefused(f"scheduler.slurm.nodelist names {unknown[0]}, which this cluster does not have")
@@ -243,3 +114,129 @@ class SlurmQueue(BatchQueue):
             slurm_commands.scancel(f"--name={name}")
             with self._lock:
                 self._doubtful.discard(name)
+
+
+def hosts_script(request: JobRequest, settings: SlurmConfig, *, output: Path, exclude: str, grace_s: float) -> str:
+    """The script of one replica's job: its command once on each node.
+
+    Args:
+        output: file for the hosts' output.
+        exclude: nodes to exclude, as a SLURM hostlist.
+        grace_s: seconds before the time limit at which the replica gets a drain request.
+    """
+    options = {
+        "job-name": request.name,
+        "nodes": str(request.hosts),
+        "ntasks-per-node": "1",
+        "output": _pattern(output),
+        # Signals the processes on the nodes, not the shell.
+        "signal": f"TERM@{math.ceil(grace_s)}",
+        **_shared(settings),
+        "qos": settings.qos,
+        "partition": settings.partition,
+        "reservation": settings.reservation,
+        "constraint": settings.constraint,
+        "time": settings.time_limit,
+        "gpus-per-node": str(settings.gpus_per_node or ""),
+        "gres": settings.gres,
+        "cpus-per-task": str(settings.cpus_per_task or ""),
+        "mem": settings.mem,
+        "exclude": exclude,
+    }
+    # The controller submits a new job instead. It would reject the workers of a requeued one.
+    flags = ["no-requeue", *(["exclusive"] if settings.exclusive else [])]
+    srun = [
+        *("srun", "--ntasks-per-node=1", "--export=ALL"),
+        # When one host ends, the others need time to shut down and confirm it. They do not stay on: the controller
+        # releases the whole allocation, and SLURM ends a job whose node fails.
+        "--kill-on-bad-exit=0",
+        # All cores of the job are for the one task of each node, and the ranks that it starts.
+        "--cpu-bind=none",
+        *(["--label"] if request.hosts > 1 else []),
+        # SLURM 22.05 and newer does not take it from the job.
+        *([f"--cpus-per-task={settings.cpus_per_task}"] if settings.cpus_per_task else []),
+        *settings.srun_options,
+    ]
+    return _script(options, flags, settings.extra, settings.setup, [*srun, *request.command])
+
+
+def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, *, output: Path, drain_s: float) -> str:
+    """The script of the job in which the controller runs.
+
+    Args:
+        name: the job's name.
+        output: file for the controller's output, across requeues.
+        drain_s: seconds before the time limit at which the run starts to drain.
+    """
+    options = {
+        "job-name": name,
+        "nodes": "1",
+        "ntasks": "1",
+        "cpus-per-task": str(settings.controller_cpus),
+        "output": _pattern(output),
+        "open-mode": "append",
+        "signal": f"B:{TIME_IS_UP}@{math.ceil(drain_s)}",
+        **_shared(settings),
+        "qos": settings.controller_qos,
+        "partition": settings.controller_partition or settings.partition,
+        "time": settings.controller_time_limit,
+        "mem": settings.controller_mem,
+    }
+    flags = ["requeue" if settings.controller_requeue else "no-requeue"]
+    return _script(options, flags, settings.controller_extra, settings.setup, command)
+
+
+def job_environment(environ: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """Return a job's environment: ``environ`` without the variables of an enclosing job and its node.
+
+    Args:
+        own: variables to add.
+    """
+    kept = {
+        name: value
+        for name, value in environ.items()
+        if name in _KEPT or not (name in _DEVICES or name.startswith(_LEFT_OVER))
+    }
+    return kept | dict(own)
+
+
+def _shared(settings: SlurmConfig) -> dict[str, str]:
+    return {
+        "account": settings.account,
+        "nice": str(settings.nice or ""),
+        "comment": settings.comment,
+        # The token travels in the environment, which other users cannot read.
+        "export": "ALL",
+    }
+
+
+def _script(
+    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
+) -> str:
+    return "\n".join(_lines(options, flags, extra, setup, command)) + "\n"
+
+
+def _lines(
+    options: Mapping[str, str], flags: Sequence[str], extra: Sequence[str], setup: Sequence[str], command: Sequence[str]
+) -> Iterator[str]:
+    yield "#!/bin/bash"
+    yield from (f"#SBATCH --{name}={_value(value)}" for name, value in options.items() if value)
+    yield from (f"#SBATCH --{flag}" for flag in flags)
+    yield from (f"#SBATCH {_option(option)}" for option in extra)
+    yield from setup
+    yield f"exec {shlex.join(command)}"
+
+
+def _option(option: str) -> str:
+    name, equals, value = option.partition("=")
+    return f"{name}={_value(value)}" if equals else option
+
+
+def _value(value: str) -> str:
+    """Quote a value for sbatch, which handles quotes and comments like a shell, but little else."""
+    return f'"{value}"' if any(char.isspace() or char == "#" for char in value) else value
+
+
+def _pattern(path: Path) -> str:
+    """Escape a path so that sbatch does not expand it as a pattern."""
+    return str(path).replace("%", "%%")

@@ -1,9 +1,7 @@
-"""SLURM's commands, as far as they are used: what they are asked, and what their failures mean.
+"""Runs SLURM's commands, parses their output and classifies their failures.
 
-What ``squeue --json`` says of a job, in the form of SLURM 22.05 and in those of later ones.
-
-At first a state is one word and an exit code the number that wait(2) gives; later, states are a list and numbers are
-objects. The list of nodes is a string in all of them, but in places that differ.
+``squeue --json`` differs by version. In SLURM 22.05 a state is one word, and an exit code a wait(2) status. Later,
+states are a list and numbers are objects. The node list is always a string, but its place varies.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ _ENDED = frozenset(
 _PENDING = frozenset(
     {
         *("CONFIGURING", "PENDING", "POWER_UP_NODE", "RESV_DEL_HOLD"),
-        # Again, from the beginning: its hosts will call anew.
+        # Restarts from the beginning: its hosts will connect again.
         *("REQUEUED", "REQUEUE_FED"),
         # It has its nodes, and nothing runs on them.
         *("STOPPED", "SUSPENDED"),
@@ -44,10 +42,10 @@ _MEANINGS = {
     "AssocGrpCpuLimit": "the account has used up its cores",
     "AssocGrpGRES": "the account has used up its accelerators",
     "AssocMaxJobsLimit": "the account has as many jobs as it may",
-    "BadConstraints": "no node is as it must be: look at constraint, mem and gres",
+    "BadConstraints": "no node matches: check constraint, mem and gres",
     "BeginTime": "it starts later",
     "JobHeldAdmin": "an administrator holds it",
-    "JobHeldUser": "somebody holds it: scontrol release",
+    "JobHeldUser": "a user holds it: scontrol release",
     "NodeDown": "a node that it needs is down",
     "PartitionDown": "the partition is down",
     "PartitionInactive": "the partition is closed",
@@ -66,7 +64,7 @@ _COMMANDS = ("sbatch", "squeue", "scancel", "scontrol", "sinfo")
 _ANSWER_S = 30.0
 _NUMBER = re.compile(r"^(\d+)(?:;\S+)?$", re.MULTILINE)
 _STATE = re.compile(r"\bJobState=([A-Z_]+)")
-_SPEAKER = re.compile(r"^(?:sbatch|squeue|scancel|scontrol|sinfo): (?:error: )?|^slurm_load_jobs error: ")
+_COMMAND_PREFIX = re.compile(r"^(?:sbatch|squeue|scancel|scontrol|sinfo): (?:error: )?|^slurm_load_jobs error: ")
 _OUTAGES = (
     "unable to contact slurm controller",
     "socket timed out",
@@ -80,37 +78,242 @@ _OUTAGES = (
     "slurm_receive_msg",
     "slurmctld is in shutdown",
 )
-"""Of what slurmctld says, or is said of it, while it is away for a moment."""
+"""Messages that indicate a temporary outage of slurmctld."""
 _UNKNOWN_JOB = "invalid job id"
 _OVER = ("already completing or completed", _UNKNOWN_JOB)
 
 
+def check() -> None:
+    """
+    Raises:
+        EnvironmentProblem: SLURM's commands are missing or do not work.
+    """
+    for command in _COMMANDS:
+        if not shutil.which(command):
+            raise EnvironmentProblem(
+                f'scheduler.kind = "slurm" needs SLURM\'s commands, and there is no {command} here: start on a login '
+                "node of the cluster, with its SLURM on the PATH"
+            )
+    try:
+        done = _run("squeue", "--json", "--me")
+    except QueueUnreachable as error:
+        raise EnvironmentProblem(f'scheduler.kind = "slurm", but SLURM does not answer: {error}') from error
+    if done.returncode == 0:
+        try:
+            find(done.stdout, _NO_JOB)
+        except QueueUnreachable as error:
+            raise EnvironmentProblem(f'scheduler.kind = "slurm", but SLURM does not answer: {error}') from error
+    else:
+        message = _message(done)
+        what = (
+            "SLURM does not answer" if _is_outage(message) else "squeue --json fails, which takes SLURM 21.08 or newer"
+        )
+        raise EnvironmentProblem(f'scheduler.kind = "slurm", but {what}: {message}')
+
+
+def sbatch(script: str, environment: Mapping[str, str]) -> str:
+    """Submit a script and return the job id.
+
+    Raises:
+        JobRefused: SLURM does not take it.
+        QueueUnreachable: there was no answer. It may have been taken all the same.
+    """
+    done = _run("sbatch", "--parsable", given=script, environment=environment)
+    message = _message(done)
+    if done.returncode == 0:
+        if numbers := _NUMBER.findall(done.stdout):
+            return str(numbers[-1])
+        raise QueueUnreachable(f"sbatch named no job: {message}")
+    if _is_outage(message):
+        raise QueueUnreachable(message)
+    raise JobRefused(message)
+
+
+def test(script: str, environment: Mapping[str, str]) -> None:
+    """Check that SLURM would accept a script.
+
+    Raises:
+        JobRefused: it would not.
+        QueueUnreachable: there was no answer.
+    """
+    done = _run("sbatch", "--test-only", given=script, environment=environment)
+    if done.returncode != 0:
+        message = _message(done)
+        raise QueueUnreachable(message) if _is_outage(message) else JobRefused(message)
+
+
+def squeue(job: str) -> str | None:
+    """Return squeue's output for a job; None if there is no such job.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    done = _run("squeue", "--json", "--jobs", job)
+    if done.returncode == 0:
+        return done.stdout
+    message = _message(done)
+    if _UNKNOWN_JOB in message.lower():
+        return None
+    raise QueueUnreachable(message)
+
+
+def state(job: str) -> str:
+    """Return a job's state, such as COMPLETED; "" if SLURM has no record of it.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    shown = _shown(job)
+    if shown is None:
+        return ""
+    found = _STATE.search(shown)
+    return found[1] if found else "UNKNOWN"
+
+
+def is_preempted(job: str) -> bool:
+    """Whether a job was preempted rather than cancelled.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    return bool(re.search(r" PreemptTime=\d", _shown(job) or ""))
+
+
+def scancel(*what: str) -> None:
+    """Cancel jobs by id or by an option of scancel. Ended jobs are ignored.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    done = _run("scancel", "--quiet", *what)
+    message = _message(done)
+    if done.returncode != 0 and not any(words in message.lower() for words in _OVER):
+        raise QueueUnreachable(message)
+
+
+def requeue(job: str) -> None:
+    """Requeue a running job.
+
+    Raises:
+        JobRefused: SLURM refuses.
+        QueueUnreachable: there was no answer.
+    """
+    done = _run("scontrol", "requeue", job)
+    if done.returncode != 0:
+        message = _message(done)
+        raise QueueUnreachable(message) if _is_outage(message) else JobRefused(message)
+
+
+def names(nodes: str) -> tuple[str, ...]:
+    """Expand a SLURM hostlist.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    if "[" not in nodes:
+        return tuple(name for name in nodes.split(",") if name)
+    return tuple(_answer("scontrol", "show", "hostnames", nodes).split())
+
+
+def compressed(nodes: tuple[str, ...]) -> str:
+    """Compress node names into a SLURM hostlist.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    return _answer("scontrol", "show", "hostlist", ",".join(nodes)).strip() if nodes else ""
+
+
+def all_nodes() -> tuple[str, ...]:
+    """Every node of the cluster.
+
+    Raises:
+        QueueUnreachable: there was no answer.
+    """
+    return tuple(sorted(set(_answer("sinfo", "--noheader", "--Node", "--format=%N").split())))
+
+
+def _shown(job: str) -> str | None:
+    """Return scontrol's output for a job; None if there is no such job."""
+    done = _run("scontrol", "--oneliner", "show", "job", job)
+    if done.returncode == 0 and f"JobId={job} " in done.stdout:
+        return done.stdout
+    if _UNKNOWN_JOB in (message := _message(done)).lower():
+        return None
+    raise QueueUnreachable(message)
+
+
+def _answer(*words: str) -> str:
+    done = _run(*words)
+    if done.returncode != 0:
+        raise QueueUnreachable(_message(done))
+    return done.stdout
+
+
+def _run(
+    *words: str, given: str = "", environment: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
+    """
+    Raises:
+        QueueUnreachable: it did not end in time, or was not even started.
+    """
+    try:
+        return subprocess.run(
+            words,
+            input=given,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            timeout=_ANSWER_S,
+            env=dict(os.environ if environment is None else environment),
+        )
+    except subprocess.TimeoutExpired as error:
+        # Its stderr may name the cause.
+        message = (error.stderr or b"").decode(errors="replace").strip().splitlines()
+        why = f": {_COMMAND_PREFIX.sub('', message[-1].strip())}" if message else ""
+        raise QueueUnreachable(f"{words[0]} did not answer within {_ANSWER_S:g} s{why}") from error
+    except OSError as error:
+        raise QueueUnreachable(f"{words[0]} cannot be started ({error.strerror})") from error
+
+
+def _message(done: subprocess.CompletedProcess[str]) -> str:
+    """Return a command's message as one line."""
+    lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
+    stripped = [_COMMAND_PREFIX.sub("", line.strip()) for line in lines if line.strip()]
+    return "; ".join(stripped) or f"{done.args[0]} ended with exit code {done.returncode}"
+
+
+def _is_outage(message: str) -> bool:
+    return any(words in message.lower() for words in _OUTAGES)
+
+
 @dataclass(frozen=True, kw_only=True)
 class SqueueReply:
-    """What was said of one job."""
+    """The status of one job in squeue's output."""
 
     phase: JobPhase
     reason: str
-    """Why it waits or how it ended; "" if there is nothing to say."""
+    """Why it waits or how it ended; may be empty."""
     nodes: str
     """Its nodes, as SLURM writes lists; "" if it has none."""
 
 
 def find(text: str, job: str) -> SqueueReply | None:
-    """What an answer says of a job; None: it does not list it.
+    """Find a job in squeue's output; None if it is not listed.
 
     Raises:
-        QueueUnreachable: it is no answer.
+        QueueUnreachable: the output is invalid or reports an error.
     """
     try:
         answer = json.loads(text)
         listed = answer["jobs"]
         found = next((entry for entry in listed if str(entry["job_id"]) == job), None)
-        # That SLURM is away is such an answer as well.
+        # An outage of SLURM also arrives as valid JSON.
         troubles = [str(trouble.get("error") or trouble.get("description")) for trouble in answer.get("errors") or ()]
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        said = " ".join(text.split())[:80] or "nothing"
-        raise QueueUnreachable(f"squeue printed {said}, which is no answer") from error
+        message = " ".join(text.split())[:80] or "nothing"
+        raise QueueUnreachable(f"squeue printed {message}, which is not a job list") from error
     if found is None and troubles:
         raise QueueUnreachable(f"squeue says: {'; '.join(troubles)}")
     return None if found is None else _reply_of(found)
@@ -123,12 +326,12 @@ def is_end(state: str) -> bool:
 
 def _reply_of(entry: Mapping[str, Any]) -> SqueueReply:
     states = _states(entry.get("job_state"))
-    # One that is cleaned up to be queued again is not over.
+    # A job that is being cleaned up for a requeue has not ended.
     ended = states & (_ENDED - {"COMPLETING"} if states & _AGAIN else _ENDED)
     if ended:
-        # How it ended says more than that the nodes are being cleaned up.
-        how = _spoken(ended - {"COMPLETING"} or ended)
-        # What one waited for that was cancelled is no reason for its end.
+        # The final state is more informative than COMPLETING.
+        how = _joined(ended - {"COMPLETING"} or ended)
+        # A cancelled job's pending reason does not explain its end.
         why = "" if "CANCELLED" in ended else _reason(entry)
         reason = " ".join(filter(None, (how, why, _exit(entry.get("exit_code")))))
         return SqueueReply(phase=JobPhase.ENDED, reason=reason, nodes="")
@@ -136,7 +339,7 @@ def _reply_of(entry: Mapping[str, Any]) -> SqueueReply:
         return SqueueReply(phase=JobPhase.PENDING, reason=_waits_for(states, entry), nodes="")
     if states & _RUNNING:
         return SqueueReply(phase=JobPhase.RUNNING, reason="", nodes=_nodes(entry))
-    raise QueueUnreachable(f"the state {_spoken(states) or 'that squeue does not name'} is not known")
+    raise QueueUnreachable(f"the state {_joined(states) or 'that squeue does not name'} is not known")
 
 
 def _states(given: object) -> frozenset[str]:
@@ -144,7 +347,7 @@ def _states(given: object) -> frozenset[str]:
     return frozenset(word.upper() for word in words if isinstance(word, str))
 
 
-def _spoken(states: frozenset[str]) -> str:
+def _joined(states: frozenset[str]) -> str:
     return " ".join(sorted(states))
 
 
@@ -154,7 +357,7 @@ def _waits_for(states: frozenset[str], entry: Mapping[str, Any]) -> str:
     meaning = _MEANINGS.get(reason.split(",")[0])
     if description := entry.get("state_description"):
         meaning = description
-    state = _spoken(states - {"PENDING"})
+    state = _joined(states - {"PENDING"})
     return " ".join(filter(None, (state, reason, f"({meaning})" if meaning else "")))
 
 
@@ -164,7 +367,7 @@ def _reason(entry: Mapping[str, Any]) -> str:
 
 
 def _exit(code: object) -> str:
-    """What the exit code adds; "" for success."""
+    """Describe an exit code; "" for success."""
     match code:
         case int() if code and os.WIFSIGNALED(code):
             return f"(signal {os.WTERMSIG(code)})"
@@ -188,206 +391,3 @@ def _nodes(entry: Mapping[str, Any]) -> str:
         case {"job_resources": {"nodes": {"allocation": list(allocation)}}}:
             return ",".join(node["name"] for node in allocation if isinstance(node, dict) and node.get("name"))
     return ""
-
-
-def check() -> None:
-    """
-    Raises:
-        EnvironmentProblem: SLURM's commands are not here, or do not do what is needed.
-    """
-    for command in _COMMANDS:
-        if not shutil.which(command):
-            raise EnvironmentProblem(
-                f'scheduler.kind = "slurm" needs SLURM\'s commands, and there is no {command} here: start on a login '
-                "node of the cluster, with its SLURM on the PATH"
-            )
-    try:
-        done = _run("squeue", "--json", "--me")
-    except QueueUnreachable as error:
-        raise EnvironmentProblem(f'scheduler.kind = "slurm", but SLURM does not answer: {error}') from error
-    if done.returncode == 0:
-        try:
-            find(done.stdout, _NO_JOB)
-        except QueueUnreachable as error:
-            raise EnvironmentProblem(f'scheduler.kind = "slurm", but SLURM does not answer: {error}') from error
-    else:
-        said = _said(done)
-        what = "SLURM does not answer" if _is_outage(said) else "squeue --json fails, which takes SLURM 21.08 or newer"
-        raise EnvironmentProblem(f'scheduler.kind = "slurm", but {what}: {said}')
-
-
-def sbatch(script: str, environment: Mapping[str, str]) -> str:
-    """Submit a script; the number of its job.
-
-    Raises:
-        JobRefused: SLURM does not take it.
-        QueueUnreachable: there was no answer. It may have been taken all the same.
-    """
-    done = _run("sbatch", "--parsable", given=script, environment=environment)
-    said = _said(done)
-    if done.returncode == 0:
-        if numbers := _NUMBER.findall(done.stdout):
-            return str(numbers[-1])
-        raise QueueUnreachable(f"sbatch named no job: {said}")
-    if _is_outage(said):
-        raise QueueUnreachable(said)
-    raise JobRefused(said)
-
-
-def test(script: str, environment: Mapping[str, str]) -> None:
-    """Ask whether a script would be taken.
-
-    Raises:
-        JobRefused: it would not.
-        QueueUnreachable: there was no answer.
-    """
-    done = _run("sbatch", "--test-only", given=script, environment=environment)
-    if done.returncode != 0:
-        said = _said(done)
-        raise QueueUnreachable(said) if _is_outage(said) else JobRefused(said)
-
-
-def squeue(job: str) -> str | None:
-    """What squeue prints of a job; None: it says that there is no such job.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    done = _run("squeue", "--json", "--jobs", job)
-    if done.returncode == 0:
-        return done.stdout
-    said = _said(done)
-    if _UNKNOWN_JOB in said.lower():
-        return None
-    raise QueueUnreachable(said)
-
-
-def state(job: str) -> str:
-    """How a job stands that SLURM still knows, as in COMPLETED; "" if it knows it no more.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    shown = _shown(job)
-    if shown is None:
-        return ""
-    found = _STATE.search(shown)
-    return found[1] if found else "UNKNOWN"
-
-
-def is_preempted(job: str) -> bool:
-    """Whether a job is taken away for another, and not cancelled.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    return bool(re.search(r" PreemptTime=\d", _shown(job) or ""))
-
-
-def scancel(*what: str) -> None:
-    """Cancel jobs, by number or by an option of scancel; nothing is wrong if they are over.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    done = _run("scancel", "--quiet", *what)
-    said = _said(done)
-    if done.returncode != 0 and not any(words in said.lower() for words in _OVER):
-        raise QueueUnreachable(said)
-
-
-def requeue(job: str) -> None:
-    """Queue a job again that runs.
-
-    Raises:
-        JobRefused: SLURM does not.
-        QueueUnreachable: there was no answer.
-    """
-    done = _run("scontrol", "requeue", job)
-    if done.returncode != 0:
-        said = _said(done)
-        raise QueueUnreachable(said) if _is_outage(said) else JobRefused(said)
-
-
-def names(nodes: str) -> tuple[str, ...]:
-    """The nodes of a list as SLURM writes it.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    if "[" not in nodes:
-        return tuple(name for name in nodes.split(",") if name)
-    return tuple(_answer("scontrol", "show", "hostnames", nodes).split())
-
-
-def compressed(nodes: tuple[str, ...]) -> str:
-    """Nodes as SLURM writes lists.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    return _answer("scontrol", "show", "hostlist", ",".join(nodes)).strip() if nodes else ""
-
-
-def all_nodes() -> tuple[str, ...]:
-    """Every node of the cluster.
-
-    Raises:
-        QueueUnreachable: there was no answer.
-    """
-    return tuple(sorted(set(_answer("sinfo", "--noheader", "--Node", "--format=%N").split())))
-
-
-def _shown(job: str) -> str | None:
-    """What SLURM shows of a job; None: it says that there is no such job."""
-    done = _run("scontrol", "--oneliner", "show", "job", job)
-    if done.returncode == 0 and f"JobId={job} " in done.stdout:
-        return done.stdout
-    if _UNKNOWN_JOB in (said := _said(done)).lower():
-        return None
-    raise QueueUnreachable(said)
-
-
-def _answer(*words: str) -> str:
-    done = _run(*words)
-    if done.returncode != 0:
-        raise QueueUnreachable(_said(done))
-    return done.stdout
-
-
-def _run(
-    *words: str, given: str = "", environment: Mapping[str, str] | None = None
-) -> subprocess.CompletedProcess[str]:
-    """
-    Raises:
-        QueueUnreachable: it did not end in time, or was not even started.
-    """
-    try:
-        return subprocess.run(
-            words,
-            input=given,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            check=False,
-            timeout=_ANSWER_S,
-            env=dict(os.environ if environment is None else environment),
-        )
-    except subprocess.TimeoutExpired as error:
-        # It may have said what it waits for.
-        said = (error.stderr or b"").decode(errors="replace").strip().splitlines()
-        why = f": {_SPEAKER.sub('', said[-1].strip())}" if said else ""
-        raise QueueUnreachable(f"{words[0]} did not answer within {_ANSWER_S:g} s{why}") from error
-    except OSError as error:
-        raise QueueUnreachable(f"{words[0]} cannot be started ({error.strerror})") from error
-
-
-def _said(done: subprocess.CompletedProcess[str]) -> str:
-    """What a command has said, in one line."""
-    lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
-    spoken = [_SPEAKER.sub("", line.strip()) for line in lines if line.strip()]
-    return "; ".join(spoken) or f"{done.args[0]} ended with exit code {done.returncode}"
-
-
-def _is_outage(said: str) -> bool:
-    return any(words in said.lower() for words in _OUTAGES)

@@ -1,11 +1,7 @@
-"""Replicas on a list of hosts, which a remote shell reaches.
+"""The "ssh" scheduler, for a list of hosts, and the "process" scheduler, which simulates hosts on this machine.
 
-On each host that is given runs a worker of Monarch's as long as it is needed. It listens at a port of its own and
-connects to the controller, so all hosts must reach each other.
-
-Hosts that are processes of this machine: what a config of several hosts does can be seen on one.
-
-Each is served by the same program as another machine would be, and can be lost as one is.
+Each allocated host runs a Monarch worker. It listens on its own port and connects to the controller, so all hosts must
+reach each other. A simulated host runs the same program and can fail in the same way.
 """
 
 from __future__ import annotations
@@ -22,7 +18,7 @@ from elastic_train.orchestrator.scheduler.worker_scheduler import Hosts, HostSha
 
 
 class SshScheduler(WorkerScheduler):
-    """Shares the hosts of ``scheduler.hosts`` out."""
+    """Allocates shares of the hosts in ``scheduler.hosts``."""
 
     program = "its remote shell"
 
@@ -55,12 +51,8 @@ class SshScheduler(WorkerScheduler):
         return remote_words(self._config, part.host, address, position=part.position)
 
 
-def _now() -> float:
-    return asyncio.get_running_loop().time()
-
-
 class ProcessScheduler(WorkerScheduler):
-    """As many hosts as are asked for. The position of each is its own among all that share this machine."""
+    """Simulates any number of hosts as local processes. Each gets a unique position on this machine."""
 
     program = "its process"
 
@@ -86,3 +78,7 @@ class ProcessScheduler(WorkerScheduler):
         self._taken.add(position)
         self._made += 1
         return HostShare(host=f"process_{self._made}", position=position)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

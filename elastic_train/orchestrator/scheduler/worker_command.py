@@ -1,4 +1,4 @@
-"""What a host is to run so that the controller gets processes there."""
+"""The command line and environment of ``host_worker``."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRequest
 
 
 def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]:
-    """The program of a host and its arguments.
+    """Return the command line of a host's worker.
 
     Args:
-        way: how it and the controller reach each other, as ``host_worker`` takes it.
+        way: the arguments by which ``host_worker`` and the controller reach each other.
         position: among the replicas that share the host.
     """
     orchestrator = config.orchestrator
@@ -36,12 +36,12 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
 
 
 def worker_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Monarch's settings that hold here, which must hold on every host."""
+    """Return this process's Monarch settings, which every host must share."""
     return {name: environ[name] for name in SETTINGS if name in environ}
 
 
 def remote_words(config: RunConfig, host: str, address: str, *, position: int = 0) -> list[str]:
-    """The remote shell with what it is to run on a host, under Monarch's settings that hold here.
+    """Return the remote shell command that starts a host's worker with this process's Monarch settings.
 
     Args:
         address: of the host, at which others reach it.
@@ -55,11 +55,11 @@ def remote_words(config: RunConfig, host: str, address: str, *, position: int = 
 def job_request(
     config: RunConfig, queue: BatchQueue, *, name: str, call: str, token: str, avoid: tuple[str, ...] = ()
 ) -> JobRequest:
-    """What is asked for one replica.
+    """Return the job request for one replica.
 
     Args:
-        call: where its hosts call, host:port.
-        token: the secret that they show.
+        call: host:port that its hosts connect to.
+        token: the token that they send.
     """
     command = worker_command(
         config,

@@ -1,14 +1,10 @@
-"""The controller's end of the conversation with a host's worker, whatever carries it.
+"""The controller's connection to a host's worker, over a pipe or a socket.
 
-A line goes to the worker all the time, so that it knows that the controller is there; when its input ends, everything
-on the host does. From the worker come where it listens and, in the end, that nothing is left.
+The controller sends heartbeats; closing the connection ends everything on the host. The worker reports its port, and
+finally that all processes have ended. A broken connection means that the host is lost.
 
-Where the workers call that a batch system has started: they know the controller's address, and it not theirs.
-
-The connection that a worker makes is kept: it is how the controller hears of the host's loss, and how the host learns
-that it is not wanted any more. The first line names the job and the host's part in it, and shows the run's secret.
-
-Monarch's view of a host that serves it processes.
+Workers of a batch job connect to the controller, which does not have their addresses. Their first line gives the run's
+token, the job and the host's index in it.
 """
 
 from __future__ import annotations
@@ -31,7 +27,7 @@ from elastic_train.orchestrator.scheduler.host_worker import CALL, ENDED, LISTEN
 logger = logging.getLogger(__name__)
 
 _BEAT_S = 1.0
-"""From one line of input to the next, which say that the controller is there."""
+"""Interval of the controller's heartbeats."""
 _END_S = 10.0
 """How long a host may take to end what runs there."""
 
@@ -44,10 +40,10 @@ class WorkerLink:
     """One worker, as long as its connection lasts."""
 
     def __init__(self, host: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Begins to talk.
+        """Start reading, and sending heartbeats.
 
         Args:
-            host: what to call it in the log.
+            host: its name, for the log.
         """
         self._host = host
         self._writer = writer
@@ -56,7 +52,7 @@ class WorkerLink:
         self._reading = asyncio.ensure_future(self._read(reader))
         self._beating = asyncio.ensure_future(self._beat())
         self.has_ended = False
-        """Whether the host has said that nothing is left on it."""
+        """Whether the host has confirmed that all its processes ended."""
 
     @property
     def is_over(self) -> bool:
@@ -64,7 +60,7 @@ class WorkerLink:
         return self._over.is_set()
 
     async def port(self) -> int | None:
-        """The port at which the worker listens, once it does; None: the connection has ended before."""
+        """Wait for the worker's port. Return None if the connection ends first."""
         over = asyncio.ensure_future(self._over.wait())
         ends: set[asyncio.Future[Any]] = {self._port, over}
         try:
@@ -78,7 +74,7 @@ class WorkerLink:
         await self._over.wait()
 
     async def end(self) -> bool:
-        """End everything on the host; whether it has said that it is done."""
+        """End everything on the host. Return whether the host confirmed it."""
         self._beating.cancel()
         with contextlib.suppress(OSError):
             self._writer.write_eof()
@@ -88,13 +84,13 @@ class WorkerLink:
         return self.has_ended
 
     def close(self) -> None:
-        """Stop talking, at once."""
+        """Close the connection at once."""
         self._beating.cancel()
         self._reading.cancel()
         self._writer.close()
 
     def strike(self) -> None:
-        """Let the host end everything at once, and say nothing."""
+        """Inject a host failure: kill everything on it at once, without confirmation."""
         self._writer.write(f"{STRIKE}\n".encode())
 
     async def _beat(self) -> None:
@@ -111,52 +107,52 @@ class WorkerLink:
                     case [word] if word == ENDED:
                         self.has_ended = True
                     case _:
-                        logger.info("%s says: %r", self._host, line)
+                        logger.info("%s printed: %r", self._host, line)
         except OSError as error:
             logger.info("the connection to %s broke: %s", self._host, error)
         except ValueError:
-            logger.exception("%s says what is no line", self._host)
+            logger.exception("%s sent an overlong line", self._host)
         finally:
             self._over.set()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ConnectedWorker:
-    """A worker that has called."""
+    """A worker that has connected to the controller."""
 
     host: str
     """Name of its host, as the batch system has it."""
     address: str
-    """At which it reached the controller from: where others reach it."""
+    """The source address of its connection, at which other hosts reach it."""
     link: WorkerLink
 
 
 class JobWorkers:
-    """The workers of one job, as they come."""
+    """The workers of one job, as they connect."""
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._callers: dict[int, ConnectedWorker] = {}
+        self._workers: dict[int, ConnectedWorker] = {}
         self._complete = asyncio.Event()
 
     @property
     def callers(self) -> list[ConnectedWorker]:
-        """Those that have called, by their part."""
-        return [self._callers[part] for part in sorted(self._callers)]
+        """The connected workers, by host index."""
+        return [self._workers[part] for part in sorted(self._workers)]
 
     async def complete(self) -> list[ConnectedWorker]:
-        """All of them, by their part, once the last has called."""
+        """Wait for all workers, and return them by host index."""
         await self._complete.wait()
         return self.callers
 
     def wants(self, part: int) -> bool:
-        """Whether that one is still to come."""
-        return 0 <= part < self._size and part not in self._callers
+        """Whether the worker with that host index is still expected."""
+        return 0 <= part < self._size and part not in self._workers
 
-    def add(self, part: int, caller: ConnectedWorker) -> None:
-        """It has come."""
-        self._callers[part] = caller
-        if len(self._callers) == self._size:
+    def add(self, part: int, worker: ConnectedWorker) -> None:
+        """Add a connected worker."""
+        self._workers[part] = worker
+        if len(self._workers) == self._size:
             self._complete.set()
 
 
@@ -165,13 +161,13 @@ class WorkerRendezvous:
 
     def __init__(self) -> None:
         self.token = secrets.token_hex(_TOKEN_BYTES)
-        """What a worker has to show."""
+        """Required from each worker."""
         self.port = 0
-        self._parties: dict[str, JobWorkers] = {}
+        self._jobs: dict[str, JobWorkers] = {}
         self._server: asyncio.Server | None = None
 
     async def open(self, address: str, port: int) -> None:
-        """Listen, at the address under which others reach this machine or, if it has none of that name, at all.
+        """Listen at ``address``, or on all interfaces if it is not a local address.
 
         Raises:
             OSError: the port is taken.
@@ -179,25 +175,25 @@ class WorkerRendezvous:
         try:
             self._server = await asyncio.start_server(self._receive, address, port, limit=_HELLO_BYTES)
         except OSError as error:
-            # asyncio has no number for it since Python 3.12.
+            # asyncio sets no errno for this since Python 3.12.
             if error.errno not in (errno.EADDRNOTAVAIL, None):
                 raise
-            # One family: with both, a port that is left open is another one for each.
+            # One address family only: with both, port 0 would give each a different port.
             everywhere = "::" if ":" in address else "0.0.0.0"
             self._server = await asyncio.start_server(self._receive, everywhere, port, limit=_HELLO_BYTES)
         self.port = int(self._server.sockets[0].getsockname()[1])
 
     def expect(self, job: str, size: int) -> JobWorkers:
-        """The workers of a job are going to call."""
-        party = self._parties[job] = JobWorkers(size)
-        return party
+        """Accept the workers of a job from now on."""
+        workers = self._jobs[job] = JobWorkers(size)
+        return workers
 
     def forget(self, job: str) -> None:
-        """Whoever calls for that job from now on comes in vain."""
-        self._parties.pop(job, None)
+        """Reject further workers of a job."""
+        self._jobs.pop(job, None)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         if self._server is not None:
             self._server.close()
 
@@ -206,24 +202,24 @@ class WorkerRendezvous:
         try:
             hello = await asyncio.wait_for(reader.readline(), _HELLO_S)
         except (OSError, TimeoutError, ValueError) as error:
-            logger.warning("a caller from %s said nothing: %s", peer, str(error) or type(error).__name__)
+            logger.warning("a connection from %s sent no greeting: %s", peer, str(error) or type(error).__name__)
             writer.close()
             return
         match hello.decode(errors="replace").split():
             case [word, token, job, part, address, host] if word == CALL and part.isdecimal() and _is_address(address):
-                party = self._parties.get(job)
-                if hmac.compare_digest(token.encode(), self.token.encode()) and party and party.wants(int(part)):
-                    logger.info("%s (%s) calls for %s", host, address, job)
-                    party.add(
+                workers = self._jobs.get(job)
+                if hmac.compare_digest(token.encode(), self.token.encode()) and workers and workers.wants(int(part)):
+                    logger.info("%s (%s) connected for job %s", host, address, job)
+                    workers.add(
                         int(part), ConnectedWorker(host=host, address=address, link=WorkerLink(host, reader, writer))
                     )
                     return
-        logger.warning("a caller from %s was turned away: it is not expected, or does not know the run's secret", peer)
+        logger.warning("rejected a connection from %s: unexpected worker, or wrong token", peer)
         writer.close()
 
 
 def reached_at(address: str, port: int) -> str:
-    """How a worker is told where to call."""
+    """Return the host:port that workers connect to."""
     return f"{bracketed(address)}:{port}"
 
 
@@ -236,5 +232,5 @@ def _is_address(text: str) -> bool:
 
 
 def mesh_at(name: str, address: str, port: int) -> Any:
-    """The HostMesh of the one worker that listens there."""
+    """Attach to the worker at that address, and return its HostMesh."""
     return attach_to_workers(name=name, ca="trust_all_connections", workers=[f"tcp://{bracketed(address)}:{port}"])

@@ -1,10 +1,6 @@
-"""Hosts that the controller reaches by a program of its own: for each, one starts and serves while it is needed.
+"""Base of schedulers that start each host's worker through a local program, such as a remote shell.
 
-Which hosts are given next: those that are free, evenly, and one that has failed only if there is no other.
-
-A host's worker that the controller starts by a program of its own here, such as a remote shell.
-
-What that program is given as input reaches the worker, and what the worker says comes out of it.
+The program's stdin and stdout are the connection to the worker.
 """
 
 from __future__ import annotations
@@ -20,11 +16,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import RunConfig
-from elastic_train.orchestrator.scheduler.interface import Allocation, Host, HostFailed, Scheduler, attempts
+from elastic_train.orchestrator.scheduler.interface import (
+    Allocation,
+    Host,
+    HostFailed,
+    Scheduler,
+    retry_until_cancelled,
+)
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, mesh_at
 
-_LAST_WORDS = 400
-"""Bytes of what the program has printed that may explain its end."""
+_LOG_TAIL_BYTES = 400
+"""Bytes at the end of the program's log that may explain its exit."""
 
 _PAUSE_MAX_S = 30.0
 _MARK_BYTES = 4
@@ -32,73 +34,22 @@ _MARK_BYTES = 4
 
 @dataclass(frozen=True, kw_only=True)
 class HostShare:
-    """A part of a host that one replica has."""
+    """One replica's share of a host."""
 
     host: str
     position: int
-    """Among the parts of the host, from 0."""
-
-
-class Hosts:
-    """What is taken of a list of hosts. Times are seconds of one clock."""
-
-    def __init__(self, hosts: Sequence[str], *, replicas_per_host: int, cool_down_s: float) -> None:
-        """
-        Args:
-            cool_down_s: how long a host that has failed is left alone, if another is free.
-        """
-        self._cool_down_s = cool_down_s
-        self._free: dict[str, list[int]] = {host: list(range(replicas_per_host)) for host in hosts}
-        self._failed_at: dict[str, float] = {}
-
-    def take(self, now: float, count: int = 1) -> tuple[HostShare, ...]:
-        """Parts of so many hosts, those that have the most left; empty: there are not as many.
-
-        Of those that have failed lately, the ones whose failure is the longest ago.
-        """
-        evenly = sorted(self._free, key=lambda host: -len(self._free[host]))
-        best = sorted(evenly, key=lambda host: (not self._free[host], self._failure(host, now)))[:count]
-        if self._rooms(count) - self._rooms(count, without=best) > 1:
-            # Too much of what is left would be on too few hosts.
-            best = evenly[:count]
-        if not all(self._free[host] for host in best):
-            return ()
-        return tuple(self._take(host) for host in best)
-
-    def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
-        """Let others have it."""
-        self._free[place.host].append(place.position)
-        if failed:
-            self._failed_at[place.host] = now
-
-    def _take(self, host: str) -> HostShare:
-        position = min(self._free[host])
-        self._free[host].remove(position)
-        return HostShare(host=host, position=position)
-
-    def _rooms(self, count: int, without: Collection[str] = ()) -> int:
-        """How many more times ``count`` different hosts can be taken, after a part of each of ``without`` is."""
-        free = [len(positions) - (host in without) for host, positions in self._free.items()]
-        rooms = 0
-        while sum(min(parts, rooms + 1) for parts in free) >= (rooms + 1) * count:
-            rooms += 1
-        return rooms
-
-    def _failure(self, host: str, now: float) -> float:
-        """When it failed, if that counts; else a time before any."""
-        failed_at = self._failed_at.get(host, -float("inf"))
-        return failed_at if now - failed_at < self._cool_down_s else -float("inf")
+    """Index among the host's shares, from 0."""
 
 
 class RemoteWorker:
-    """One worker, from the start of its program on."""
+    """One worker, and the local program that starts it."""
 
     def __init__(self, host: str, words: Sequence[str], log: Path, program: str = "its remote shell") -> None:
         """
         Args:
             words: the program and its arguments.
-            log: gets what the host prints.
-            program: what to call it.
+            log: file for the host's output.
+            program: the program's name in messages.
         """
         self._host = host
         self._words = words
@@ -108,7 +59,7 @@ class RemoteWorker:
         self._link: WorkerLink | None = None
 
     async def start(self, timeout_s: float) -> int:
-        """Start it; the port at which it listens.
+        """Start the worker and return its port.
 
         Raises:
             HostFailed: it does not start.
@@ -135,11 +86,11 @@ class RemoteWorker:
         except TimeoutError as error:
             raise HostFailed(f"it did not start a worker within scheduler.start_timeout_s = {timeout_s:g} s") from error
         if port is None:
-            raise HostFailed(f"{await self.lost()}{self._last_words(began)}")
+            raise HostFailed(f"{await self.lost()}{self._last_log_line(began)}")
         return port
 
     async def lost(self) -> str:
-        """Returns when the program has ended, and how."""
+        """Wait for the program to exit, and describe the exit."""
         assert self._process is not None
         assert self._link is not None
         await self._link.over()
@@ -147,32 +98,32 @@ class RemoteWorker:
         return f"{self._program} ended by signal {-code}" if code < 0 else f"{self._program} ended with code {code}"
 
     async def end(self) -> bool:
-        """End everything on the host; whether the host has said that it is done."""
+        """End everything on the host. Return whether the host confirmed it."""
         process, link = self._process, self._link
         if process is None or link is None:
             return True
         await link.end()
-        # With whatever it has started here: a remote shell may be a script.
+        # Kill the whole process group: a remote shell may be a script.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         await process.wait()
         return link.has_ended
 
     def strike(self) -> None:
-        """Let the host end everything at once, and say nothing."""
+        """Inject a host failure: kill everything on it at once, without confirmation."""
         assert self._link is not None
         self._link.strike()
 
-    def _last_words(self, began: int) -> str:
+    def _last_log_line(self, began: int) -> str:
         with self._log.open("rb") as log:
-            log.seek(max(began, os.fstat(log.fileno()).st_size - _LAST_WORDS))
+            log.seek(max(began, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").strip().splitlines()
         return f": {lines[-1]}" if lines else ""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class WorkerHost(Host):
-    """A part of a host, and what runs there."""
+    """A share of a host, and its worker."""
 
     part: HostShare
     worker: RemoteWorker
@@ -185,38 +136,38 @@ class WorkerHost(Host):
 
 
 class WorkerScheduler(Scheduler):
-    """What is common to schedulers whose hosts are reached so; which hosts there are is for them to say."""
+    """Starts and ends workers. Subclasses provide the hosts and the command."""
 
     program: str
-    """What the program that reaches a host is called."""
+    """The name, in messages, of the program that reaches a host."""
 
     def __init__(self, config: RunConfig, logs: Path, note: Callable[[str], object]) -> None:
         """
         Args:
-            logs: folder for what hosts print.
-            note: told when a host cannot be used.
+            logs: folder for the hosts' output.
+            note: called when a host cannot be used.
         """
         self._config = config
         self._logs = logs
         self._note = note
         self._given = 0
         self._mark = secrets.token_hex(_MARK_BYTES)
-        """Sets what this run leaves on a host apart from what others have."""
+        """Distinguishes this run's files on a host from those of other runs."""
 
     @abstractmethod
     async def _take(self) -> tuple[HostShare, ...]:
-        """Parts of different hosts, for one replica; waits until there are."""
+        """Wait for shares of different hosts, for one replica."""
 
     @abstractmethod
     async def _give_back(self, part: HostShare, *, failed: bool) -> None:
-        """Let others have it; after a failure, others are better for a while."""
+        """Release a share. After a failure, avoid its host for a while."""
 
     @abstractmethod
     async def _address(self, part: HostShare) -> str:
-        """At which other hosts reach it.
+        """Return the host's address for other hosts.
 
         Raises:
-            HostFailed: nobody knows.
+            HostFailed: the address cannot be resolved.
         """
 
     @abstractmethod
@@ -228,10 +179,12 @@ class WorkerScheduler(Scheduler):
         return False
 
     async def allocate(self, name: str) -> Allocation:
-        def say(failure: BaseException) -> None:
+        def on_failure(failure: BaseException) -> None:
             self._note(f"{name}: no hosts: {failure}")
 
-        return await attempts(HostFailed, say=say, pause_max_s=_PAUSE_MAX_S)(self._allocation, name)
+        return await retry_until_cancelled(HostFailed, on_failure=on_failure, pause_max_s=_PAUSE_MAX_S)(
+            self._allocation, name
+        )
 
     async def release(self, allocation: Allocation, *, failed: bool = False, within_s: float = 0.0) -> None:
         gone_by = _now() + within_s
@@ -244,7 +197,7 @@ class WorkerScheduler(Scheduler):
                 await asyncio.sleep(gone_by - _now())
         finally:
             for host in hosts:
-                # The others are as good as before.
+                # If some hosts were lost, only those count as failed.
                 await self._give_back(host.part, failed=failed and (host in silent or not silent))
 
     async def _allocation(self, name: str) -> Allocation:
@@ -262,7 +215,7 @@ class WorkerScheduler(Scheduler):
     async def _give_up(
         self, parts: Sequence[HostShare], starts: Sequence[asyncio.Future[WorkerHost]]
     ) -> list[tuple[HostShare, HostFailed]]:
-        """Give hosts back of which not all could be started; those that could not, and why."""
+        """Release the hosts of an incomplete allocation. Return the failed ones with their errors."""
         for start in starts:
             start.cancel()
         failed = []
@@ -287,6 +240,57 @@ class WorkerScheduler(Scheduler):
             await worker.end()
             raise
         return WorkerHost(name=part.host, mesh=mesh, address=address, place=place, part=part, worker=worker)
+
+
+class Hosts:
+    """Allocates shares of hosts evenly, failed hosts last. Times are seconds of one clock."""
+
+    def __init__(self, hosts: Sequence[str], *, replicas_per_host: int, cool_down_s: float) -> None:
+        """
+        Args:
+            cool_down_s: how long a host that has failed is left alone, if another is free.
+        """
+        self._cool_down_s = cool_down_s
+        self._free: dict[str, list[int]] = {host: list(range(replicas_per_host)) for host in hosts}
+        self._failed_at: dict[str, float] = {}
+
+    def take(self, now: float, count: int = 1) -> tuple[HostShare, ...]:
+        """Take a share of each of the ``count`` hosts with the most free shares; empty if there are too few.
+
+        Among recently failed hosts, prefer the oldest failure.
+        """
+        evenly = sorted(self._free, key=lambda host: -len(self._free[host]))
+        best = sorted(evenly, key=lambda host: (not self._free[host], self._failure(host, now)))[:count]
+        if self._rooms(count) - self._rooms(count, without=best) > 1:
+            # The remaining shares would be concentrated on too few hosts.
+            best = evenly[:count]
+        if not all(self._free[host] for host in best):
+            return ()
+        return tuple(self._take(host) for host in best)
+
+    def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
+        """Release a share."""
+        self._free[place.host].append(place.position)
+        if failed:
+            self._failed_at[place.host] = now
+
+    def _take(self, host: str) -> HostShare:
+        position = min(self._free[host])
+        self._free[host].remove(position)
+        return HostShare(host=host, position=position)
+
+    def _rooms(self, count: int, without: Collection[str] = ()) -> int:
+        """Count how many more groups of ``count`` hosts fit, after taking a share of each host in ``without``."""
+        free = [len(positions) - (host in without) for host, positions in self._free.items()]
+        rooms = 0
+        while sum(min(parts, rooms + 1) for parts in free) >= (rooms + 1) * count:
+            rooms += 1
+        return rooms
+
+    def _failure(self, host: str, now: float) -> float:
+        """Return the time of the host's failure while it cools down, else -inf."""
+        failed_at = self._failed_at.get(host, -float("inf"))
+        return failed_at if now - failed_at < self._cool_down_s else -float("inf")
 
 
 def _now() -> float:

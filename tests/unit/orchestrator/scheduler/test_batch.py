@@ -149,7 +149,7 @@ def test_hosts_come_in_the_order_of_their_parts_and_go_when_they_say_so(meshes: 
     assert queue.cancelled == ["1"]
 
 
-def test_a_question_without_an_answer_costs_nobody_his_hosts() -> None:
+def test_a_failed_poll_costs_no_hosts() -> None:
     async def scene() -> Scripted:
         away = QueueUnreachable("squeue printed nothing")
         queue, notes = Scripted(away, PENDING, away, away, RUNNING), list[str]()
@@ -159,7 +159,7 @@ def test_a_question_without_an_answer_costs_nobody_his_hosts() -> None:
 
     queue = asyncio.run(scene())
     assert len(queue.requests) == 1
-    # By the end of the scene, which nobody gave its hosts back before.
+    # By the end of the scene, since its hosts were not released before.
     assert queue.cancelled == ["1"]
 
 
@@ -245,7 +245,7 @@ def test_a_job_that_waits_for_hosts_that_are_avoided_is_asked_for_anew_when_they
     assert queue.cancelled == ["1", "2", "3"]
 
 
-def test_a_job_is_cancelled_when_nobody_waits_for_it_any_more() -> None:
+def test_a_job_is_cancelled_when_no_caller_waits_for_it_any_more() -> None:
     async def scene() -> tuple[list[str], list[str]]:
         queue, notes = Scripted(PENDING), list[str]()
         queue.cancel_failures = 2
@@ -261,7 +261,7 @@ def test_a_job_is_cancelled_when_nobody_waits_for_it_any_more() -> None:
     assert asyncio.run(scene()) == (["1"], ["replica_0: job 1 waits for hosts: Priority"])
 
 
-def test_a_job_that_is_being_submitted_is_cancelled_however_often_somebody_gives_up() -> None:
+def test_a_job_that_is_being_submitted_is_cancelled_however_often_the_caller_gives_up() -> None:
     async def scene() -> list[str]:
         queue, notes = Scripted(PENDING), list[str]()
         queue.slow.clear()
@@ -292,7 +292,7 @@ def test_a_job_that_cannot_be_cancelled_is_tried_again_and_in_the_end_named(monk
     assert asyncio.run(scene(3, TIMEOUT_S)) == (["1"], [])
     assert asyncio.run(scene(1000, 0.05)) == (
         [],
-        ["job 1 could not be cancelled: look whether it has ended, or cancel it by hand"],
+        ["job 1 could not be cancelled: check whether it has ended, or cancel it by hand"],
     )
 
 

@@ -91,7 +91,7 @@ def test_a_job_from_its_request_to_its_end(api, make, provision):
     queue.cancel(job)
 
 
-def test_the_secret_goes_with_the_pods_whoever_deletes_them(api, make, provision):
+def test_the_secret_goes_with_the_pods_however_they_are_deleted(api, make, provision):
     make(provision=provision).submit(asked())
     if provision == "monarchmesh":
         api.answer(
@@ -164,7 +164,7 @@ def test_without_monarchs_operator_the_job_is_refused_and_nothing_is_left(api, m
     assert not api.objects
 
 
-def test_a_mesh_that_somebody_deleted_has_ended(api, make):
+def test_a_mesh_that_was_deleted_has_ended(api, make):
     queue = make(provision="monarchmesh")
     job = queue.submit(asked())
     del api.objects["monarchmeshes", "replica0abc1231"]

@@ -195,8 +195,8 @@ def test_the_check_says_what_to_install(cloud, make, monkeypatch):
 @pytest.mark.parametrize(
     ("key", "text", "said"),
     [
-        ("cpus", "many", 'scheduler.skypilot.cpus = "many" is no amount'),
-        ("memory", "64GB", 'scheduler.skypilot.memory = "64GB" is no amount'),
+        ("cpus", "many", 'scheduler.skypilot.cpus = "many" is not an amount'),
+        ("memory", "64GB", 'scheduler.skypilot.memory = "64GB" is not an amount'),
         ("accelerators", "8 H100", 'scheduler.skypilot.accelerators = "8 H100" is not understood'),
         ("image_id", "docker:a/b:c", "needs scheduler.python, the interpreter in that image"),
     ],

@@ -49,7 +49,7 @@ def number(value: int) -> dict[str, Any]:
             "Resources (Nodes required for job are DOWN, DRAINED or reserved for jobs in higher priority partitions)",
             "",
         ),
-        ("16", PENDING, "JobHeldUser (somebody holds it: scontrol release)", ""),
+        ("16", PENDING, "JobHeldUser (a user holds it: scontrol release)", ""),
         ("17", PENDING, "JobHeldUser (job requeued in held state)", ""),
         ("18", ENDED, "COMPLETING", ""),
         ("19", ENDED, "NODE_FAIL NodeDown", ""),
@@ -131,11 +131,11 @@ def test_a_job_that_is_not_listed_is_not_over() -> None:
 
 @pytest.mark.parametrize("text", ["", "slurm_load_jobs error: x", "[]", '{"jobs": null}', '{"jobs": [7]}'])
 def test_what_is_no_answer_says_nothing_of_the_job(text: str) -> None:
-    with pytest.raises(QueueUnreachable, match="which is no answer"):
+    with pytest.raises(QueueUnreachable, match="which is not a job list"):
         find(text, "7")
 
 
-def test_a_state_that_nobody_knows_ends_no_job() -> None:
+def test_an_unknown_state_ends_no_job() -> None:
     with pytest.raises(QueueUnreachable, match="the state EXPEDITING is not known"):
         find(new(["EXPEDITING"]), "7")
     with pytest.raises(QueueUnreachable, match="does not name"):

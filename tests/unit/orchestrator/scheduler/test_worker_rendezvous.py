@@ -55,7 +55,7 @@ def test_all_hosts_of_a_job_are_there_once_each_has_called() -> None:
     ],
     ids=["secret", "job", "part", "address", "stranger", "endless"],
 )
-def test_who_is_not_expected_is_turned_away(line: Callable[[str], str]) -> None:
+def test_an_unexpected_worker_is_turned_away(line: Callable[[str], str]) -> None:
     async def scene() -> tuple[bytes, list[ConnectedWorker]]:
         rendezvous = await opened()
         party = rendezvous.expect("job-1", 1)
