@@ -25,13 +25,12 @@ _TRIES = 3
 _GONE_S = 10.0
 OF_RANKS = (
     "elastic_train.replica.trainer",
-    "elastic_train.replica.trainer_actor",
     "elastic_train.replica.health.causes",
     "elastic_train.replica.health.wait_log",
     "elastic_train.replica.health.stacks",
     "elastic_train.exchange.store",
 )
-"""What every rank imports."""
+"""Modules that every rank needs. None may import Monarch, whose threads would be missing in a fork."""
 
 
 class ForkSupervisor:
@@ -87,17 +86,17 @@ class ForkSupervisor:
             status = self._server.wait()
             if self._closed:
                 break
-            # One that never was ready would not be the next time either, unless something had killed it.
+            # A server that never got ready will probably fail again, unless it was killed.
             failures = 0 if self._socket.exists() else failures + 1
             self._socket.unlink(missing_ok=True)
             logger.warning("the fork server ended (%d); ranks live on", status)
         if not self._closed:
             logger.error("there is no fork server any more: each rank imports its libraries by itself")
-        # Ranks that wait for it see by this that they wait in vain.
+        # Waiting ranks give up when the folder is gone.
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _start(self) -> bool:
-        """False if it cannot be started, or is not wanted any more."""
+        """Start the server. Return False if that fails, or after ``close``."""
         # -P: no file in the current folder may take a library's place.
         program = [sys.executable, "-P", "-m", "elastic_train.replica.fork_server"]
         with self._lock:
