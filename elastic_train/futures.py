@@ -1,25 +1,58 @@
-"""Monarch's futures where asyncio wants coroutines."""
+"""Helpers for asyncio tasks, and for Monarch's futures and endpoints."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from collections.abc import Awaitable, Collection
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 logger = logging.getLogger(__name__)
 
+P = ParamSpec("P")
+T = TypeVar("T")
+_Result_co = TypeVar("_Result_co", covariant=True)
 
-async def result(future: Any) -> Any:
-    """Await one of Monarch's futures, which can be awaited but are no coroutines."""
+
+class Endpoint(Protocol[P, _Result_co]):
+    """An actor's method, as its callers see it. Monarch ships no type information."""
+
+    def call_one(self, *args: P.args, **kwargs: P.kwargs) -> Awaitable[_Result_co]: ...
+
+    def call(self, *args: P.args, **kwargs: P.kwargs) -> Awaitable[Any]: ...
+
+    def broadcast(self, *args: P.args, **kwargs: P.kwargs) -> None: ...
+
+
+async def result(future: Awaitable[T]) -> T:
+    """Await a Monarch future. Those are awaitable, but are not coroutines."""
     return await future
 
 
 async def within(seconds: float, future: Any, complaint: str) -> bool:
-    """Wait for an ending, but at most so long and whatever comes of it: a lost host must not hold up the rest. Whether
-    it was one as it should be."""
+    """Wait at most ``seconds`` for a shutdown, and return whether it succeeded.
+
+    Errors are only logged, because a lost host must not block the rest.
+    """
     try:
         await asyncio.wait_for(result(future), seconds)
     except Exception as error:
         logger.warning("%s: %s", complaint, str(error) or type(error).__name__)
         return False
     return True
+
+
+async def first_of(*work: Awaitable[T]) -> set[asyncio.Future[T]]:
+    """Wait for the first of several tasks, cancel the others, and return those that had finished."""
+    tasks: list[asyncio.Future[T]] = [asyncio.ensure_future(each) for each in work]
+    try:
+        return (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]
+    finally:
+        await cancel_all(tasks)
+
+
+async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel tasks and wait until they have ended. Ignore their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

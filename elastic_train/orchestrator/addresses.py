@@ -1,10 +1,4 @@
-"""At which addresses this machine is reached, where the config leaves that open.
-
-A port that stays its server's while the server is away.
-
-Replicas find the Lighthouse and the registry at an address that they were told once. Between two servers nobody else
-may get it: no program that asks for any free port, and none of the many connections that are tried meanwhile.
-"""
+"""Finds this machine's addresses where the config leaves them open, and reserves ports."""
 
 from __future__ import annotations
 
@@ -22,7 +16,7 @@ _ANYWHERE = "203.0.113.1"
 
 
 def with_addresses(config: RunConfig) -> RunConfig:
-    """The config with the addresses of this machine in it.
+    """Return the config with this machine's addresses filled in.
 
     Raises:
         EnvironmentProblem: it reaches no other host, or none by that name.
@@ -46,20 +40,20 @@ def with_addresses(config: RunConfig) -> RunConfig:
 
 
 def address_of(host: str) -> str:
-    """The address of a host that is named as for the remote shell, [user@]name: of several, one of IPv4.
+    """Resolve a host given as [user@]name, preferring IPv4.
 
     Raises:
-        OSError: there is none of that name.
+        OSError: the name is unknown.
     """
     found = socket.getaddrinfo(host.rpartition("@")[2], None, type=socket.SOCK_STREAM)
     return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
 
 
 def towards(host: str) -> str:
-    """The address of this machine from which it reaches a host, [user@]name. Sends nothing.
+    """Return the local address that routes to a host, [user@]name. Sends nothing.
 
     Raises:
-        EnvironmentProblem: it reaches none of that name.
+        EnvironmentProblem: the host is unknown or has no route.
     """
     try:
         return _way_to(address_of(host))
@@ -73,7 +67,7 @@ def towards(host: str) -> str:
 def _require_reachable(host: str) -> None:
     """
     Raises:
-        EnvironmentProblem: by that name this machine knows itself only on loopback.
+        EnvironmentProblem: the name resolves to a loopback address.
     """
     with contextlib.suppress(OSError):
         if _is_loopback(address := address_of(host)):
@@ -84,7 +78,7 @@ def _require_reachable(host: str) -> None:
 
 
 def _own() -> str:
-    """An address of this machine that is not loopback: that of its name, or that of its way out.
+    """Return a non-loopback address of this machine: that of its host name, or of its default route.
 
     Raises:
         EnvironmentProblem: it has none.
@@ -112,10 +106,10 @@ def _way_to(address: str) -> str:
 
 
 def _towards_all(hosts: Sequence[str]) -> str:
-    """The address from which this machine reaches the first host that is another, or else itself.
+    """Return the local address that routes to the first remote host; loopback if all are local.
 
     Raises:
-        EnvironmentProblem: one of them is not reached, or is there twice.
+        EnvironmentProblem: a host is unreachable, or listed twice.
     """
     ways = [towards(host) for host in hosts]
     named: dict[str, str] = {}
@@ -129,18 +123,22 @@ def _towards_all(hosts: Sequence[str]) -> str:
 
 
 def family_of(address: str) -> socket.AddressFamily:
-    """IPv4's or IPv6's, as an address is written."""
+    """Return the family of an IPv4 or IPv6 address."""
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 def bracketed(address: str) -> str:
-    """An address as a URL has it."""
+    """Format an address for a URL."""
     return f"[{address}]" if ":" in address else address
 
 
 class ReservedPort:
-    """Bound here, without listening: whoever is to listen there can, if it reuses the address as servers do, and nobody
-    else gets the port by chance. That is how Linux does it."""
+    """Keeps a server's port while the server restarts. Replicas get the Lighthouse's and the registry's address only
+    once.
+
+    The port is bound without listening. On Linux, a server with SO_REUSEADDR can still listen on it. The kernel gives
+    it to no outgoing connection, and to no request for a free port.
+    """
 
     def __init__(self, host: str, port: int) -> None:
         """
@@ -148,7 +146,7 @@ class ReservedPort:
             port: 0: any that is free.
 
         Raises:
-            OSError: the host is not one of this machine's, or somebody listens there.
+            OSError: the host is not this machine, or the port is in use.
         """
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._socket = socket.socket(family)
@@ -161,5 +159,5 @@ class ReservedPort:
         self.number: int = self._socket.getsockname()[1]
 
     def close(self) -> None:
-        """Give it back; a second call does nothing."""
+        """Release the port. A second call does nothing."""
         self._socket.close()

@@ -1,4 +1,4 @@
-"""How a person reaches a living run: JSON requests over a Unix socket that only the run's owner can open."""
+"""Commands to a live run: JSON requests over a Unix socket that only the run's owner can open."""
 
 from __future__ import annotations
 
@@ -60,10 +60,10 @@ def send_request(run_dir: Path, request: Request) -> Reply:
     """Send a request to the controller of the run in ``run_dir``.
 
     Returns:
-        ``ok`` and a ``text`` for people.
+        ``ok`` and a ``text`` for the user.
 
     Raises:
-        EnvironmentProblem: no run lives there.
+        EnvironmentProblem: the folder has no live run.
     """
     try:
         address = json.loads((run_dir / "controller.json").read_text())

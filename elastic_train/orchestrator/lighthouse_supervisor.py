@@ -1,10 +1,7 @@
-"""Keeps the Lighthouse, and the registry beside it, where replicas look for them: starts them, watches them, and starts
-them again at their old address when they are lost.
+"""Starts and watches the process of the Lighthouse and the registry, and restarts it at the same address.
 
-Replicas notice nothing but that they wait at a sync. So what is new must not differ from what is lost in anything that
-they rely on: the addresses, the token, and what the registry knew of who has ended and who is given up.
-
-One life of the process that serves the Lighthouse and the registry.
+Replicas only notice a longer wait at a sync. So a restart preserves all they rely on: the addresses, the token, and the
+registry's ended incarnations and retired slots.
 """
 
 from __future__ import annotations
@@ -23,38 +20,38 @@ from elastic_train.lighthouse.actor import LighthouseActor, Listening, Ports
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.orchestrator.addresses import ReservedPort
+from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.scheduler.local import this_machine
 from elastic_train.orchestrator.serving_process import serving_command
-from elastic_train.orchestrator.slot import RunContext
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.health.failure import TOLD_S, ProcessEnd, of_process, of_status
 from elastic_train.replica.health.process_watch import ProcessWatch, kill_process
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 _STOP_S = 10.0
 
 _PROBE_S = 1.0
-"""From one question whether it still answers to the next, and how long an answer may take."""
+"""Interval and timeout of the liveness probe."""
 _PROBES = 3
-"""Without an answer, at least: a controller that was stopped itself has only one question open."""
+"""Minimum number of failed probes. A controller that was suspended itself sees only one fail."""
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
 _TOKEN_BYTES = 32
-# 2**64 times any pause is past every bound, and a larger exponent would overflow a float.
+# 2**64 times any pause exceeds every limit, and a larger exponent would overflow a float.
 _LARGEST_EXPONENT = 64
 
 
 class LighthouseProcess:
-    """The controller's end of it."""
+    """The controller's handle on one process that serves the Lighthouse and the registry."""
 
     def __init__(self, run: RunContext, host: Host, number: int) -> None:
         """
         Args:
-            number: which life it is, from 0.
+            number: of restarts before this process.
         """
         self._run = run
         self._mesh = host.mesh.spawn_procs(
@@ -70,16 +67,16 @@ class LighthouseProcess:
         )
         self._watch: ProcessWatch | None = None
 
-    async def start(self, ports: Ports, roll: Membership) -> Listening:
-        """Let it listen.
+    async def start(self, ports: Ports, membership: Membership) -> Listening:
+        """Start both servers.
 
         Raises:
-            EnvironmentProblem: it does not.
+            EnvironmentProblem: they cannot listen.
         """
         settings = self._run.config.lighthouse
         try:
             listening: Listening = await asyncio.wait_for(
-                result(self._actor.start.call_one(ports, roll)), self._run.config.orchestrator.start_timeout_s
+                result(self._actor.start.call_one(ports, membership)), self._run.config.orchestrator.start_timeout_s
             )
         except TimeoutError as error:
             raise EnvironmentProblem("the Lighthouse's process does not start: see logs/ in the run folder") from error
@@ -97,31 +94,31 @@ class LighthouseProcess:
         return listening
 
     async def ended(self) -> ProcessEnd:
-        """Returns when the process is gone, and how it ended, by the kernel or by Monarch's report."""
+        """Wait until the process is gone. Return how it ended, according to the kernel or Monarch."""
         serving, watch = asyncio.ensure_future(result(self._actor.serve.call_one())), self._watch
         try:
             while not serving.done() and not (watch is not None and watch.ended):
-                await asyncio.wait({serving}, timeout=_LOOK_S)
-            for _ in range(round(TOLD_S / _LOOK_S)):
+                await asyncio.wait({serving}, timeout=_POLL_S)
+            for _ in range(round(TOLD_S / _POLL_S)):
                 if watch is not None and (status := watch.status()) is not None:
                     return of_status(status)
                 if serving.done() and (end := of_process(str(serving.exception()))):
                     return end
                 if serving.done() and not (watch is not None and watch.ended):
                     break
-                await asyncio.sleep(_LOOK_S)
-            said = str(serving.exception()) if serving.done() else "its process is gone, with an unknown exit status"
-            return ProcessEnd(cause="exception", error=said)
+                await asyncio.sleep(_POLL_S)
+            reason = str(serving.exception()) if serving.done() else "its process is gone, with an unknown exit status"
+            return ProcessEnd(cause="exception", error=reason)
         finally:
             serving.cancel()
 
     def kill(self) -> None:
-        """End it at once, whatever it does."""
+        """Kill the process."""
         if self._watch is not None:
             kill_process(self._watch.process)
 
     async def stop(self) -> None:
-        """End it, if it lives, and forget it."""
+        """Stop the process if it is alive, and close its watch."""
         if self._watch is None or not self._watch.ended:
             await within(_STOP_S, self._actor.shut_down.call_one(), "the Lighthouse does not stop")
         await within(_STOP_S, self._mesh.stop("it is done with"), "the Lighthouse's process does not end")
@@ -131,9 +128,9 @@ class LighthouseProcess:
 
 
 class ServiceProcess(Protocol):
-    """One life of the process, as ``LighthouseProcess``."""
+    """The interface of ``LighthouseProcess``."""
 
-    async def start(self, ports: Ports, roll: Membership) -> Listening: ...
+    async def start(self, ports: Ports, membership: Membership) -> Listening: ...
 
     async def ended(self) -> ProcessEnd: ...
 
@@ -143,27 +140,27 @@ class ServiceProcess(Protocol):
 
 
 class LighthouseSupervisor:
-    """Owns the process of the Lighthouse and the registry, through all its lives.
+    """Owns the process of the Lighthouse and the registry, across restarts.
 
-    Where ``lighthouse.address`` names a Lighthouse that somebody else runs, there is only the registry in it.
+    If ``lighthouse.address`` names an external Lighthouse, the process serves only the registry.
     """
 
     def __init__(self, run: RunContext, *, make: Callable[[int], ServiceProcess] | None = None) -> None:
         """
         Args:
-            make: makes a life of the process, given its number from 0; None: a real one.
+            make: creates the process, given the number of restarts; None: a real one.
         """
         self._run = run
         self._make = make
-        self._served: ServiceProcess | None = None
-        self._lives = 0
+        self._process: ServiceProcess | None = None
+        self._starts = 0
         self._started_at = 0.0
         self._held: list[ReservedPort] = []
         self._ports = Ports(lighthouse=run.config.lighthouse.port, registry=0)
         self._spent = 0
         """Losses that still count."""
         self._stopping: set[asyncio.Task[None]] = set()
-        run.log.subscribe(self._act_on)
+        run.log.subscribe(self._apply_event)
 
     async def start(self) -> None:
         """Start both for the first time; their addresses and the run's token are known from then on.
@@ -182,7 +179,7 @@ class LighthouseSupervisor:
         self._ports = Ports(lighthouse=_port_of(listening.lighthouse), registry=_port_of(listening.registry))
 
     async def keep(self) -> RunResult:
-        """Start them again whenever they are lost; returns when that does not help any more."""
+        """Restart the process whenever it is lost. Return when the restart budget is spent."""
         settings, recovery, clock = self._run.config.lighthouse, self._run.config.recovery, self._run.clock
         while True:
             lost = await self._lost()
@@ -195,8 +192,8 @@ class LighthouseSupervisor:
                     return self._given_up(lost)
                 await asyncio.sleep(_pause(self._spent, recovery.backoff_initial_s, recovery.backoff_max_s))
                 try:
-                    # What the controller has heard last, so that nobody's end and no order is forgotten.
-                    await self._start(self._run.directory.known)
+                    # Pass on the last known membership, so that no end and no order is forgotten.
+                    await self._start(self._run.registry_client.known)
                     break
                 except EnvironmentProblem as error:
                     # It may listen at one of the ports already.
@@ -204,35 +201,35 @@ class LighthouseSupervisor:
                     lost, served_s = ProcessEnd(cause="exception", error=str(error)), 0.0
 
     async def close(self) -> None:
-        """End the process, and give its ports back."""
-        if self._served is not None:
-            await self._served.stop()
+        """Stop the process and release its ports."""
+        if self._process is not None:
+            await self._process.stop()
         if self._stopping:
             await asyncio.wait(self._stopping)
         for port in self._held:
             port.close()
 
-    async def _start(self, roll: Membership) -> Listening:
+    async def _start(self, membership: Membership) -> Listening:
         assert self._make is not None, "it is started for the first time by start"
-        # Known before it starts: whoever is interrupted in the middle still ends it.
-        self._served = served = self._make(self._lives)
-        self._lives += 1
-        listening = await served.start(self._ports, roll)
+        # Store it before it starts, so that ``close`` stops it after an interruption.
+        self._process = process = self._make(self._starts)
+        self._starts += 1
+        listening = await process.start(self._ports, membership)
         self._started_at = self._run.clock.monotonic()
         address, pid = listening.lighthouse, listening.process[0]
-        self._run.log.emit("lighthouse_started", address=address, pid=pid, restarts=self._lives - 1)
+        self._run.log.emit("lighthouse_started", address=address, pid=pid, restarts=self._starts - 1)
         return listening
 
     async def _lost(self) -> ProcessEnd:
-        """Returns when the process is gone, or was ended because it did not answer."""
-        served = self._served
-        assert served is not None, "somebody has started it"
-        ended, silent = asyncio.ensure_future(served.ended()), asyncio.ensure_future(self._silence())
+        """Wait until the process is gone. Kill it if it stops responding."""
+        process = self._process
+        assert process is not None, "start comes first"
+        ended, silent = asyncio.ensure_future(process.ended()), asyncio.ensure_future(self._silence())
         try:
             await asyncio.wait({ended, silent}, return_when=asyncio.FIRST_COMPLETED)
             if ended.done():
                 return ended.result()
-            served.kill()
+            process.kill()
             await asyncio.wait({ended}, timeout=_GONE_S)
             return ProcessEnd(cause="hang", error=f"it did not answer for {silent.result():.1f} s")
         finally:
@@ -240,31 +237,31 @@ class LighthouseSupervisor:
             silent.cancel()
 
     async def _silence(self) -> float:
-        """Seconds without an answer, once they are too many."""
-        clock, since, questions = self._run.clock, 0.0, 0
+        """Wait until the silence exceeds its timeout, and return its length in seconds."""
+        clock, since, failed_probes = self._run.clock, 0.0, 0
         while True:
             asked = clock.monotonic()
             if await asyncio.to_thread(self._answers):
-                questions = 0
+                failed_probes = 0
             else:
-                since = since if questions else asked
-                questions += 1
+                since = since if failed_probes else asked
+                failed_probes += 1
                 silent_s = clock.monotonic() - since
-                if questions >= _PROBES and silent_s >= self._run.config.lighthouse.silence_timeout_s:
+                if failed_probes >= _PROBES and silent_s >= self._run.config.lighthouse.silence_timeout_s:
                     return silent_s
             await asyncio.sleep(_PROBE_S)
 
     def _answers(self) -> bool:
-        """Whether both answer. What the registry says is kept for its successor."""
-        heard = self._run.directory.refresh()
+        """Return whether both servers respond. Keep the registry's membership for a restart."""
+        heard = self._run.registry_client.refresh()
         return heard and (bool(self._run.config.lighthouse.address) or is_responding(self._run.lighthouse, _PROBE_S))
 
     def _discard(self) -> asyncio.Task[None]:
-        """Let go of a life, whose remains may take long to clear away; gives what does that."""
-        assert self._served is not None, "somebody has started it"
-        served, self._served = self._served, None
-        served.kill()
-        stopping = asyncio.ensure_future(served.stop())
+        """Kill the process, and return the task that cleans up. The cleanup may take long."""
+        assert self._process is not None, "start comes first"
+        process, self._process = self._process, None
+        process.kill()
+        stopping = asyncio.ensure_future(process.stop())
         self._stopping.add(stopping)
         stopping.add_done_callback(self._stopping.discard)
         return stopping
@@ -287,14 +284,14 @@ class LighthouseSupervisor:
             ) from error
         return Ports(registry=self._held[0].number, lighthouse=self._held[-1].number)
 
-    def _act_on(self, event: Record) -> None:
-        """A fault of kind lighthouse is written to the log by the rank that passes its place, and acts here."""
-        if event["event"] == "fault_injected" and event["kind"] == "lighthouse" and self._served is not None:
-            self._served.kill()
+    def _apply_event(self, event: Record) -> None:
+        """Carry out a fault of kind ``lighthouse``. The rank at the fault point only logs it."""
+        if event["event"] == "fault_injected" and event["kind"] == "lighthouse" and self._process is not None:
+            self._process.kill()
 
 
 def _pause(spent: int, initial_s: float, max_s: float) -> float:
-    """Seconds before a restart: none for a first loss, then doubling up to the bound."""
+    """Return the backoff in seconds: none for a first loss, then doubling up to ``max_s``."""
     return 0.0 if spent <= 1 else min(max_s, initial_s * 2.0 ** min(spent - 2, _LARGEST_EXPONENT))
 
 

@@ -1,8 +1,7 @@
 """The OrchestrationManager: starts the Lighthouse and the replicas, releases them, and ends the run.
 
-It observes (events of all replicas), decides (``policy``) and acts (``slot``). It alone knows the whole run.
-
-An interrupted run: the replicas leave at their next sync, and one of them writes what the run can go on from.
+It merges the events of all replicas, ``restart_policy`` decides, and ``slot`` acts. Only the manager sees the whole
+run.
 """
 
 from __future__ import annotations
@@ -14,103 +13,27 @@ from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem, digest
 from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
 from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.orchestrator.restore import Restorer
+from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, token_plan
-from elastic_train.orchestrator.slot import ReplicaSlot, RunContext, SlotEnd
+from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
 
 _DRAIN_POLL_S = 0.1
 
-_PUMP_S = 0.2
-_NEWS_S = 30.0
-_LOOK_S = 0.5
+_MERGE_S = 0.2
+_EVENT_WAIT_S = 30.0
+_POLL_S = 0.5
 
 _IN_THE_RUN = frozenset({ReplicaState.RUNNING, ReplicaState.DRAINING})
 """States in which a replica may yet train to the end."""
-
-
-class Drain:
-    """Empties a run."""
-
-    def __init__(
-        self,
-        run: RunContext,
-        slots: Sequence[ReplicaSlot],
-        run_state: RunState,
-        hear_all: Callable[[], Awaitable[None]],
-    ) -> None:
-        """
-        Args:
-            run_state: what the run's log amounts to.
-            hear_all: merges what all replicas have written into the log.
-        """
-        self._run = run
-        self._slots = slots
-        self._run_state = run_state
-        self._hear_all = hear_all
-
-    async def run(self, training: asyncio.Future[Any]) -> None:
-        """Let the replicas that hold the state leave, and one of them write it. Their processes stay.
-
-        Args:
-            training: done once no replica is looked after any more.
-        """
-        run = self._run
-        run.draining = True
-        holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
-        if not run.run_attempt.barrier.released or not holders:
-            return
-        within_s = run.config.orchestrator.drain_timeout_s
-        run.log.emit(
-            "note",
-            text=f"interrupted: the replicas leave at their next sync, at the latest in {within_s:g} s; "
-            "interrupt once more to end at once",
-        )
-        await asyncio.gather(*(slot.drain(within_s) for slot in holders))
-        # A rank that hangs is found and ended by its supervisor, and no other may take longer than one that hangs.
-        bound_s = within_s + run.config.recovery.hang_timeout_s
-        try:
-            async with asyncio.timeout(bound_s):
-                while not training.done() and any(slot.state is ReplicaState.DRAINING for slot in holders):
-                    await asyncio.sleep(_DRAIN_POLL_S)
-        except TimeoutError:
-            logger.warning("not all replicas have left within %.0f s", bound_s)
-        if any(slot.finished for slot in self._slots):
-            # The next sync was the run's last: its end is under way.
-            end_s = run.config.finish_s + run.config.recovery.save_hang_timeout_s
-            _, ending = await asyncio.wait({training}, timeout=end_s)
-            if ending:
-                logger.warning("the run has not come to its end within %.0f s", end_s)
-            return
-        await self._hear_all()
-        await self._save([slot for slot in holders if slot.has_left])
-
-    async def _save(self, left: Sequence[ReplicaSlot]) -> None:
-        """One of those with the newest state writes it; the next one if it cannot."""
-        newest = sorted(left, key=lambda slot: -slot.outer_step)
-        if newest and newest[0].outer_step <= self._run.run_attempt.began_at:
-            self._note("nothing was committed since the run began, so there is nothing to write")
-            return
-        if self._run.config.diloco.engine != "elastic":
-            self._note(f'with diloco.engine = "{self._run.config.diloco.engine}" there is no state to go on from')
-            return
-        for slot in newest:
-            written = self._run_state.checkpoint
-            if written is not None and written.outer_step >= slot.outer_step:
-                return
-            await slot.save(whole=True)
-        written = self._run_state.checkpoint
-        if not newest or written is None or written.outer_step < newest[0].outer_step:
-            self._note("the last committed state could not be written; logs/ says why")
-
-    def _note(self, text: str) -> None:
-        self._run.log.emit("note", text=text)
 
 
 class OrchestrationManager:
@@ -128,11 +51,11 @@ class OrchestrationManager:
         self._control = ControlServer(self._answer)
         self._background: list[asyncio.Task[None]] = []
 
-    async def run(self, interruption: ShutdownSignals) -> RunResult:
+    async def run(self, signals: ShutdownSignals) -> RunResult:
         """Train to the end of the run, or until it is interrupted. Nothing is left running afterwards."""
         config, log = self._run.config, self._run.log
-        # Of a resumed run it reads the log before.
-        tokens = await asyncio.to_thread(token_plan, config, self._run.run_attempt.snapshot)
+        # For a resumed run, this reads the previous run's log.
+        tokens = await asyncio.to_thread(token_plan, config, self._run.run_attempt.checkpoint)
         log.emit(
             "run_started",
             replicas=config.orchestrator.replicas,
@@ -148,13 +71,13 @@ class OrchestrationManager:
         try:
             await self._control.start()
             self._run.folder.announce_controller(self._control.socket)
-            end = await self._until(interruption)
+            end = await self._until(signals)
         except EnvironmentProblem as problem:
             end = RunResult(status="failed", cause="config_error", reason=str(problem))
             raise
         finally:
             try:
-                await self._shut_down(0.0 if interruption.is_hurried else self._run.config.recovery.stop_timeout_s)
+                await self._shut_down(0.0 if signals.is_hurried else self._run.config.recovery.stop_timeout_s)
             finally:
                 log.emit(
                     "run_finished",
@@ -166,16 +89,16 @@ class OrchestrationManager:
                 )
         return end
 
-    async def _until(self, interruption: ShutdownSignals) -> RunResult:
-        training, asked = asyncio.ensure_future(self._train()), asyncio.ensure_future(interruption.asked())
-        drain = Drain(self._run, self._slots, self._run_state, self._pump_all)
+    async def _until(self, signals: ShutdownSignals) -> RunResult:
+        training, asked = asyncio.ensure_future(self._train()), asyncio.ensure_future(signals.asked())
+        drain = Drain(self._run, self._slots, self._run_state, self._merge_all)
         tasks: list[asyncio.Future[Any]] = [training, asked]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if training.done():
                 return training.result()
             draining = asyncio.ensure_future(drain.run(training))
-            ends = [draining, asyncio.ensure_future(interruption.hurried())]
+            ends = [draining, asyncio.ensure_future(signals.hurried())]
             tasks += ends
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if draining.done():
@@ -185,33 +108,32 @@ class OrchestrationManager:
                 return training.result()
             return RunResult(status="interrupted")
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(tasks)
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
-        pumps = [self._pump(slot) for slot in self._slots]
-        self._background = [asyncio.ensure_future(work) for work in (*pumps, self._random_faults())]
-        restorer = Restorer(self._run, self._slots, self._pump_all)
-        ends = [asyncio.ensure_future(end) for end in (self._follow(slots), self._lighthouse.keep(), restorer.keep())]
+        merging = [self._keep_merging(slot) for slot in self._slots]
+        self._background = [asyncio.ensure_future(work) for work in (*merging, self._random_faults())]
+        restorer = Restorer(self._run, self._slots, self._merge_all)
+        ends = [
+            asyncio.ensure_future(end)
+            for end in (self._wait_for_slots(slots), self._lighthouse.keep(), restorer.keep())
+        ]
         try:
             done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             return done.pop().result()
         finally:
-            for task in (*slots, *ends):
-                task.cancel()
-            await asyncio.gather(*slots, *ends, return_exceptions=True)
+            await cancel_all([*slots, *ends])
 
-    async def _follow(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunResult:
-        """Wait for the slots to end; once one has trained to the end, the others soon must."""
+    async def _wait_for_slots(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunResult:
+        """Wait for the slots to end. After the first has finished training, the others get a deadline."""
         loop = asyncio.get_running_loop()
         running = set(slots)
         finish_by: float | None = None
         last: SlotEnd | None = None
         while running:
-            timeout = None if finish_by is None else _LOOK_S
+            timeout = None if finish_by is None else _POLL_S
             done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 last = task.result()
@@ -221,12 +143,12 @@ class OrchestrationManager:
                     self._run.log.emit("run_degraded", live=self._others_live(None))
             running -= done
             if running and any(slot.finished for slot in self._slots):
-                await self._pump_all()
+                await self._merge_all()
                 finish_by = finish_by or loop.time() + self._run.config.finish_s
                 # A replica that is not in the run any more finds no donor.
                 overdue = loop.time() >= finish_by
                 for task in list(running):
-                    # One that has ended by itself is about to say so.
+                    # The task of a slot that has ended is about to return.
                     if not slots[task].state.is_end and (overdue or slots[task].state not in _IN_THE_RUN):
                         task.cancel()
                         running.discard(task)
@@ -238,17 +160,15 @@ class OrchestrationManager:
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
 
     async def _save_last_state(self) -> bool:
-        """One of the replicas that trained to the end writes what they all hold; the next one if it cannot."""
+        """Write the final checkpoint from a finished replica. If that fails, try the next."""
         for slot in self._slots:
             if slot.finished and await slot.save(whole=not self._run.config.checkpoint.last_save_model_only):
                 return True
         return False
 
     async def _shut_down(self, grace_s: float) -> None:
-        for task in self._background:
-            task.cancel()
-        await asyncio.gather(*self._background, return_exceptions=True)
-        await self._pump_all()
+        await cancel_all(self._background)
+        await self._merge_all()
         for slot in self._slots:
             if not slot.state.is_end:
                 slot.apply(Trigger.STOP)
@@ -264,22 +184,22 @@ class OrchestrationManager:
 
     # -- while it runs -----------------------------------------------------------------------------------------------
 
-    async def _pump(self, slot: ReplicaSlot) -> None:
+    async def _keep_merging(self, slot: ReplicaSlot) -> None:
         while True:
             try:
                 await slot.merge_events()
-                await slot.wait_for_events(_NEWS_S)
+                await slot.wait_for_events(_EVENT_WAIT_S)
             except Exception:
                 logger.exception("replica %d: merging its events failed, and is tried again", slot.slot)
-            await asyncio.sleep(_PUMP_S)
+            await asyncio.sleep(_MERGE_S)
 
-    async def _pump_all(self) -> None:
+    async def _merge_all(self) -> None:
         for ended in await asyncio.gather(*(slot.merge_events() for slot in self._slots), return_exceptions=True):
             if isinstance(ended, Exception):
                 logger.error("merging the events of a replica failed", exc_info=ended)
 
     async def _random_faults(self) -> None:
-        """Faults at random, reproducible from the seed as far as the replicas' states allow."""
+        """Inject random faults. The seed reproduces them, as far as the replicas' states allow."""
         settings = self._run.config.faults
         if settings.every_s <= 0:
             return
@@ -328,10 +248,88 @@ class OrchestrationManager:
             return {"ok": False, "text": "the replicas run on the controller's own host, which may not fail"}
         self._run.log.emit("control", request="inject", replica=spec.replica, rank=spec.rank, kind=spec.kind)
         slot = self._slots[spec.replica]
-        # One that is on its way back would take it later, when it is not expected any more.
+        # A recovering replica would get the fault later, when the user no longer expects it.
         if slot.state is ReplicaState.RUNNING and await slot.inject(spec):
             return {
                 "ok": True,
                 "text": f"replica {spec.replica} rank {spec.rank}: {spec.kind} at the next {spec.point}",
             }
         return {"ok": False, "text": f"replica {spec.replica} is {slot.state} and cannot take a fault now"}
+
+
+class Drain:
+    """Drains an interrupted run: the replicas leave at their next sync, and one writes a checkpoint."""
+
+    def __init__(
+        self,
+        run: RunContext,
+        slots: Sequence[ReplicaSlot],
+        run_state: RunState,
+        merge_all: Callable[[], Awaitable[None]],
+    ) -> None:
+        """
+        Args:
+            run_state: the state derived from the run's log.
+            merge_all: merges what all replicas have written into the log.
+        """
+        self._run = run
+        self._slots = slots
+        self._run_state = run_state
+        self._merge_all = merge_all
+
+    async def run(self, training: asyncio.Future[Any]) -> None:
+        """Drain the replicas that hold the state, then write a checkpoint. Their processes stay alive.
+
+        Args:
+            training: done when all slots have ended.
+        """
+        run = self._run
+        run.draining = True
+        holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
+        if not run.run_attempt.barrier.released or not holders:
+            return
+        within_s = run.config.orchestrator.drain_timeout_s
+        run.log.emit(
+            "note",
+            text=f"interrupted: the replicas leave at their next sync, at the latest in {within_s:g} s; "
+            "interrupt once more to end at once",
+        )
+        await asyncio.gather(*(slot.drain(within_s) for slot in holders))
+        # The ReplicaActor kills a hung rank after this timeout, and no other rank may take longer.
+        timeout_s = within_s + run.config.recovery.hang_timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not training.done() and any(slot.state is ReplicaState.DRAINING for slot in holders):
+                    await asyncio.sleep(_DRAIN_POLL_S)
+        except TimeoutError:
+            logger.warning("not all replicas have left within %.0f s", timeout_s)
+        if any(slot.finished for slot in self._slots):
+            # The next sync was the run's last: its end is under way.
+            end_s = run.config.finish_s + run.config.recovery.save_hang_timeout_s
+            _, ending = await asyncio.wait({training}, timeout=end_s)
+            if ending:
+                logger.warning("the run has not come to its end within %.0f s", end_s)
+            return
+        await self._merge_all()
+        await self._save([slot for slot in holders if slot.has_left])
+
+    async def _save(self, left: Sequence[ReplicaSlot]) -> None:
+        """Write a checkpoint from the replica with the newest state. If that fails, try the next."""
+        newest = sorted(left, key=lambda slot: -slot.outer_step)
+        if newest and newest[0].outer_step <= self._run.run_attempt.began_at:
+            self._note("nothing was committed since the run began, so there is nothing to write")
+            return
+        if self._run.config.diloco.engine != "elastic":
+            self._note(f'with diloco.engine = "{self._run.config.diloco.engine}" there is no state to go on from')
+            return
+        for slot in newest:
+            written = self._run_state.checkpoint
+            if written is not None and written.outer_step >= slot.outer_step:
+                return
+            await slot.save(whole=True)
+        written = self._run_state.checkpoint
+        if not newest or written is None or written.outer_step < newest[0].outer_step:
+            self._note("the last committed state could not be written; logs/ says why")
+
+    def _note(self, text: str) -> None:
+        self._run.log.emit("note", text=text)

@@ -1,6 +1,6 @@
-"""The objects by which a run's controller starts in a Kubernetes cluster, to be applied by kubectl.
+"""The Kubernetes objects that start a run's controller in a cluster, for ``kubectl apply``.
 
-The controller asks for its pods itself, with the rights that are written here and no others.
+The controller creates its pods itself, with only the permissions listed here.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ _FILE = "run.toml"
 _CONTROLLER = "controller"
 _RBAC = "rbac.authorization.k8s.io"
 _END_S = 60
-"""What the end of a run may take beside its drain."""
+"""Time for a run's shutdown, in addition to its drain."""
 
 
 def manifests(config: RunConfig, name: str) -> list[Object]:
-    """In the order in which they are to be applied.
+    """Return the objects, in the order to apply them.
 
     Args:
-        name: of the run, for what its objects are called.
+        name: of the run; the objects are named after it.
 
     Raises:
         ConfigError: the config is not for Kubernetes.
@@ -71,7 +71,7 @@ def manifests(config: RunConfig, name: str) -> list[Object]:
 
 
 def rules(config: RunConfig) -> list[Object]:
-    """What the controller may do, which is what it does."""
+    """Return the minimal RBAC rules of the controller."""
     pods = (
         ["list"] if config.scheduler.kubernetes.provision == "monarchmesh" else ["create", "list", "deletecollection"]
     )
@@ -85,7 +85,7 @@ def rules(config: RunConfig) -> list[Object]:
 
 
 def write(made: list[Object], folder: Path) -> list[Path]:
-    """One file for each object, whose names sort as they are to be applied."""
+    """Write one file per object. The names sort in the order to apply them."""
     folder.mkdir(parents=True, exist_ok=True)
     files = [folder / f"{number:02d}-{each['kind'].lower()}.yaml" for number, each in enumerate(made)]
     for file, each in zip(files, made, strict=True):
@@ -98,7 +98,7 @@ def _namespace(name: str) -> Object:
 
 
 def _network_policy(config: RunConfig, metadata: Object) -> Object:
-    """Who reaches one of Monarch's ports, or a collective's, can run code: only pods of the same run may."""
+    """Admit only pods of the same run. Access to a port of Monarch or of a collective allows running code."""
     own: Object = {"matchLabels": {INSTANCE_LABEL: metadata["name"]}}
     senders = [{"podSelector": own}]
     if config.scheduler.kubernetes.provision == "monarchmesh":
@@ -113,7 +113,7 @@ def _network_policy(config: RunConfig, metadata: Object) -> Object:
 
 
 def _in_cluster(config: RunConfig, instance: str) -> RunConfig:
-    """The config as the controller has it in its pod: with the pod's own account, and a label that the policy knows."""
+    """Return the config for the controller's pod: with the pod's own account, and the network policy's label."""
     settings = config.scheduler.kubernetes
     labels = (*(each for each in settings.labels if label(each)[0] != INSTANCE_LABEL), f"{INSTANCE_LABEL}={instance}")
     changed = dataclasses.replace(settings, kubeconfig="", context="", labels=labels)
@@ -141,7 +141,7 @@ def _job(config: RunConfig, metadata: Object) -> Object:
     spec: Object = {
         "serviceAccountName": metadata["name"],
         "restartPolicy": "Never",
-        # It drains and ends its run when it is told to go.
+        # On SIGTERM the controller drains and ends its run.
         "terminationGracePeriodSeconds": math.ceil(config.orchestrator.drain_timeout_s) + _END_S,
         **pull_secrets,
         "containers": [container],

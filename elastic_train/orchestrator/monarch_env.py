@@ -2,8 +2,8 @@
 
 Every variable must be set before monarch is imported, here and so, by inheritance, in every process that it starts.
 
-Monarch finds a dead process by polling, and 0.7 keeps about 2.5 kB of each poll of each mesh for ever. So it polls
-often only where nothing else tells of a death.
+Monarch finds a dead process by polling, and 0.7 leaks about 2.5 kB per poll and mesh. So it polls often only where
+nothing else detects a death.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ RARELY = "25s"
 
 SETTINGS = {
     POLL: "2s",
-    # Silence that Monarch takes for death. A process that ends is seen at once and one that is stopped by its beacon,
-    # so these only have to find what is left, and must not take a process on a loaded machine for a dead one.
+    # Silence that Monarch treats as death. An exit is seen at once, and heartbeats reveal a stopped process. So these
+    # are a fallback, and must tolerate a loaded machine.
     "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "30s",
     "HYPERACTOR_MESH_GET_PROC_STATE_MAX_IDLE": "31s",
     # At least the sum of the three above.
@@ -37,7 +37,7 @@ SETTINGS = {
 
 
 def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool = False) -> None:
-    """Set Monarch's timeouts, and that of its processes for names; what is set already stays.
+    """Set Monarch's timeouts and the DNS timeout. Keep variables that are already set.
 
     Args:
         is_local: whether all processes of the run are on this host.
@@ -59,11 +59,11 @@ def _kernel_tells_exit_status() -> bool:
 
 
 def trainer_environment(*, replicas: int, procs: int, cores: int, interface: str) -> dict[str, str]:
-    """Variables for the trainer processes on one host, each of which gets its share of the cores.
+    """Return the variables for the ranks on one host. Each rank gets its share of the cores.
 
     Args:
-        replicas: those that share the host.
-        interface: the network's, over which they reach their peers; "": that is left to the libraries.
+        replicas: how many share the host.
+        interface: the network interface to their peers; "": the libraries choose.
     """
     environment = {"TOKENIZERS_PARALLELISM": "false", "PYTHONUNBUFFERED": "1"}
     environment["OMP_NUM_THREADS"] = str(max(1, cores // (replicas * procs)))

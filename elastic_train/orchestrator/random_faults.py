@@ -1,4 +1,4 @@
-"""The faults that `[faults]` asks for at random: for one seed the same in a run and in a simulation of it."""
+"""The random faults of `[faults]`. A seed gives the same faults in a run and in its simulation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from elastic_train.config.fault_spec import FaultSpec
 
 
 def random_faults(settings: FaultsConfig, *, replicas: int, ranks: int) -> Iterator[tuple[float, FaultSpec]]:
-    """Without an end: the seconds since the fault before, and the fault, which strikes at the replica's next step."""
+    """Yield endless pairs: seconds since the previous fault, and a fault for the replica's next step."""
     chance = random.Random(settings.seed)
     while True:
         after_s = settings.every_s * chance.uniform(0.5, 1.5)

@@ -17,13 +17,13 @@ from elastic_train.config import RecoveryConfig
 
 # A process on the same host would fail again.
 _NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error"})
-# These say nothing about the program, so repeating them at one step proves no defect.
+# These do not depend on the program, so repeating them at one step proves no defect.
 _NOT_THE_PROGRAM = frozenset({"host_lost", "preempted"})
 # Only these may come from the data record that was being read.
 _MAY_FOLLOW_THE_DATA = frozenset({"signal", "proc_exit", "exception", "hang", "data_error"})
 _DEADLY = 2
 """Deaths at one data record, of any replicas, after which it is skipped."""
-# 2**64 times any initial delay is past every bound, and a larger exponent would overflow a float.
+# 2**64 times any initial delay exceeds every limit, and a larger exponent would overflow a float.
 _LARGEST_EXPONENT = 64
 _NUMBER = re.compile(r"\d+(\.\d+)?")
 
@@ -39,7 +39,7 @@ class Failure:
     step: int
     """The inner step at which it failed."""
     error: str
-    """What tells this error from others: the last line of the traceback, or the signal's name."""
+    """Identifies the error: the last line of the traceback, or the signal's name."""
     t: float
     """When, in unix seconds."""
     healthy_s: float
@@ -65,7 +65,7 @@ class RestartInPlace:
 
 @dataclass(frozen=True)
 class Reallocate:
-    """Give the hosts back and ask for others."""
+    """Release the hosts and allocate others."""
 
     level: ClassVar[str] = "reallocate"
     delay_s: float
@@ -82,33 +82,33 @@ class Retire:
 
 @dataclass(frozen=True, kw_only=True)
 class RunFailure:
-    """The run cannot go on from what its replicas hold."""
+    """The run cannot continue from its replicas' state."""
 
     cause: str
     """One of elastic_train.event_types.CAUSES."""
     reason: str
-    """One line for people."""
+    """One line for the user."""
     outer_step: int | None
-    """Of the newest durable snapshot that all can go on from; None: there is none."""
+    """Outer step of the newest usable checkpoint; None if there is none."""
     without: str
     """Why there is none, and what to do about it; one line."""
     healthy_s: float
-    """How long the replicas had trained since they last began together."""
+    """How long the replicas had trained in this run attempt."""
 
 
 @dataclass(frozen=True)
 class RequestRestore:
-    """The others are too few without this replica, so only a common new beginning can help."""
+    """Too few replicas remain without this one, so only a restore can help."""
 
     level: ClassVar[str] = "restore"
     cause: str
     reason: str
-    """One line for people."""
+    """One line for the user."""
 
 
 @dataclass(frozen=True)
 class RestoreAll:
-    """Let all replicas begin again from the last durable snapshot."""
+    """Restart all replicas from the last checkpoint."""
 
     level: ClassVar[str] = "restore"
     delay_s: float
@@ -121,11 +121,11 @@ class Stop:
     level: ClassVar[str] = "stop"
     cause: str
     reason: str
-    """One line for the person who started the run."""
+    """One line for the user."""
 
 
 Decision = RestartInPlace | Reallocate | Retire | RequestRestore | Stop
-"""About one replica."""
+"""A decision about one replica."""
 
 
 def is_deadly(record: str, failures: Iterable[Failure]) -> bool:
@@ -148,18 +148,18 @@ def decide(
     recovery: RecoveryConfig,
     jitter: float,
 ) -> Decision:
-    """The lowest level of escalation that may still help.
+    """Return the lowest level of escalation that may still help.
 
-    `history` holds this slot's earlier failures, oldest first, and `elsewhere` those of the other slots; `other_hosts`
-    says whether the scheduler has any; `live` counts the other replicas that have not ended; `jitter` is in [0, 1) and
-    comes from outside so that the decision can be replayed.
+    `history` holds this slot's earlier failures, oldest first, and `elsewhere` those of the other slots. `other_hosts`
+    is whether the scheduler has any. `live` counts the other replicas that have not ended. `jitter` is in [0, 1), and
+    is an argument so that the decision can be replayed.
     """
     if failure.cause == "config_error":
         return Stop(failure.cause, f"the configuration is wrong, no restart can help: {failure.error}")
 
     failures = [*history, failure]
     same = _same_errors(failures)
-    # Another host is asked for once. If the same error comes again, that was no help, or there was none.
+    # Try another host once. If the error repeats, that did not help, or there was no other host.
     suspects_host = (
         other_hosts
         and len(same) == recovery.same_error_limit
@@ -182,37 +182,36 @@ def decide(
 
 
 def decide_restore(
-    loss: RunFailure, history: Sequence[RunFailure], *, recovery: RecoveryConfig, jitter: float
+    failure: RunFailure, history: Sequence[RunFailure], *, recovery: RecoveryConfig, jitter: float
 ) -> RestoreAll | Stop:
-    """The last level of escalation that may still help, or the end.
+    """Decide whether to restore all replicas from a checkpoint, or to stop.
 
-    `history` holds the run's earlier losses after which it was restored, oldest first; `jitter` as in `decide`.
+    `history` holds the earlier failures that led to a restore, oldest first; `jitter` as in `decide`.
     """
-    if loss.outer_step is None:
-        return Stop(loss.cause, f"{loss.reason}; {loss.without}")
-    spent = _restores_spent([*history, loss], recovery.forgive_after_s)
+    if failure.outer_step is None:
+        return Stop(failure.cause, f"{failure.reason}; {failure.without}")
+    spent = _restores_spent([*history, failure], recovery.forgive_after_s)
     if spent > recovery.restores:
-        used = f"the run went back to a durable snapshot {len(history)} times before"
-        return Stop(loss.cause, f"{loss.reason}; {used} (recovery.restores = {recovery.restores})")
+        used = f"the run went back to a checkpoint {len(history)} times before"
+        return Stop(failure.cause, f"{failure.reason}; {used} (recovery.restores = {recovery.restores})")
     return RestoreAll(_delay(spent, recovery, jitter))
 
 
-def _restores_spent(losses: Sequence[RunFailure], forgive_after_s: float) -> int:
-    """How many losses still count. Health forgives one only if there is a newer snapshot than the last time: else the
-    run would go round in a circle for ever.
+def _restores_spent(failures: Sequence[RunFailure], forgive_after_s: float) -> int:
+    """Return how many run failures still count.
+
+    Healthy time forgives one only if there is a newer checkpoint. Otherwise the run could loop for ever.
     """
     spent, last = 0, -1
-    for loss in losses:
-        assert loss.outer_step is not None, "there was something to restore"
-        forgiven = int(loss.healthy_s / forgive_after_s) if loss.outer_step > last else 0
-        spent, last = max(0, spent - forgiven) + 1, loss.outer_step
+    for failure in failures:
+        assert failure.outer_step is not None, "there was something to restore"
+        forgiven = int(failure.healthy_s / forgive_after_s) if failure.outer_step > last else 0
+        spent, last = max(0, spent - forgiven) + 1, failure.outer_step
     return spent
 
 
 def _budget_spent(failures: Sequence[Failure], forgive_after_s: float) -> int:
-    """How many failures still count: each `forgive_after_s` of health before a failure forgives an earlier
-    one.
-    """
+    """Return how many failures still count. Each `forgive_after_s` of healthy time forgives an earlier one."""
     spent = 0
     for failure, counts in zip(failures, _counting(failures), strict=True):
         spent = max(0, spent - int(failure.healthy_s / forgive_after_s)) + counts
@@ -233,7 +232,7 @@ def _counting(failures: Sequence[Failure]) -> list[bool]:
 
 
 def _delay(attempts: int, recovery: RecoveryConfig, jitter: float) -> float:
-    """Nothing for a first failure, then doubling up to the bound, spread by the jitter."""
+    """Return the backoff: none for a first failure, then doubling up to the maximum, with jitter."""
     if attempts <= 1:
         return 0.0
     doubled: float = recovery.backoff_initial_s * 2.0 ** min(attempts - 2, _LARGEST_EXPONENT)
@@ -245,8 +244,8 @@ def _same_errors(failures: Sequence[Failure]) -> list[Failure]:
     last, counting = failures[-1], _counting(failures)
     if last.cause in _NOT_THE_PROGRAM or not counting[-1]:
         return []
-    telling = [f for f, counts in zip(failures, counting, strict=True) if counts and f.cause not in _NOT_THE_PROGRAM]
-    return list(takewhile(lambda failure: _is_same(failure, last), reversed(telling)))
+    relevant = [f for f, counts in zip(failures, counting, strict=True) if counts and f.cause not in _NOT_THE_PROGRAM]
+    return list(takewhile(lambda failure: _is_same(failure, last), reversed(relevant)))
 
 
 def _is_same(failure: Failure, other: Failure) -> bool:
@@ -260,7 +259,7 @@ def _are_on_one_host(failures: Sequence[Failure]) -> bool:
 
 
 def _signature(failure: Failure) -> str:
-    """What stays the same when the same thing happens again: seconds, addresses and counts do not."""
+    """Return the error without its numbers. Seconds, addresses and counts differ between repeats."""
     return _NUMBER.sub("#", failure.error)
 
 

@@ -1,8 +1,7 @@
-"""The last resort: when no replica holds the run's state any more, all of them begin again from the last durable
-snapshot.
+"""The last resort: when no replica holds the run's state, all restart from the last checkpoint.
 
-Nobody starts from new parameters after the first release. If there is no snapshot, or the budget for going back is
-spent, the run ends and says why.
+No replica starts from new parameters after the first release. Without a checkpoint or a restore budget, the run fails
+with the reason.
 """
 
 from __future__ import annotations
@@ -13,37 +12,39 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import find_snapshot
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
-from elastic_train.orchestrator.slot import ReplicaSlot, RunContext
+from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 _HEALING_S = 10.0
-"""How long one that was fetching the state may take to say that it has all of it, although its donor is gone."""
+"""How long a joiner may take to report a complete state after its donor is gone."""
 
 
 class Restorer:
-    """Takes the run from one generation to the next."""
+    """Takes the run from one run attempt to the next."""
 
-    def __init__(self, run: RunContext, slots: Sequence[ReplicaSlot], hear_all: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, run: RunContext, slots: Sequence[ReplicaSlot], merge_all: Callable[[], Awaitable[None]]) -> None:
         """
         Args:
-            hear_all: merges what all replicas have written into the log.
+            merge_all: merges what all replicas have written into the log.
         """
         self._run = run
         self._slots = slots
-        self._hear_all = hear_all
-        self._first = run.run_attempt.snapshot
+        self._merge_all = merge_all
+        self._first = run.run_attempt.checkpoint
         self._history: list[RunFailure] = []
 
     async def keep(self) -> RunResult:
-        """Release every generation, and begin the next one when it is lost; returns once none can help any more."""
+        """Release each run attempt, and begin the next when it fails. Return when no restore can help."""
         run = self._run
         while True:
             run_attempt = run.run_attempt
@@ -53,25 +54,25 @@ class Restorer:
             began = run.clock.monotonic()
             restore_request = await self._lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
-            snapshot, without = await asyncio.to_thread(last_snapshot, run.config, run.folder.path, self._first)
-            loss = RunFailure(
+            checkpoint, without = await asyncio.to_thread(last_checkpoint, run.config, run.folder.path, self._first)
+            failure = RunFailure(
                 cause=restore_request.cause,
                 reason=restore_request.reason,
-                outer_step=snapshot.facts.outer_step if snapshot is not None else None,
+                outer_step=checkpoint.facts.outer_step if checkpoint is not None else None,
                 without=without,
                 healthy_s=healthy_s,
             )
-            decision = decide_restore(loss, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
+            decision = decide_restore(failure, self._history, recovery=run.config.recovery, jitter=run.jitter.random())
             if isinstance(decision, Stop):
                 return RunResult(status="failed", cause=decision.cause, reason=decision.reason)
-            assert snapshot is not None, "without one the decision is to stop"
-            self._history.append(loss)
-            run.log.emit("note", text=f"{restore_request.reason}: all replicas begin again from {snapshot.path}")
+            assert checkpoint is not None, "without one the decision is to stop"
+            self._history.append(failure)
+            run.log.emit("note", text=f"{restore_request.reason}: all replicas begin again from {checkpoint.path}")
             await asyncio.sleep(decision.delay_s)
-            self._begin(snapshot)
+            self._begin(checkpoint)
 
     async def _release(self, run_attempt: RunAttempt) -> RunResult | None:
-        """Let a generation begin; the end of the run, if it cannot."""
+        """Release the start barrier. Return the run's result if the attempt cannot start."""
         orchestrator = self._run.config.orchestrator
         released = asyncio.ensure_future(
             run_attempt.barrier.release_when_ready(
@@ -92,23 +93,21 @@ class Restorer:
                 reason="fewer than lighthouse.min_replicas were ready within orchestrator.start_timeout_s",
             )
         finally:
-            for task in (released, asked):
-                task.cancel()
-            await asyncio.gather(released, asked, return_exceptions=True)
-        if (snapshot := run_attempt.snapshot) is not None:
+            await cancel_all([released, asked])
+        if (checkpoint := run_attempt.checkpoint) is not None:
             self._run.log.emit(
                 "run_restored",
-                outer_step=snapshot.facts.outer_step,
-                inner_step=snapshot.facts.step,
-                path=str(snapshot.path),
+                outer_step=checkpoint.facts.outer_step,
+                inner_step=checkpoint.facts.step,
+                path=str(checkpoint.path),
                 replicas=sorted(slots),
             )
         return None
 
     async def _lost(self, run_attempt: RunAttempt) -> RestoreRequest:
-        """Why this generation cannot go on, once it cannot."""
+        """Wait until the run attempt cannot continue, and return the reason."""
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
             if at_its_end or self._run.draining:
                 continue
@@ -118,7 +117,7 @@ class Restorer:
                 return why
 
     def _why_lost(self) -> RestoreRequest | None:
-        """None: it does not show yet."""
+        """Return why the state was lost; None if that is not known yet."""
         lost = "no replica holds the state any more"
         last = max(
             (slot.last_failure for slot in self._slots if slot.last_failure is not None),
@@ -132,18 +131,18 @@ class Restorer:
         return None
 
     async def _is_lost(self, run_attempt: RunAttempt) -> bool:
-        """Whether nobody will turn out to hold the state after all: what replicas say is heard a little later."""
+        """Return whether the state is really lost. The events of a new holder may arrive late."""
         clock = self._run.clock
         deadline = clock.monotonic() + _HEALING_S
         while True:
-            await self._hear_all()
+            await self._merge_all()
             if run_attempt.holders or any(slot.finished for slot in self._slots):
                 return False
             if clock.monotonic() > deadline or all(slot.state is not ReplicaState.HEALING for slot in self._slots):
                 return True
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
-    def _begin(self, snapshot: Checkpoint) -> None:
+    def _begin(self, checkpoint: Checkpoint) -> None:
         before = self._run.run_attempt
         barrier = StartBarrier(len(self._slots))
         for slot in self._slots:
@@ -152,19 +151,19 @@ class Restorer:
         self._run.run_attempt = RunAttempt(
             barrier=barrier,
             number=before.number + 1,
-            snapshot=snapshot,
+            checkpoint=checkpoint,
             quorums_before=max(before.quorums_before, before.quorums_shown),
         )
         before.end()
 
 
-def last_snapshot(config: RunConfig, run_dir: Path, first: Checkpoint | None) -> tuple[Checkpoint | None, str]:
-    """The newest sound snapshot that a run can go back to, and if there is none, why and what to do about it.
+def last_checkpoint(config: RunConfig, run_dir: Path, first: Checkpoint | None) -> tuple[Checkpoint | None, str]:
+    """Return the newest valid checkpoint to restore, or None with the reason and advice.
 
     Reads every byte of it.
 
     Args:
-        first: what the run itself began from; it is as good as long as the run has written none.
+        first: the checkpoint that the run resumed from; used until the run writes its own.
     """
     try:
         return find_snapshot(config, run_dir)[0], ""
@@ -173,9 +172,9 @@ def last_snapshot(config: RunConfig, run_dir: Path, first: Checkpoint | None) ->
     if first is not None:
         try:
             return check(first.path), ""
-        except CorruptCheckpoint as damaged:
-            logger.warning("%s", damaged)
-    return None, f"there is no durable snapshot to go back to: {_advice(config)}"
+        except CorruptCheckpoint as corrupt:
+            logger.warning("%s", corrupt)
+    return None, f"there is no checkpoint to go back to: {_advice(config)}"
 
 
 def _advice(config: RunConfig) -> str:

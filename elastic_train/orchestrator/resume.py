@@ -1,4 +1,4 @@
-"""What a run goes on from: the newest sound snapshot of another, if the config goes on where it ends."""
+"""Finds the checkpoint that a run resumes from, and checks that config and data match it."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ _NAMED = 3
 
 
 def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[str]]:
-    """The newest sound snapshot below ``run_dir`` that this config can go on from, and why newer ones were passed over.
+    """Return the newest valid checkpoint below ``run_dir`` that fits the config, and why newer ones were skipped.
 
     Reads every byte of it.
 
     Raises:
-        ConfigError: this config has another place for it, or another meaning.
+        ConfigError: the checkpoint does not match this config or its schedule.
         EnvironmentProblem: there is none.
     """
     if not run_dir.is_dir():
         raise EnvironmentProblem(f"{run_dir}: there is no such run folder to resume from")
-    # The new run will be the latest one, so a link of that name leads elsewhere by the time the snapshot is read.
+    # Resolve links now: ``latest`` points to the new run by the time the checkpoint is read.
     folder = run_dir.resolve() / config.checkpoint.folder
     if config.diloco.engine != "elastic":
         raise ConfigError(f'--resume needs diloco.engine = "elastic", not "{config.diloco.engine}"')
@@ -35,21 +35,21 @@ def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[st
     schedule = OuterSchedule(steps=config.training.steps, sync_every=settings.sync_every, fragments=settings.fragments)
     passed: list[str] = []
     misplaced: list[str] = []
-    for snapshot in valid_checkpoints(folder, passed):
-        _check_origin(snapshot, config)
-        facts = snapshot.facts
+    for checkpoint in valid_checkpoints(folder, passed):
+        _check_origin(checkpoint, config)
+        facts = checkpoint.facts
         if facts.step >= config.training.steps:
             raise ConfigError(
-                f"the snapshot {snapshot.path} is of step {facts.step} and training.steps is "
+                f"the checkpoint {checkpoint.path} is of step {facts.step} and training.steps is "
                 f"{config.training.steps}: raise training.steps"
             )
         start = schedule.start(facts.outer_step)
         if start == facts.step:
-            return snapshot, passed
+            return checkpoint, passed
         # The end of training.steps may have cut its last interval short; the one before is then of a whole interval.
         place = f"is of step {facts.step} after {facts.outer_step} outer steps, which are {start} steps here"
-        passed.append(f"the snapshot {snapshot.path.name} was passed over: it {place}")
-        misplaced.append(f"the snapshot {snapshot.path} {place}")
+        passed.append(f"the checkpoint {checkpoint.path.name} was passed over: it {place}")
+        misplaced.append(f"the checkpoint {checkpoint.path} {place}")
     if misplaced:
         raise ConfigError(
             f"{misplaced[0]}, and no older one fits: diloco.sync_every and diloco.fragments must stay what they were, "
@@ -57,27 +57,27 @@ def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[st
         )
     why = f" ({'; '.join(passed)})" if passed else ""
     raise EnvironmentProblem(
-        f"{folder} holds no snapshot that a run can go on from{why}: name the folder of a run (not of a snapshot) that "
+        f"{folder} holds no checkpoint to resume from{why}: name the folder of a run (not of a checkpoint) that "
         "had checkpoint.enable = true and came to a step that is a multiple of checkpoint.interval, or leave --resume "
         "out; the last state of a run holds all of it only with checkpoint.last_save_model_only = false"
     )
 
 
-def continued(data: RunData, snapshot: Checkpoint) -> tuple[RunData, list[str]]:
-    """Return the data of a run that goes on from a snapshot, and remarks: just the files that its positions count.
+def continued(data: RunData, checkpoint: Checkpoint) -> tuple[RunData, list[str]]:
+    """Return the data of a resumed run, and remarks. It has only the files that the checkpoint's positions count.
 
-    Where the files are does not matter, nor when they were written. A snapshot of the first release has no list of
-    them. Its data is told by its path, which ``find_snapshot`` compares.
+    The files' location and modification time do not matter. A checkpoint of the first release has no file list. Its
+    data is identified by the path, which ``find_snapshot`` compares.
 
     Raises:
-        ConfigError: the snapshot is of a run with other data or another tokenizer.
+        ConfigError: the checkpoint is of a run with other data or another tokenizer.
     """
-    told = data_of(snapshot.path)
-    if told is None:
+    stored = data_of(checkpoint.path)
+    if stored is None:
         return data, []
-    before, now = told.training, data.training
-    refusal = f"the snapshot {snapshot.path} is of a run with"
-    if told.tokenizer is not None and data.tokenizer is not None and told.tokenizer.digest != data.tokenizer.digest:
+    before, now = stored.training, data.training
+    refusal = f"the checkpoint {checkpoint.path} is of a run with"
+    if stored.tokenizer is not None and data.tokenizer is not None and stored.tokenizer.digest != data.tokenizer.digest:
         raise ConfigError(
             f"{refusal} another tokenizer than {data.tokenizer.folder or 'the embedded one'}: set model.hf_assets_path "
             f"to the one that it had; the folder of that run has a copy in {TOKENIZER}/"
@@ -104,7 +104,7 @@ def continued(data: RunData, snapshot: Checkpoint) -> tuple[RunData, list[str]]:
         more = f" and {len(changes) - _NAMED} more" if len(changes) > _NAMED else ""
         raise ConfigError(
             f"{refusal} other data than {now.path} has now: {', '.join(changes[:_NAMED])}{more}. Put the files back as "
-            f"{snapshot.path / DATA_FILE} lists them, or begin a new run from the weights alone "
+            f"{checkpoint.path / DATA_FILE} lists them, or begin a new run from the weights alone "
             "(checkpoint.initial_load_path)"
         )
     kept = with_files(now, [found.pop(file.name) for file in before.files])
@@ -126,20 +126,20 @@ def _how_it_differs(before: DataFile, now: DataFile | None) -> str:
     return "" if before.is_like(now) else "has another content"
 
 
-def _check_origin(snapshot: Checkpoint, config: RunConfig) -> None:
+def _check_origin(checkpoint: Checkpoint, config: RunConfig) -> None:
     """
     Raises:
-        ConfigError: its numbers mean something else here.
+        ConfigError: the checkpoint was written with an incompatible config.
     """
-    origin = snapshot.facts.origin
+    origin = checkpoint.facts.origin
     if origin.get("diloco.engine") != "elastic":
         raise ConfigError(
-            f'the snapshot {snapshot.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it lacks '
-            'the outer momentum, so no run can go on from it; use diloco.engine = "elastic" from the start'
+            f'the checkpoint {checkpoint.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it '
+            'lacks the outer momentum, so no run can go on from it; use diloco.engine = "elastic" from the start'
         )
-    differing = differences(origin, config, by_content=(snapshot.path / DATA_FILE).is_file())
+    differing = differences(origin, config, by_content=(checkpoint.path / DATA_FILE).is_file())
     if differing:
         raise ConfigError(
-            f"the snapshot {snapshot.path} is of a run with another config ({'; '.join(differing)}): give these keys "
-            "the values that they had"
+            f"the checkpoint {checkpoint.path} is of a run with another config ({'; '.join(differing)}): give these "
+            "keys the values that they had"
         )

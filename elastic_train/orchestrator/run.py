@@ -43,7 +43,7 @@ _ON_THIS_MACHINE = ("local", "process")
 
 
 class View(Protocol):
-    """Somebody who looks on. Nothing that it does can stop the run."""
+    """An observer of the run. It cannot stop the run."""
 
     def start(self) -> None: ...
 
@@ -62,14 +62,14 @@ def run(
     """Run a training from its start to its end. Nothing is left running afterwards.
 
     Args:
-        notes: remarks about the config that a person should see.
+        notes: remarks about the config, for the user.
         name: what to call the run.
         run_dir: the run's folder; None makes one below ``job.dump_folder``.
-        resume: folder of a run to go on from; None starts from new parameters, or from those that the config names.
+        resume: folder of a run to resume; None starts from new parameters, or from those that the config names.
 
     Raises:
-        ConfigError: the config does not go on where that run's snapshot ends.
-        EnvironmentProblem: this machine cannot run this config, or that run left no sound snapshot.
+        ConfigError: the config does not match that run's checkpoint.
+        EnvironmentProblem: this machine cannot run this config, or that run left no valid checkpoint.
     """
     _check_datasets(config)
     check_tokenizer(config.model.hf_assets_path, config.model.flavor)
@@ -78,21 +78,23 @@ def run(
     _check_tls(config)
     config = _with_seed(config)
     config, beginning = find_beginning(config) if resume is None else (config, [])
-    # The folder keeps what was given: another run from it may be on another machine.
+    # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
     _check_port(addressed)
-    snapshot, passed = (None, beginning) if resume is None else find_snapshot(config, resume)
-    if snapshot is not None:
-        passed.append(f"the run goes on from {snapshot.path} (step {snapshot.facts.step} of {config.training.steps})")
+    checkpoint, passed = (None, beginning) if resume is None else find_snapshot(config, resume)
+    if checkpoint is not None:
+        passed.append(
+            f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})"
+        )
     elif config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
         passed.append(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
-            f"{config.training.steps}: no snapshot is written but the last state"
+            f"{config.training.steps}: no checkpoint is written but the last state"
         )
     reserved = run_folder.reserve(config, name, run_dir)
     with _fork_server(config, run_folder.RunFolder(reserved), view):
         try:
-            data, data_notes = _ready_data(config, snapshot, view.progress)
+            data, data_notes = _ready_data(config, checkpoint, view.progress)
         except BaseException:
             run_folder.give_back(reserved)
             raise
@@ -104,14 +106,14 @@ def run(
         view.start()
         try:
             with stderr_to(folder.controller_log):
-                return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, snapshot, view))
+                return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, checkpoint, view))
         finally:
             view.stop()
 
 
 @contextmanager
 def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) -> Iterator[None]:
-    """Import what the ranks on this machine need, beside all else that comes before their start."""
+    """Run a fork server, which imports the local ranks' libraries in parallel with the rest of the start."""
     # A program that starts many runs may have one server for all.
     if config.scheduler.kind != "local" or server_socket() is not None:
         yield
@@ -132,19 +134,19 @@ def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) ->
 
 
 def _ready_data(
-    config: RunConfig, snapshot: Checkpoint | None, progress: Callable[[str], None]
+    config: RunConfig, checkpoint: Checkpoint | None, progress: Callable[[str], None]
 ) -> tuple[RunData, list[str]]:
-    """Settle what the run reads, and convert it if replicas will read it on this machine.
+    """Determine the run's data, and convert it if replicas will read it on this machine.
 
     This may take long for large data, so it comes before the replicas' start and outside its time limit.
 
     Raises:
-        ConfigError: the snapshot is of a run with other data.
+        ConfigError: the checkpoint is of a run with other data.
         EnvironmentProblem: the data cannot be read, or not be converted.
     """
     data, notes = settle(config), list[str]()
-    if snapshot is not None:
-        data, notes = continued(data, snapshot)
+    if checkpoint is not None:
+        data, notes = continued(data, checkpoint)
     notes = [*remarks(data), *notes]
     if config.scheduler.kind in _ON_THIS_MACHINE:
         prepare(data, progress)
@@ -158,20 +160,20 @@ async def _run(
     notes: tuple[str, ...],
     folder: run_folder.RunFolder,
     name: str,
-    snapshot: Checkpoint | None,
+    checkpoint: Checkpoint | None,
     view: View,
 ) -> RunResult:
-    interruption = ShutdownSignals()
-    interruption.listen()
+    signals = ShutdownSignals()
+    signals.listen()
     # Monarch reads its environment when it is imported.
     import monarch.actor
 
     from elastic_train.orchestrator.manager import OrchestrationManager
     from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+    from elastic_train.orchestrator.run_context import RunContext
     from elastic_train.orchestrator.scheduler import make_scheduler
-    from elastic_train.orchestrator.slot import RunContext
 
-    # Without it, Monarch ends this process when it finds a fault that nobody waits for.
+    # Without this hook, Monarch ends the process on an unhandled fault.
     monarch.actor.unhandled_fault_hook = lambda fault: logger.warning("supervision at the root: %s", fault)
     clock = SystemClock()
     log = EventLog(folder.events, clock)
@@ -188,20 +190,22 @@ async def _run(
         metrics=LineFile(folder.metrics),
         clock=clock,
         scheduler=scheduler,
-        run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), snapshot=snapshot),
+        run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), checkpoint=checkpoint),
         on_metrics=[view.on_metrics],
     )
     for note in notes:
         log.emit("note", text=note)
     try:
-        return await OrchestrationManager(context, name).run(interruption)
+        return await OrchestrationManager(context, name).run(signals)
     finally:
         await _leave_monarch()
 
 
 async def _leave_monarch() -> None:
-    """Ends Monarch's client. At the interpreter's exit it would have a second for that, and threads of its that are
-    still there then abort the process: on a busy machine a run that succeeded ended with exit code 134.
+    """Shut down Monarch's client.
+
+    At interpreter exit it gets only a second, and its remaining threads then abort the process. On a busy machine, a
+    successful run would exit with code 134.
     """
     from monarch.actor import shutdown_context
 
@@ -209,7 +213,7 @@ async def _leave_monarch() -> None:
 
 
 def _with_seed(config: RunConfig) -> RunConfig:
-    """All replicas start from the same parameters, so they need the same seed; without one, one is drawn."""
+    """Draw a seed if there is none. All replicas need the same one, to start from the same parameters."""
     if config.debug.seed is not None:
         return config
     return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=secrets.randbelow(2**31)))
@@ -228,7 +232,7 @@ def _check_datasets(config: RunConfig) -> None:
 
 def _check_accelerators(config: RunConfig) -> None:
     if config.scheduler.kind not in _ON_THIS_MACHINE:
-        # Each host sees to its own.
+        # Each host checks its own accelerators.
         return
     found = visible_devices.find(os.environ)
     found.check(config.orchestrator.replicas, config.orchestrator.procs_per_replica)

@@ -1,11 +1,8 @@
-"""Those replicas of a run that begin together: at the cold start, or later from a durable snapshot.
+"""A run attempt: all replicas start together, at the cold start or later from a checkpoint.
 
-A generation is over when the run cannot go on from what its replicas hold. Whoever belonged to it then starts anew in
-the next one, whatever it was doing.
-
-The cold start: replicas that are ready wait here and are released together.
-
-A replica that is ready after the release is a joiner: it gets its state from a peer, never from scratch.
+Ready replicas wait at the start barrier and are released together. A later replica is a joiner: it gets its state from
+a donor, never from scratch. The attempt ends when the run cannot continue from the replicas' state. All replicas then
+restart in the next attempt.
 """
 
 from __future__ import annotations
@@ -19,11 +16,11 @@ from elastic_train.replica.checkpoint.storage import Checkpoint
 
 _Result = TypeVar("_Result")
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 
 
 class StartBarrier:
-    """The one release of a run."""
+    """Releases the replicas of a run attempt together, once."""
 
     def __init__(self, slots: int) -> None:
         self._expected = set(range(slots))
@@ -40,7 +37,7 @@ class StartBarrier:
         return self._release.is_set()
 
     async def arrive(self, slot: int) -> None:
-        """Say that ``slot`` is ready; returns at the release."""
+        """Mark ``slot`` as ready, and wait for the release."""
         self._ready.add(slot)
         self._change.set()
         await self.wait()
@@ -50,11 +47,11 @@ class StartBarrier:
         await self._release.wait()
 
     def hold_up(self, slot: int) -> None:
-        """``slot`` cannot start before it has hosts with the run's data, which may take any time."""
+        """Mark ``slot`` as waiting for hosts or data. That wait has no timeout."""
         self._held_up.add(slot)
 
     def let_start(self, slot: int) -> None:
-        """``slot`` can start, or waits no more. The first time it then has the whole time limit."""
+        """Mark ``slot`` as able to start. The first call for a slot restarts the timeout."""
         self._held_up.discard(slot)
         if slot not in self._had_their_time:
             self._had_their_time.add(slot)
@@ -62,14 +59,15 @@ class StartBarrier:
             self._change.set()
 
     def give_up(self, slot: int) -> None:
-        """Nobody waits for ``slot`` any more: it was retired."""
+        """Stop waiting for the retired ``slot``."""
         self._ready.discard(slot)
         self._expected.discard(slot)
         self._change.set()
 
     async def release_when_ready(self, timeout_s: float, least: int) -> frozenset[int]:
-        """Wait until all slots are ready, then release them; after the timeout, release those that are. If they are too
-        few because others are held up, the time begins anew.
+        """Release the slots when all are ready, or the ready ones after the timeout.
+
+        The timeout restarts if too few are ready because others wait for hosts or data.
 
         Returns:
             The slots that start together.
@@ -98,7 +96,7 @@ class StartBarrier:
 
 
 class RunAttemptEnded(Exception):
-    """What was waited for has lost its meaning: all replicas start anew."""
+    """The run attempt ended during a wait. All replicas restart."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,59 +106,58 @@ class RestoreRequest:
     cause: str
     """One of elastic_train.event_types.CAUSES."""
     reason: str
-    """One line for people."""
+    """One line for the user."""
 
 
 @dataclass(eq=False, kw_only=True)
 class RunAttempt:
-    """One common beginning, and what became of it."""
+    """The state of one run attempt."""
 
     barrier: StartBarrier
     number: int = 0
-    """How often all replicas went back to a durable snapshot before."""
-    snapshot: Checkpoint | None = None
-    """What it begins from; None: new parameters."""
+    """Number of restores before this attempt."""
+    checkpoint: Checkpoint | None = None
+    """The checkpoint that it starts from; None: new parameters."""
     quorums_before: int = 0
-    """The highest number of a quorum that was shown before it: its own count on from there, although nobody is left who
-    remembers a restart of the Lighthouse."""
+    """The highest quorum id of earlier attempts. Ids continue from it, even across a restart of the Lighthouse."""
     quorums_shown: int = 0
-    """The highest number that its own replicas have shown."""
+    """The highest quorum id that this attempt's replicas have reported."""
     holders: set[int] = field(default_factory=set)
-    """Slots whose replicas hold the run's state, so that others can get it from them."""
+    """Slots that hold the run's state and can act as donors."""
     restore_request: RestoreRequest | None = None
-    """The first one that was made."""
+    """The first request to restore."""
     _asked: asyncio.Event = field(default_factory=asyncio.Event)
     _over: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def began_at(self) -> int:
         """The outer step that it begins from."""
-        return 0 if self.snapshot is None else self.snapshot.facts.outer_step
+        return 0 if self.checkpoint is None else self.checkpoint.facts.outer_step
 
     def ask_to_restore(self, restore_request: RestoreRequest) -> None:
-        """Ask for the next generation; what comes of it shows in ``over``."""
+        """Request the next run attempt. ``over`` returns if it is granted."""
         self.restore_request = self.restore_request or restore_request
         self._asked.set()
 
     async def asked(self) -> RestoreRequest:
-        """Wait for a plea."""
+        """Wait for a request to restore."""
         await self._asked.wait()
         assert self.restore_request is not None
         return self.restore_request
 
     def end(self) -> None:
-        """There is a next one."""
+        """End this attempt. The next one must exist already."""
         self._over.set()
 
     async def over(self) -> None:
-        """Wait until there is a next one."""
+        """Wait until this attempt has ended."""
         await self._over.wait()
 
     async def unless_over(self, work: Awaitable[_Result]) -> _Result:
-        """What comes of ``work``.
+        """Return the result of ``work``.
 
         Raises:
-            RunAttemptEnded: there is a next generation; ``work`` is cancelled.
+            RunAttemptEnded: this attempt ended first; ``work`` is cancelled.
         """
         working, over = asyncio.ensure_future(work), asyncio.ensure_future(self.over())
         try:
@@ -175,6 +172,6 @@ class RunAttempt:
                 await asyncio.wait({working})
 
     async def worth_joining(self) -> None:
-        """Wait until there may be somebody who gives a joiner the state: after the release, until there is a holder."""
+        """Wait until a replica can act as donor. Before the release, return at once."""
         while self.barrier.released and not self.holders:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)

@@ -1,9 +1,4 @@
-"""How a run ended, and the exit code that stands for it.
-
-Ctrl-C and SIGTERM: the first lets the run end in order, the second hurries it, the third ends the controller.
-
-What a run would train if no replica failed, and what the model of a resumed run was trained on before.
-"""
+"""The end of a run: its result and exit code, the signals that end it early, and the tokens planned until then."""
 
 from __future__ import annotations
 
@@ -26,13 +21,13 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 @dataclass(frozen=True, kw_only=True)
 class RunResult:
-    """The end of a run, as its event log and its exit code tell it."""
+    """The result of a run, for its event log and its exit code."""
 
     status: Literal["succeeded", "failed", "interrupted"]
     cause: str | None = None
     """An entry of ``elastic_train.event_types.CAUSES``; None unless the run failed."""
     reason: str | None = None
-    """One line for people."""
+    """One line for the user."""
 
     @property
     def exit_code(self) -> int:
@@ -43,19 +38,19 @@ class RunResult:
 
 
 class ShutdownSignals:
-    """What the user, or whoever owns this machine, has asked for."""
+    """Ctrl-C and SIGTERM: the first drains the run, the second forces its shutdown, the third kills the controller."""
 
     def __init__(self) -> None:
         self._asked = asyncio.Event()
         self._hurried = asyncio.Event()
 
     def listen(self) -> None:
-        """Take the signals of this process from now on; called in its main thread, with the loop running."""
+        """Install the signal handlers. Call it in the main thread, with the loop running."""
         for number in _SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, self.interrupt)
 
     def interrupt(self) -> None:
-        """One more signal."""
+        """Handle one signal."""
         if not self._asked.is_set():
             self._asked.set()
             return
@@ -69,43 +64,43 @@ class ShutdownSignals:
         return self._hurried.is_set()
 
     async def asked(self) -> None:
-        """Wait until the run is to end."""
+        """Wait for the first signal."""
         await self._asked.wait()
 
     async def hurried(self) -> None:
-        """Wait until it is to end at once."""
+        """Wait for the second signal."""
         await self._hurried.wait()
 
 
 @dataclass(frozen=True, kw_only=True)
 class TokenPlan:
-    """Tokens of all replicas; None where they are not known."""
+    """Tokens that all replicas train if none fails; None where unknown."""
 
     whole: int | None
     """From step 0 to the last."""
     before: int | None = None
-    """Of them, in the snapshot that the run goes on from."""
+    """The share already trained in the checkpoint that the run resumes from."""
 
 
-def token_plan(config: RunConfig, snapshot: Checkpoint | None) -> TokenPlan:
-    """Read the log beside the snapshot, if there is one: a snapshot does not say how many tokens it holds."""
+def token_plan(config: RunConfig, checkpoint: Checkpoint | None) -> TokenPlan:
+    """Return the planned tokens. A checkpoint has no token count, so read the log beside it."""
     of_step = tokens_of_step(config) * config.orchestrator.replicas
-    if snapshot is None:
+    if checkpoint is None:
         return TokenPlan(whole=of_step * config.training.steps)
-    run_state = _run_state_beside(snapshot)
-    if run_state.outer_step < snapshot.facts.outer_step or run_state.tokens_before is None:
+    run_state = _run_state_beside(checkpoint)
+    if run_state.outer_step < checkpoint.facts.outer_step or run_state.tokens_before is None:
         return TokenPlan(whole=None)
-    before = run_state.tokens_before + run_state.tokens_until(snapshot.facts.outer_step)
+    before = run_state.tokens_before + run_state.tokens_until(checkpoint.facts.outer_step)
     # The run may have had more replicas until then.
-    until_there = max(before, of_step * snapshot.facts.step)
-    return TokenPlan(whole=until_there + of_step * (config.training.steps - snapshot.facts.step), before=before)
+    until_there = max(before, of_step * checkpoint.facts.step)
+    return TokenPlan(whole=until_there + of_step * (config.training.steps - checkpoint.facts.step), before=before)
 
 
-def _run_state_beside(snapshot: Checkpoint) -> RunState:
-    """Return the state after the log of the run that wrote the snapshot; an empty one if it cannot be read."""
-    log = next((path for folder in snapshot.path.parents if (path := folder / "events.jsonl").is_file()), None)
+def _run_state_beside(checkpoint: Checkpoint) -> RunState:
+    """Return the state after the log of the run that wrote the checkpoint; an empty one if it cannot be read."""
+    log = next((path for folder in checkpoint.path.parents if (path := folder / "events.jsonl").is_file()), None)
     try:
         return RunState.of(read_all(log)) if log is not None else RunState()
     except (OSError, LookupError, TypeError, ValueError):
-        logger.exception("%s cannot be read: the tokens before the snapshot are not counted", log)
+        logger.exception("%s cannot be read: the tokens before the checkpoint are not counted", log)
         return RunState()

@@ -1,4 +1,4 @@
-"""The folder of one run: where everything that it leaves behind lies."""
+"""The run folder, which holds all output of one run."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ class RunFolder:
 
     @property
     def host_logs(self) -> Path:
-        """What hosts print that are not this one."""
+        """The output of remote hosts."""
         return self.path / "logs" / "hosts"
 
     def announce_controller(self, socket: Path) -> None:
-        """Say where the controller of this run can be reached."""
-        told = {"pid": os.getpid(), "host": gethostname(), "socket": str(socket)}
-        write_atomically(self.controller, json.dumps(told).encode())
+        """Write the controller's address to ``controller.json``."""
+        address = {"pid": os.getpid(), "host": gethostname(), "socket": str(socket)}
+        write_atomically(self.controller, json.dumps(address).encode())
 
 
 def create(config: RunConfig, name: str, run_dir: Path | None) -> RunFolder:
@@ -72,20 +72,20 @@ def create(config: RunConfig, name: str, run_dir: Path | None) -> RunFolder:
     """
     folder = RunFolder(reserve(config, name, run_dir))
     try:
-        # Made here and by nobody twice, so that two runs that start in one folder at once do not both get it.
+        # Create it exclusively, so that only one of two simultaneous runs gets the folder.
         folder.events.open("x").close()
         (folder.path / "segments").mkdir(exist_ok=True)
         (folder.path / "config.toml").write_text(to_toml(config))
     except OSError as error:
         raise _unusable(folder.path, error) from error
     with contextlib.suppress(OSError):
-        # Beside a folder that somebody named there may be no place for it, which is no reason not to run.
+        # The parent of a user's folder may not allow the link. The run does not need it.
         _point_latest_to(folder.path)
     return folder
 
 
 def proposed(config: RunConfig, name: str, run_dir: Path | None) -> Path:
-    """The folder of a run that would begin now."""
+    """Return the folder of a run that would begin now."""
     stem = f"{time.strftime('%Y%m%d-%H%M%S')}-{_NOT_IN_A_NAME.sub('-', name)}"
     return (run_dir or Path(config.job.dump_folder) / stem).absolute()
 
@@ -117,7 +117,7 @@ def give_back(path: Path) -> None:
 
 
 def holds_run(path: Path) -> bool:
-    """Whether a run has begun in that folder."""
+    """Return whether a run has begun in that folder."""
     return RunFolder(path).events.exists()
 
 
@@ -151,7 +151,7 @@ def _make_unused(wanted: Path) -> Path:
 
 
 def _point_latest_to(path: Path) -> None:
-    """Renaming over the old link leaves no moment without one, also when two runs start at once."""
+    """Replace the link by a rename, so that it always exists, even when two runs start at once."""
     staging = path.parent / f".latest-{secrets.token_hex(8)}"
     staging.symlink_to(path.name)
     staging.rename(path.parent / "latest")

@@ -1,7 +1,7 @@
-"""The main program of the processes that serve a run beside its ranks: Monarch's, which SIGTERM does not end.
+"""The main program of the ReplicaActor's and the Lighthouse's processes: Monarch's own, but it survives SIGTERM.
 
-Who takes a host away says so to every process on it by SIGTERM. The ranks hear it and leave at their next sync, and
-what they need until then must outlive the word: the ReplicaActor that supervises them, and the Lighthouse.
+A preemption sends SIGTERM to every process on the host. The ranks then drain at their next sync, and need the
+ReplicaActor and the Lighthouse until then.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from elastic_train.orchestrator.monarch_env import configure_for_ranks
 
 
 def serving_command(python: str = "") -> Any:
-    """How Monarch is to start such a process.
+    """Return the bootstrap command for such a process.
 
     Args:
         python: interpreter on the host; empty: the one that runs here.
@@ -31,7 +31,7 @@ def serving_command(python: str = "") -> Any:
 
 
 def main() -> None:
-    """Leave SIGTERM alone, unless it comes from the parent, then do what Monarch does."""
+    """Ignore SIGTERM unless it comes from the parent, then run Monarch's main program."""
     # In the main thread and so, by inheritance, in all that are started from now on.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     threading.Thread(target=_take, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
@@ -42,7 +42,7 @@ def main() -> None:
 def _take(parent: int) -> None:
     while True:
         sender = signal.sigwaitinfo({signal.SIGTERM}).si_pid
-        # Whose parent is gone may be told so by the same signal.
+        # The parent's death may be reported by the same signal.
         if sender == parent or os.getppid() != parent:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
             os.kill(os.getpid(), signal.SIGTERM)

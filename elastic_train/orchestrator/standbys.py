@@ -1,13 +1,23 @@
-"""When a warm standby may be made: one at a time, and while no replica starts.
+"""Keeps warm standbys beside the replicas. They start one at a time, and only while no replica starts.
 
-Importing everything costs seconds of several cores, which a replica on its way back must not have to share.
+A standby's imports occupy several cores for seconds. That must not slow down a recovery.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import logging
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+
+from elastic_train.orchestrator.actor_group import ReplicaActorGroup
+from elastic_train.orchestrator.actor_handle import ReplicaActorLost
+
+logger = logging.getLogger(__name__)
+
+_STANDBY_PAUSE_S = 5.0
+_STANDBY_PAUSE_MAX_S = 300.0
+"""Backoff before a lost or failed standby is replaced. It doubles with each loss in a row."""
 
 
 class StandbyGate:
@@ -20,19 +30,56 @@ class StandbyGate:
         self._quiet.set()
 
     def starts(self, slot: int) -> None:
-        """A replica has begun to start."""
+        """Record that a replica is starting."""
         self._starting.add(slot)
         self._quiet.clear()
 
     def started(self, slot: int) -> None:
-        """A replica has done its first step, or will not come to it."""
+        """Record that a replica has done its first step, or has failed before it."""
         self._starting.discard(slot)
         if not self._starting:
             self._quiet.set()
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Waits for a turn, which ends with the block."""
+        """Wait until a standby may start, and keep other standbys out during the block."""
         async with self._one:
             await self._quiet.wait()
             yield
+
+
+class StandbyKeeper:
+    """Replaces the standbys of one slot when they are used or lost."""
+
+    def __init__(self, slot: int, gate: StandbyGate, actor_group: Callable[[], ReplicaActorGroup | None]) -> None:
+        self.slot = slot
+        self._gate = gate
+        self._actor_group = actor_group
+        self.training = asyncio.Event()
+        """Set after the current incarnation's first step. A standby may start from then on."""
+
+    async def keep(self, number: int) -> None:
+        """Keep standby ``number`` warm whenever the replica trains. Runs until cancelled."""
+        pause_s = _STANDBY_PAUSE_S
+        while True:
+            await self.training.wait()
+            if await self._standby_served(number):
+                pause_s = _STANDBY_PAUSE_S
+                continue
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _STANDBY_PAUSE_MAX_S)
+
+    async def _standby_served(self, number: int) -> bool:
+        """Start a standby and wait until it is gone. Return False if it was lost or failed to start."""
+        try:
+            async with self._gate.turn():
+                if not self.training.is_set():
+                    return True
+                actor_group = self._actor_group()
+                if actor_group is None:
+                    return False
+                await actor_group.make_standby(number)
+            return await actor_group.standby_gone(number)
+        except ReplicaActorLost as lost:
+            logger.info("replica %d: its standby was lost with its ReplicaActor: %s", self.slot, lost)
+            return False

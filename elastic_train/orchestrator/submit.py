@@ -1,7 +1,6 @@
-"""A run whose controller is a job itself: what is written and handed to the batch system.
+"""Submits the controller itself as a SLURM job, and requeues it.
 
-The controller as a job of a batch system, which may be queued again: each of its lives is a run, with a folder of
-its own, that goes on from where an earlier one has left a snapshot.
+Each execution of the job is a run with its own folder. It resumes from the checkpoint of an earlier one.
 """
 
 from __future__ import annotations
@@ -29,28 +28,28 @@ _LOG = "controller-job.log"
 _SCRIPT = "submit.sh"
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9-]+")
 _MARGIN_S = 60.0
-"""For the end of a run beside its drain: the last state is written, and the hosts are given back."""
+"""Time after the drain, to write the last checkpoint and release the hosts."""
 
 _NUMBER = "SLURM_JOB_ID"
 
 
 def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path | None) -> str:
-    """The script that :func:`submit` would hand over. Nothing is written.
+    """Return the script that :func:`submit` would submit. Nothing is written.
 
     Raises:
-        ConfigError: this config's hosts come from nothing that takes jobs.
+        ConfigError: the scheduler is not SLURM.
     """
     _require_slurm(config)
     return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
 
 
 def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path | None) -> tuple[str, Path]:
-    """Submit the controller; the number of its job, and the folder of its run.
+    """Submit the controller. Return its job id and its run folder.
 
     The folder gets the config as it is now, and the script.
 
     Raises:
-        ConfigError: this config's hosts come from nothing that takes jobs.
+        ConfigError: the scheduler is not SLURM.
         EnvironmentProblem: the folder cannot be written, or the job is not taken.
     """
     _require_slurm(config)
@@ -72,13 +71,13 @@ def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path |
         raise EnvironmentProblem(f"SLURM does not take the controller's job: {refusal}") from refusal
     except QueueUnreachable as error:
         raise EnvironmentProblem(
-            f"nobody knows whether SLURM has taken the controller's job: {error}; look with squeue, and if it has not, "
+            f"it is unknown whether SLURM has taken the controller's job: {error}; look with squeue, and if not, "
             f"submit again with another --run_dir than {folder}"
         ) from error
 
 
 def _forget(folder: Path, name: str) -> None:
-    """Take back what was written for a job that there will not be; what somebody else has there stays."""
+    """Remove the files of a refused job. Other files in the folder stay."""
     (folder / _SCRIPT).unlink()
     _config_file(folder, name).unlink()
     with contextlib.suppress(OSError):
@@ -103,7 +102,7 @@ def _script(config: RunConfig, name: str, folder: Path, resume: Path | None) -> 
 
 
 def _config_file(folder: Path, name: str) -> Path:
-    """Its name is that of the run."""
+    """Return the config's path. The run takes its name from this file."""
     return folder / f"{name}.toml"
 
 
@@ -120,39 +119,39 @@ class JobRun:
 
     run_dir: Path
     resume: Path | None
-    """Folder of the run that it goes on from."""
+    """Folder of the run that it resumes."""
 
 
 def next_job_run(run_dir: Path, resume: Path | None, checkpoint_folder: str) -> JobRun:
-    """The first life that has not begun.
+    """Return the job's first run that has not begun.
 
     Args:
-        run_dir: folder of the first; those of others have a number behind its name.
-        resume: what to go on from if no life has left a snapshot.
-        checkpoint_folder: where snapshots are, in the folder of a run.
+        run_dir: folder of the first run; later ones append a number to its name.
+        resume: the run to resume if no run of this job has left a checkpoint.
+        checkpoint_folder: where checkpoints are, in the folder of a run.
     """
     earlier: list[Path] = []
     for number in itertools.count(1):
         folder = run_dir if number == 1 else run_dir.with_name(f"{run_dir.name}-{number}")
         if not run_folder.holds_run(folder):
-            found = next((life for life in reversed(earlier) if has_whole(life / checkpoint_folder)), resume)
+            found = next((job_run for job_run in reversed(earlier) if has_whole(job_run / checkpoint_folder)), resume)
             return JobRun(run_dir=folder, resume=found)
         earlier.append(folder)
     raise AssertionError("numbers do not end")
 
 
 class TimeLimit:
-    """Whether the job's time is over, which ends the run in order."""
+    """Drains the run when the job reaches its time limit."""
 
     def __init__(self) -> None:
         self._is_over = False
 
     def listen(self) -> None:
-        """Take the signal by which the batch system announces it; called in the main thread."""
-        signal.signal(signal.Signals[f"SIG{TIME_IS_UP}"], self._hear)
+        """Handle the signal that announces the time limit. Call it in the main thread."""
+        signal.signal(signal.Signals[f"SIG{TIME_IS_UP}"], self._on_signal)
 
     def is_over(self) -> bool:
-        """Also if the job is about to be taken away for another."""
+        """Return whether the time is up, or the job is being preempted."""
         if self._is_over or _NUMBER not in os.environ:
             return self._is_over
         try:
@@ -161,20 +160,20 @@ class TimeLimit:
             logger.warning("whether this job was preempted is not known: %s", error)
             return False
 
-    def _hear(self, number: int, frame: object) -> None:
+    def _on_signal(self, number: int, frame: object) -> None:
         self._is_over = True
-        # For the run it is what any request to end is.
+        # The run treats it like any other shutdown request.
         signal.raise_signal(signal.SIGTERM)
 
 
-def queue_again(config: RunConfig, life: JobRun) -> str:
-    """Queue the job again, if there is something to go on from; what came of it, for people."""
+def queue_again(config: RunConfig, job_run: JobRun) -> str:
+    """Requeue the job if there is a checkpoint to resume. Return the outcome as text for the user."""
     if not config.scheduler.slurm.controller_requeue:
         return "the job is not queued again: scheduler.slurm.controller_requeue = false"
-    if life.resume is None and not has_whole(life.run_dir / config.checkpoint.folder):
-        return "the job is not queued again: there is no snapshot to go on from, which takes checkpoint.enable = true"
+    if job_run.resume is None and not has_whole(job_run.run_dir / config.checkpoint.folder):
+        return "the job is not queued again: there is no checkpoint to go on from, which takes checkpoint.enable = true"
     try:
         slurm_commands.requeue(os.environ[_NUMBER])
     except (JobRefused, QueueUnreachable) as error:
         return f"the job is not queued again: {error}"
-    return "the job is queued again, and goes on from its newest snapshot"
+    return "the job is queued again, and goes on from its newest checkpoint"

@@ -1,4 +1,4 @@
-"""Which accelerators this machine has, and which of them each replica gets, without asking torch.
+"""Finds this machine's accelerators and divides them among the replicas, without importing torch.
 
 torch takes what its visible-devices variable names and, when nothing usable is left, quietly trains on the CPU. So the
 shares are made and checked here, before anything starts.
@@ -23,11 +23,11 @@ class Accelerators:
     """The accelerators that a run on this machine may use."""
 
     variable: str
-    """The environment variable that says which of them a process sees."""
+    """The environment variable that selects a process's accelerators."""
     ids: tuple[str, ...]
 
     def share(self, slot: int, procs: int) -> dict[str, str]:
-        """The environment that gives a replica its own; empty on a machine without any."""
+        """Return the environment that gives a replica its accelerators; empty on a machine without any."""
         if not self.ids:
             return {}
         return {self.variable: ",".join(self.ids[slot * procs : (slot + 1) * procs])}
@@ -52,7 +52,7 @@ def find(
     devices: Path = Path("/dev"),
     nodes: Path = _AMD_NODES,
 ) -> Accelerators:
-    """Those that the environment leaves visible, else all that the kernel shows; none for a CPU build of torch.
+    """Return the accelerators visible in the environment, else all in the kernel; none for a CPU build of torch.
 
     Args:
         torch_version: None looks up what is installed.

@@ -1,8 +1,8 @@
-"""A replica on another host that nobody hears any more must end by itself: its slot will be started elsewhere.
+"""A remote replica that is cut off from the controller kills itself, because its slot will restart elsewhere.
 
-The controller asks the ReplicaActor all the time. What counts is not the question, which may have been under way for
-long, but that an answer got through: each question names the last answer that was heard. So the replica never takes
-itself for heard at a time later than that at which the controller has heard it.
+The controller sends heartbeats to the ReplicaActor. A heartbeat may arrive late, so its arrival does not renew the
+lease. Instead, it acknowledges a reply, and the lease runs from when that reply was sent. So the replica's timeout
+never starts later than the controller's.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import psutil
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 class Lease:
-    """Until when a replica may go on without another answer of its being heard. Times are seconds of its own clock."""
+    """How long a replica may run without another acknowledged reply. Times are seconds on its own clock."""
 
     def __init__(self, term_s: float, now: float) -> None:
         self._term_s = term_s
@@ -31,7 +31,7 @@ class Lease:
         self._last = 0
 
     def renew(self, heard: int, now: float) -> int:
-        """Take note that the answer ``heard`` got through (0: none yet); the number of the answer to this question."""
+        """Record that reply ``heard`` was acknowledged (0: none yet), and return the next reply's number."""
         if heard in self._answers:
             self._heard_at = max(self._heard_at, self._answers[heard])
             self._answers = {number: at for number, at in self._answers.items() if number > heard}
@@ -44,7 +44,7 @@ class Lease:
 
 
 class Fence:
-    """Holds the lease of this process, and ends what it stands for when it is over."""
+    """Holds this process's lease, and calls ``act`` when it expires."""
 
     def __init__(self, term_s: float, act: Callable[[], None]) -> None:
         """
@@ -54,7 +54,7 @@ class Fence:
         self._lease = Lease(term_s, _now())
         self._guard = threading.Lock()
         self._act = act
-        # A thread, so that nothing that the actor is busy with can hold it up.
+        # Use a thread, so that a busy actor cannot delay it.
         threading.Thread(target=self._watch, args=(term_s,), name="isolation", daemon=True).start()
 
     def renew(self, heard: int) -> int:
@@ -64,11 +64,11 @@ class Fence:
 
     def _watch(self, term_s: float) -> None:
         never = threading.Event()
-        while not never.wait(_LOOK_S):
+        while not never.wait(_POLL_S):
             with self._guard:
                 is_over = self._lease.is_over(_now())
             if is_over:
-                logger.error("the controller has not been heard for %g s: this replica ends itself", term_s)
+                logger.error("no heartbeat from the controller for %g s: this replica ends itself", term_s)
                 self._act()
                 return
 

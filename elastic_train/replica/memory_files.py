@@ -1,8 +1,7 @@
 """Files in memory that outlive the ranks which use them: a rank's next incarnation may find its own state there.
 
-The ReplicaActor makes them, without names, and holds them open; ranks open them by their place under ``/proc``, which
-needs the same user on the same host. So nothing is ever left behind: the memory goes when the ReplicaActor does, at the
-latest, and no limit of a mounted file system applies.
+The ReplicaActor creates them as anonymous files and keeps them open. Ranks open them through ``/proc``, which needs the
+same user on the same host. The memory is freed with the ReplicaActor at the latest, and no file system's limit applies.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 
 def keeps_memory(config: RunConfig) -> bool:
-    """Whether ranks of a run have any use for such files: stock DiLoCo keeps no snapshot on the host."""
+    """Return whether the ranks use such files. The torchft engine keeps no snapshot on the host."""
     return config.peer_ckpt.shared_memory and config.diloco.engine == "elastic"
 
 
@@ -28,7 +27,7 @@ class MemoryFiles:
         self._files: list[int] = []
 
     def paths(self, ranks: int) -> tuple[str, ...]:
-        """Return the files by rank, which the first call makes. Empty if there can be none."""
+        """Return the paths by rank, creating the files on the first call. Empty if that fails."""
         try:
             for rank in range(len(self._files), ranks):
                 self._files.append(os.memfd_create(f"elastic_train rank {rank}", os.MFD_CLOEXEC))
@@ -38,11 +37,11 @@ class MemoryFiles:
         return tuple(f"/proc/{os.getpid()}/fd/{file}" for file in self._files)
 
     def forget(self) -> None:
-        """Keep the pages, but let no incarnation find a state in them: an index of zeros names none."""
+        """Invalidate the stored states by zeroing the index, but keep the pages."""
         for file in self._files:
             os.pwrite(file, bytes(mmap.PAGESIZE), 0)
 
     def close(self) -> None:
-        """Give the memory back."""
+        """Free the memory."""
         while self._files:
             os.close(self._files.pop())

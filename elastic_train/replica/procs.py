@@ -1,11 +1,9 @@
-"""The processes of one replica on this host: one proc mesh of Monarch's, and each of its processes by pid.
+"""The rank processes of one replica on this host: a Monarch proc mesh, and each process by pid.
 
-An incarnation has one set, and a warm standby, which waits to become the next incarnation, is another.
+An incarnation has one set. A warm standby is another set, which waits to become the next incarnation.
 
-A warm standby: processes with everything imported, which wait to become the next incarnation of a replica.
-
-Importing torch, torchft and torchtitan takes longer than all else in a restart. The standby has done it when a failure
-comes, and holds no memory of an accelerator until then.
+Importing torch, torchft and torchtitan is the slowest part of a restart. A standby does it in advance, and uses no
+accelerator memory while it waits.
 """
 
 from __future__ import annotations
@@ -27,15 +25,15 @@ from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, Proces
 logger = logging.getLogger(__name__)
 
 _STOP_S = 30.0
-_LOOK_AT_SILENCE_S = 0.1
+_REPLY_POLL_S = 0.1
 
 _stopping: set[asyncio.Task[bool]] = set()
-"""Nobody else holds on to them."""
+"""Keeps these tasks from being garbage-collected."""
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 _ASK_EVERY_S = 5.0
 _FURTHER_S = 60.0
-"""A standby that needs longer to get ready is not further than a new start would be."""
+"""A standby that needs longer to get ready is no faster than a cold start."""
 _WARMING_PATIENCE = 4
 """As with a rank that builds (`health/heartbeat.py`): loading a large library holds the interpreter's lock for long."""
 
@@ -44,15 +42,15 @@ class Procs:
     """One process per rank."""
 
     def __init__(self, name: str, ranks: int, environment: Mapping[str, str]) -> None:
-        """Begins to start them."""
+        """Start the processes, without waiting for them."""
         command = default_bootstrap_cmd().with_env(dict(environment))
         # -P: no file in the current folder may take a library's place.
         command.args = ["-P", "-m", "elastic_train.replica.rank_process"]
         self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
-        self.actor: Any = self.mesh.spawn("process", ProcessActor)
-        """Answers for each process, also while its trainer is busy."""
-        self.drain_actors: Any = self.mesh.spawn("notices", DrainActor)
-        """Tells each process to leave, and hears what it is told from outside."""
+        self.actor: ProcessActor = self.mesh.spawn("process", ProcessActor)
+        """Serves requests in each process, even while its trainer is busy."""
+        self.drain_actors: DrainActor = self.mesh.spawn("drain", DrainActor)
+        """Takes drain requests and reports preemption warnings in each process."""
         self.identities: list[ProcessId] = []
         """By rank; empty until they have started."""
         self.watches: list[ProcessWatch] = []
@@ -69,17 +67,29 @@ class Procs:
         """Whether none of them has ended."""
         return bool(self.identities) and all(is_alive(identity) for identity in self.identities)
 
+    def process_actor(self, index: int) -> ProcessActor:
+        """Return the actor in one process. ``index`` counts from this host's first rank."""
+        return self.actor.slice(gpus=index)
+
+    def drain_actor(self, index: int) -> DrainActor:
+        """As ``process_actor``."""
+        return self.drain_actors.slice(gpus=index)
+
+    async def drain(self, within_s: float) -> None:
+        """Send a drain request to the first process, which must be rank 0."""
+        await self.drain_actor(0).leave.call_one(within_s)
+
     async def warm(self) -> None:
-        """Let all of them import what a trainer needs; meanwhile they answer."""
+        """Import the trainer in all processes. They stay responsive meanwhile."""
         await result(self.mesh.spawn("warmer", PreloadActor).warm.call())
 
     async def answer(self, timeout_s: float) -> bool:
-        """Whether all of them answer within that time; one that was stopped does not, nor one that has ended."""
+        """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
         answers = asyncio.ensure_future(result(self.actor.identity.call()))
         deadline = time.monotonic() + timeout_s
         try:
             while self.all_alive and time.monotonic() < deadline:
-                done, _ = await asyncio.wait({answers}, timeout=_LOOK_AT_SILENCE_S)
+                done, _ = await asyncio.wait({answers}, timeout=_REPLY_POLL_S)
                 if done:
                     return answers.exception() is None
             return False
@@ -87,7 +97,7 @@ class Procs:
             answers.cancel()
 
     async def end(self) -> None:
-        """Kill all of them and see them gone.
+        """Kill all processes and wait until they are dead.
 
         Raises:
             RuntimeError: one survives SIGKILL.
@@ -98,7 +108,7 @@ class Procs:
             _stopping.add(self._stop)
             self._stop.add_done_callback(_stopping.discard)
         if not self.identities:
-            # Nobody knows yet what to kill: Monarch has to end it.
+            # The pids are not known yet, so Monarch must stop the mesh.
             await asyncio.wait({self._stop})
         watches, self.watches = self.watches, []
         for watch in watches:
@@ -107,7 +117,7 @@ class Procs:
 
 
 class StandbyState(StrEnum):
-    """Where a standby stands."""
+    """The state of a standby."""
 
     NONE = "none"
     WARMING = "warming"
@@ -115,16 +125,16 @@ class StandbyState(StrEnum):
 
 
 class StandbyLost(Exception):
-    """The processes of a standby are of no use any more; the text says why."""
+    """A standby's processes are unusable. The message gives the reason."""
 
 
 class Standby:
-    """The standby of one replica: at most one, made on request, ended when it is of no use any more."""
+    """At most one set of standby processes: started on request, killed when it becomes unusable."""
 
     def __init__(self, *, silence_s: float, start_s: float) -> None:
         """
         Args:
-            silence_s: a standby that does not answer for so long is given up; while it warms, four times as long.
+            silence_s: timeout for a reply; four times as long while it warms up.
             start_s: how long it may take to get ready.
         """
         self._silence_s = silence_s
@@ -132,7 +142,7 @@ class Standby:
         self._procs: Procs | None = None
         self._warming: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._fate: asyncio.Future[bool] | None = None
+        self._outcome: asyncio.Future[bool] | None = None
 
     @property
     def state(self) -> StandbyState:
@@ -141,7 +151,7 @@ class Standby:
         return StandbyState.WARMING if self._watching is None else StandbyState.READY
 
     async def make(self, start: Callable[[], Procs], on_started: Callable[[Procs], None]) -> bool:
-        """Start processes and let them import everything; False if they did not get there, or were taken meanwhile.
+        """Start and warm up the processes. Return False if that failed, or they were taken meanwhile.
 
         Args:
             start: makes the processes.
@@ -149,14 +159,14 @@ class Standby:
         """
         if self._procs is not None:
             return self.state is StandbyState.READY
-        self._fate = None
+        self._outcome = None
         try:
             procs = start()
         except Exception as failure:  # Monarch's errors, whatever they are
             logger.warning("the standby could not be started: %s", failure)
             return False
         self._procs = procs
-        self._fate = asyncio.get_running_loop().create_future()
+        self._outcome = asyncio.get_running_loop().create_future()
         warming = self._warming = asyncio.ensure_future(self._warm(procs, on_started))
         await asyncio.wait({warming})
         if warming.cancelled():
@@ -171,14 +181,15 @@ class Standby:
         return True
 
     async def take(self) -> Procs | None:
-        """Its processes, for the next incarnation. One that is still importing is further than a new start would be,
-        and is waited for. None: there is none, or it does not answer.
+        """Hand over the processes to the next incarnation. Return None if there are none, or they do not reply.
+
+        Wait for a standby that is still importing, since it is ahead of a cold start.
         """
         procs, warming = self._procs, self._warming
         if procs is None or warming is None:
             return None
-        # From here on nobody else ends it.
-        self._let_go(taken=True)
+        # From here on, only this method may kill it.
+        self._forget(taken=True)
         fit = False
         try:
             await asyncio.wait_for(warming, _FURTHER_S)
@@ -191,15 +202,15 @@ class Standby:
         return procs if fit else None
 
     async def gone(self) -> bool:
-        """Wait until there is none; whether the last one was taken, and not lost."""
-        return self._fate is not None and await asyncio.shield(self._fate)
+        """Wait until the standby is gone. Return True if it was taken, False if it was lost."""
+        return self._outcome is not None and await asyncio.shield(self._outcome)
 
     async def end(self) -> None:
         """End its processes, if there are any."""
         procs, warming = self._procs, self._warming
         if procs is None or warming is None:
             return
-        self._let_go(taken=False)
+        self._forget(taken=False)
         warming.cancel()
         await _end(procs)
 
@@ -219,36 +230,36 @@ class Standby:
             losing.cancel()
 
     async def _watch(self, procs: Procs) -> None:
-        """End it once it is lost."""
+        """Kill the standby when it is lost."""
         logger.warning("the standby was lost: %s", await self._lost(procs, self._silence_s))
         await self._give_up(procs)
 
     async def _lost(self, procs: Procs, silence_s: float) -> str:
-        """Returns once one of its processes has ended or does not answer any more; which of the two."""
-        looks = 0
+        """Wait until a process ends or stops replying, and return the reason."""
+        polls = 0
         while procs.all_alive:
-            await asyncio.sleep(_LOOK_S)
-            looks += 1
-            if looks % round(_ASK_EVERY_S / _LOOK_S) == 0 and not await procs.answer(silence_s):
+            await asyncio.sleep(_POLL_S)
+            polls += 1
+            if polls % round(_ASK_EVERY_S / _POLL_S) == 0 and not await procs.answer(silence_s):
                 break
         return "it does not answer" if procs.all_alive else "one of its processes has ended"
 
     async def _give_up(self, procs: Procs) -> None:
         if self._procs is procs:
-            self._let_go(taken=False)
+            self._forget(taken=False)
         await _end(procs)
 
-    def _let_go(self, *, taken: bool) -> None:
-        """There is none any more, whatever becomes of its processes."""
+    def _forget(self, *, taken: bool) -> None:
+        """Forget the standby, without touching its processes."""
         if self._watching is not None and self._watching is not asyncio.current_task():
             self._watching.cancel()
         self._procs = self._warming = self._watching = None
-        if self._fate is not None and not self._fate.done():
-            self._fate.set_result(taken)
+        if self._outcome is not None and not self._outcome.done():
+            self._outcome.set_result(taken)
 
 
 async def take_furthest(standbys: Iterable[Standby]) -> Procs | None:
-    """The processes of one that is ready, else of one that is on its way; None: there is none that is of any use."""
+    """Return the processes of a ready standby, else of a warming one; None if no standby is usable."""
     for standby in sorted(standbys, key=lambda standby: standby.state is not StandbyState.READY):
         if (procs := await standby.take()) is not None:
             return procs
@@ -263,7 +274,7 @@ async def _within(seconds: float, work: Coroutine[Any, Any, None], complaint: st
 
 
 async def _end(procs: Procs) -> None:
-    """What survives cannot be taken for an incarnation, so nobody has to be kept waiting for it."""
+    """Kill a standby. A survivor cannot pass for an incarnation, so it is only logged."""
     try:
         await procs.end()
     except RuntimeError as error:

@@ -1,13 +1,7 @@
-"""The actors in a trainer process: one that trains, one that answers while the other is busy, one that imports ahead.
+"""The actors in a rank's process: ``TrainerActor`` trains, ``PreloadActor`` imports ahead of time.
 
-Messages to an actor wait for its running endpoint, so what must reach a busy process goes to the second.
-
-Where the ranks of a replica meet: a store that rank 0 opens before torch.distributed asks for one.
-
-Left to itself, torch.distributed opens it at a port that somebody has to guess beforehand, and a port that was free a
-moment ago may be another's by then. So it is told, as by torchrun's agent, that the store is there already.
-
-Work that is in no hurry: it gets the processors that nobody else wants.
+Messages to an actor wait for its running endpoint. So requests to a busy rank go to ``ProcessActor`` and
+``DrainActor``.
 """
 
 from __future__ import annotations
@@ -17,19 +11,21 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Concatenate
 
+import monarch.actor
 import psutil
-from monarch.actor import Actor, concurrent_endpoint, current_rank, endpoint
+from monarch.actor import Actor, current_rank
 
 from elastic_train.clock import SystemClock
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.load import VARIABLES
 from elastic_train.events import EventWriter, LineFile
+from elastic_train.futures import Endpoint, P, T
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.data import read_monitor
@@ -56,51 +52,44 @@ logger = logging.getLogger(__name__)
 
 _LOWEST = 19
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 
 
-def run_at_low_priority(work: Callable[[], object]) -> None:
-    """Do it in a thread of the lowest priority, and wait for it. Raises what it raises.
-
-    A thread of its own, since without privileges nobody gets back the priority that it has given up. Where priorities
-    belong to whole processes, as elsewhere than on Linux, it has the process's.
-    """
-    with ThreadPoolExecutor(1, thread_name_prefix="background", initializer=_step_back) as executor:
-        executor.submit(work).result()
+def endpoint(method: Callable[Concatenate[Any, P], T]) -> Endpoint[P, T]:
+    """Apply Monarch's decorator of this name, and keep the method's signature for type checkers."""
+    return monarch.actor.endpoint(method)
 
 
-def _step_back() -> None:
-    if sys.platform == "linux":
-        # Of the calling thread.
-        os.setpriority(os.PRIO_PROCESS, 0, _LOWEST)
+def concurrent_endpoint(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Endpoint[P, T]:
+    """As ``endpoint``, for a coroutine that runs concurrently with the actor's other calls."""
+    return monarch.actor.concurrent_endpoint(method)
 
 
 class TrainerActor(Actor):
-    """Owns one rank. What ends it is reported to the ReplicaActor before the exception leaves the process."""
+    """Owns one rank. Reports a fatal exception to the ReplicaActor before raising it."""
 
-    def __init__(self, incarnation: Incarnation, supervisor: Any) -> None:
+    def __init__(self, incarnation: Incarnation, replica_actor: Any) -> None:
         self._incarnation = incarnation
-        self._supervisor = supervisor
+        self._replica_actor = replica_actor
         self._rank = incarnation.ranks[current_rank().rank]
         self._store: TCPStore | None = None
         self._trainer: ElasticTrainer | None = None
 
     @endpoint
     def prepare(self) -> int:
-        """Everything that needs no other rank. Rank 0 returns the port of the store by which the ranks meet."""
+        """Do the setup that needs no other rank. Rank 0 returns the port of the rendezvous store."""
         with self._reporting():
             return self._prepare()
 
     @endpoint
     def build(self, port: int) -> None:
-        """Everything that needs no other replica: model, data, groups inside the replica, whose ranks meet at
-        ``port`` of rank 0's host."""
+        """Build model, data and the replica's process groups. ``port`` is that of the store on rank 0's host."""
         with self._reporting():
             self._build(port)
 
     @endpoint
     def train(self, late: bool) -> TrainResult:
-        """Train to the end of the run, or until the replica is to leave."""
+        """Train until the run ends or the replica drains."""
         with self._reporting():
             assert self._trainer is not None, "build comes first"
             drain_request.current_request().accept_sigterm(True)
@@ -111,14 +100,14 @@ class TrainerActor(Actor):
 
     @endpoint
     def save(self, whole: bool) -> None:
-        """Write the state, the whole of it or the parameters alone."""
+        """Write a checkpoint: the ``whole`` state, or the parameters only."""
         with self._reporting():
             assert self._trainer is not None, "build comes first"
             self._trainer.save(whole=whole, wait=True)
 
     @endpoint
     def close(self) -> None:
-        """Leave the quorum and close what is open."""
+        """Leave the quorum and close the trainer."""
         if self._trainer is not None:
             self._trainer.close()
 
@@ -182,30 +171,30 @@ class TrainerActor(Actor):
             if is_of_the_system(error):
                 read_monitor.current().reading("")
             text = traceback.format_exc()
-            # A config that has trained cannot be what is wrong.
+            # A config that has already trained cannot be the cause.
             proven = self._incarnation.joining or self._incarnation.restores > 0
             cause = of_exception(error, proven=proven)
             logger.error("this rank failed:\n%s", text)
             try:
-                self._supervisor.report_training_error.call_one(
+                self._replica_actor.report_training_error.call_one(
                     self._incarnation.slot, self._rank, self._incarnation.number, cause, text
                 ).get(timeout=5)
             except Exception:
-                logger.exception("the supervisor could not be told")
+                logger.exception("cannot report the error to the ReplicaActor")
             raise
 
 
 class ProcessActor(Actor):
-    """Answers for the process while its trainer is busy."""
+    """Serves requests while the trainer is busy."""
 
     @endpoint
     def identity(self) -> ProcessId:
-        """Pid, and when the process was made (unix seconds): together they name a process for good."""
+        """Return the pid and the creation time (unix seconds). Together they identify a process."""
         return os.getpid(), psutil.Process().create_time()
 
     @endpoint
     def arm(self, spec: FaultSpec) -> bool:
-        """Let a fault happen at its next passage; False while there is nothing to pass yet."""
+        """Arm a fault for the next pass of its fault point. Return False if the trainer is not built yet."""
         plan = fault_injection.installed()
         if plan is None:
             return False
@@ -214,39 +203,58 @@ class ProcessActor(Actor):
 
 
 class DrainActor(Actor):
-    """Stands between the supervisor and the notice of a process.
+    """Connects the ReplicaActor to this process's drain request.
 
-    Apart from ``ProcessActor``, as Monarch does not mix coroutines with other endpoints.
+    It is separate from ``ProcessActor``, because Monarch does not mix async and sync endpoints.
     """
 
     @concurrent_endpoint
     async def leave(self, within_s: float) -> None:
-        """Let the replica leave at its next commit, at the latest in so many seconds; its rank 0 is told."""
+        """Request a drain at the next commit, within ``within_s`` at the latest. Call it on rank 0."""
         drain_request.current_request().give(within_s)
 
     @concurrent_endpoint
     async def warned(self) -> None:
-        """Returns once this process was told from outside that it is about to be killed."""
+        """Wait until this process gets a preemption warning."""
         while not drain_request.current_request().warned:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
 class PreloadActor(Actor):
-    """Gets a process ready before there is an incarnation to train for."""
+    """Warms up a standby's process."""
 
     @endpoint
     def warm(self) -> None:
-        """Import everything that a trainer needs, without taking processors from those who train."""
+        """Import the trainer at low priority, so that running ranks are not slowed down."""
         run_at_low_priority(lambda: import_module("elastic_train.replica.trainer"))
 
 
+def run_at_low_priority(work: Callable[[], object]) -> None:
+    """Run ``work`` in a thread of the lowest priority, wait for it, and pass on its exception.
+
+    It needs its own thread, because an unprivileged thread cannot raise its priority again. Outside Linux, priorities
+    belong to whole processes and stay unchanged.
+    """
+    with ThreadPoolExecutor(1, thread_name_prefix="background", initializer=_lower_priority) as executor:
+        executor.submit(work).result()
+
+
+def _lower_priority() -> None:
+    if sys.platform == "linux":
+        # Affects the calling thread only.
+        os.setpriority(os.PRIO_PROCESS, 0, _LOWEST)
+
+
 def use_agent_store() -> None:
-    """Let torch.distributed, in this process, look for the store instead of opening one."""
+    """Make torch.distributed connect to the store that rank 0 has opened, as under torchrun's agent.
+
+    Otherwise it opens a store at a port chosen in advance, which another process may have taken by then.
+    """
     os.environ["TORCHELASTIC_USE_AGENT_STORE"] = str(True)
 
 
 def set_torchrun_env(incarnation: Incarnation, rank: int, port: int) -> None:
-    """Let torch, in this process, know of the other ranks and of the store, by the variables that torchrun sets.
+    """Set torchrun's environment variables, which describe the ranks and the store to torch.
 
     Args:
         port: of the store, on the host of rank 0.

@@ -9,9 +9,9 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog, LineFile
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
-from elastic_train.orchestrator.slot import RunContext
 
 
 def context_in(folder: Path, **given: Any) -> RunContext:

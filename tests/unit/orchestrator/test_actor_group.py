@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.orchestrator import actor_group as module
 from elastic_train.orchestrator.actor_group import ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
-from elastic_train.replica.actor import SegmentPart
+from elastic_train.replica.actor import ReplicaActor, SegmentPart
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation import Incarnation, TrainResult
 
@@ -28,6 +29,7 @@ class Actor:
 
     def __init__(self, name: str, told: list[str]) -> None:
         self.name = name
+        self.actor = SimpleNamespace(**{endpoint: endpoint for endpoint in vars(ReplicaActor)})
         self.heard_at: float | None = 1.0
         self.closes = True
         self.asked: list[tuple[Any, ...]] = []
@@ -57,8 +59,8 @@ class Actor:
             return SegmentPart(events=[], metrics=[], offsets=arguments[0])
         return True
 
-    async def ask_often(self, method: str, *arguments: Any, takes_s: float = 0.0) -> Any:
-        return await (self.ask if takes_s else self.ask_soon)(method, *arguments)
+    async def ask_often(self, method: Any, *arguments: Any, takes_s: float = 0.0) -> Any:
+        return await (self.ask if takes_s else self.ask_soon)(method.__name__, *arguments)
 
     async def prepare(self, incarnation: Incarnation) -> Any:
         return await self.ask("prepare", incarnation.number)
@@ -83,7 +85,7 @@ class Scene:
         self.said: list[dict[str, Any]] = []
         self.actors = [Actor(name, self.told) for name in "ab"[:hosts]]
         parts: Any = self.actors
-        self.actor_group = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, say=self._say, tell_end=self._tell_end)
+        self.actor_group = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, emit=self._emit, report_end=self._report_end)
         self.incarnation = Incarnation(
             config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=hosts)),
             run_dir=Path("run"),
@@ -103,11 +105,11 @@ class Scene:
         self.told.clear()
         self.said.clear()
 
-    async def _say(self, name: str, **fields: Any) -> None:
+    async def _emit(self, name: str, **fields: Any) -> None:
         self.told.append(name)
         self.said.append({"event": name, **fields})
 
-    async def _tell_end(self, number: int) -> None:
+    async def _report_end(self, number: int) -> None:
         self.told.append(f"ended {number}")
 
 
@@ -145,7 +147,7 @@ def test_all_parts_build_at_the_meeting_place_of_the_first_once_all_are_prepared
     play(scenario)
 
 
-def test_those_before_are_gone_from_all_hosts_before_anybody_hears_it_and_the_next_one_starts() -> None:
+def test_those_before_are_gone_from_all_hosts_before_it_is_reported_and_the_next_one_starts() -> None:
     async def scenario() -> None:
         scene = Scene()
         asking = asyncio.ensure_future(scene.actor_group.start(scene.incarnation))
@@ -184,7 +186,7 @@ def test_what_another_failure_explains_waits_for_that() -> None:
     play(scenario)
 
 
-def test_what_nobody_explains_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unexplained_failure_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_SETTLE_S", 0.01)
 
     async def scenario() -> None:
@@ -300,7 +302,7 @@ def test_each_part_has_its_own_segment_and_news_of_one_do_not_ask_the_others_aga
     play(scenario)
 
 
-def test_who_waits_for_news_outlives_the_actors_that_would_have_told_it() -> None:
+def test_a_wait_for_events_outlives_the_actors_that_would_have_told_it() -> None:
     async def scenario() -> None:
         scene = Scene()
         growing = asyncio.ensure_future(scene.actor_group.segment_grows([(0, 0), (0, 0)], 5.0))

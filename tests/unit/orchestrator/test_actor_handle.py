@@ -12,6 +12,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator import actor_handle
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.replica.actor import ReplicaActor
 
 KILLED = "the process this actor was running on failed: Killed(sig=9)"
 
@@ -53,8 +54,8 @@ def after(monkeypatch, tmp_path):
         host = host_whose_actor_raises(error)
         part = ReplicaActorHandle(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
         with pytest.raises(ReplicaActorLost) as lost:
-            await part.ask("inject")
-        (events,) = await asyncio.gather(part.ask_often("read_segment"), return_exceptions=True)
+            await part.ask(part.actor.inject)
+        (events,) = await asyncio.gather(part.ask_often(ReplicaActor.read_segment), return_exceptions=True)
         await part.stop()
         return lost.value.end, events
 

@@ -47,7 +47,7 @@ def test_what_is_set_stays() -> None:
     )
 
 
-def test_a_host_that_nobody_knows_is_a_problem_of_this_machine() -> None:
+def test_an_unknown_host_is_a_problem_of_this_machine() -> None:
     with pytest.raises(EnvironmentProblem, match=r"does not know the way to nowhere\.invalid"):
         with_addresses(config("nowhere.invalid"))
 

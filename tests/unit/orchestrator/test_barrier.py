@@ -113,7 +113,7 @@ def test_with_hosts_the_time_is_up_once() -> None:
     play(2, scenario)
 
 
-def test_nobody_waits_for_one_that_was_given_up() -> None:
+def test_no_replica_waits_for_one_that_was_given_up() -> None:
     async def scenario(start: StartBarrier) -> None:
         release = asyncio.ensure_future(start.release_when_ready(LONG_S, least=1))
         arrival = asyncio.ensure_future(start.arrive(0))
@@ -130,7 +130,7 @@ def test_nobody_waits_for_one_that_was_given_up() -> None:
     play(2, scenario)
 
 
-def test_without_anybody_there_is_no_release() -> None:
+def test_without_any_slot_there_is_no_release() -> None:
     async def scenario(start: StartBarrier) -> None:
         start.give_up(0)
 
@@ -140,7 +140,7 @@ def test_without_anybody_there_is_no_release() -> None:
     play(1, scenario)
 
 
-def test_who_comes_after_the_release_does_not_wait_and_was_not_released() -> None:
+def test_a_slot_that_comes_after_the_release_does_not_wait_and_was_not_released() -> None:
     async def scenario(start: StartBarrier) -> None:
         arrival = asyncio.ensure_future(start.arrive(0))
         await start.release_when_ready(0.01, least=1)

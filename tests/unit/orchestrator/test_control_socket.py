@@ -87,7 +87,7 @@ def test_garbage_is_answered_too(controller: Controller, tmp_path: Path, data: b
     assert send_request(tmp_path, {"inject": "kill"})["ok"]
 
 
-def test_an_error_in_the_answer_reaches_who_asked(controller: Controller, tmp_path: Path) -> None:
+def test_an_error_in_the_answer_reaches_the_caller(controller: Controller, tmp_path: Path) -> None:
     reply = send_request(tmp_path, {"inject": "bad"})
 
     assert (reply["ok"], "the slot is on fire" in reply["text"]) == (False, True)

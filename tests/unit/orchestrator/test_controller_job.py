@@ -40,7 +40,7 @@ def test_each_life_has_a_folder_and_goes_on_from_the_newest_snapshot(tmp_path: P
     assert next_job_run(first, None, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=None)
     saved(first)
     assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=first)
-    # One that ended before its first snapshot, and one that left nothing but parameters.
+    # One that ended before its first checkpoint, and one that left nothing but parameters.
     lived(tmp_path / "run-2")
     saved(lived(tmp_path / "run-3"), replace(FACTS, whole=False))
     assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-4", resume=first)
@@ -88,7 +88,7 @@ def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) ->
     monkeypatch.setattr(slurm_commands, "requeue", queued.append)
     once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
     life = JobRun(run_dir=lived(tmp_path / "run"), resume=None)
-    assert "there is no snapshot" in queue_again(RunConfig(), life)
+    assert "there is no checkpoint" in queue_again(RunConfig(), life)
     saved(life.run_dir)
     assert "controller_requeue = false" in queue_again(once, life)
     assert queued == []

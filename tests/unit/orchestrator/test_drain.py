@@ -1,4 +1,4 @@
-"""Who leaves and who writes, without processes."""
+"""Which replicas leave and which one writes, without processes."""
 
 import asyncio
 import dataclasses
@@ -54,10 +54,10 @@ class Scene:
         self, folder: Path, *outer_steps: int, config: RunConfig = CONFIG, began_at: int | None = None
     ) -> None:
         facts = CheckpointInfo(step=0, outer_step=began_at or 0, state_hash="", whole=True, origin={})
-        snapshot = None if began_at is None else Checkpoint(path=folder, facts=facts)
+        checkpoint = None if began_at is None else Checkpoint(path=folder, facts=facts)
         self.events = folder / "events.jsonl"
         self.run = context_in(
-            folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(len(outer_steps)), snapshot=snapshot)
+            folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(len(outer_steps)), checkpoint=checkpoint)
         )
         self.run_state = RunState()
         self.run.log.subscribe(self.run_state.apply)
@@ -109,7 +109,7 @@ def test_if_one_cannot_write_the_next_does(tmp_path: Path) -> None:
     assert "could not be written" not in scene.notes
 
 
-def test_if_nobody_can_write_it_is_said(tmp_path: Path) -> None:
+def test_if_no_replica_can_write_it_is_said(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 4, 4)
     for replica in scene.replicas:
         replica.writes = False
@@ -117,7 +117,7 @@ def test_if_nobody_can_write_it_is_said(tmp_path: Path) -> None:
     assert "the last committed state could not be written" in scene.notes
 
 
-def test_who_has_not_left_is_not_asked_to_write(tmp_path: Path) -> None:
+def test_a_replica_that_has_not_left_is_not_asked_to_write(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 4, 3)
     scene.replicas[0].leaves = False
     scene.drain()
@@ -140,14 +140,14 @@ def test_there_is_nothing_to_write_before_the_first_commit(tmp_path: Path) -> No
 
 
 def test_torchfts_engine_leaves_no_state_to_go_on_from(tmp_path: Path) -> None:
-    stock = dataclasses.replace(CONFIG, diloco=dataclasses.replace(CONFIG.diloco, engine="torchft"))
-    scene = Scene(tmp_path, 4, config=stock)
+    torchft = dataclasses.replace(CONFIG, diloco=dataclasses.replace(CONFIG.diloco, engine="torchft"))
+    scene = Scene(tmp_path, 4, config=torchft)
     scene.drain()
     assert scene.saves == [0]
     assert "no state to go on from" in scene.notes
 
 
-def test_nobody_is_asked_before_the_release(tmp_path: Path) -> None:
+def test_no_replica_is_asked_before_the_release(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 0, 0)
     scene.drain(released=False)
     assert [replica.asked for replica in scene.replicas] == [[], []]

@@ -46,7 +46,7 @@ def test_one_that_serves_answers_and_one_that_is_stopped_does_not(
     assert is_responding(address, PATIENCE_S)
 
 
-def test_nobody_and_somebody_else_do_not_answer() -> None:
+def test_a_closed_port_and_another_server_do_not_answer() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"http://127.0.0.1:{server.getsockname()[1]}"
         assert not is_responding(address, 0.2)

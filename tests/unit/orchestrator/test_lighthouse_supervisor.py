@@ -153,8 +153,8 @@ def test_what_the_registry_knew_is_what_its_successor_knows(world: Callable[...,
             replica.register(0, 4, ["http://a:1"])
             replica.ended(1, 2)
             for slot in (3, 1):
-                assert world.run.directory.retired(slot)
-            await until(lambda: world.run.directory.known.peers and world.run.directory.known.ended)
+                assert world.run.registry_client.retired(slot)
+            await until(lambda: world.run.registry_client.known.peers and world.run.registry_client.known.ended)
             known = replica.roll()
             world.lives[0].end(KILLED)
             await until(lives_begun(world, 2))

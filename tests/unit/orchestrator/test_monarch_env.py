@@ -21,7 +21,7 @@ def duration(text: str) -> timedelta:
     return timedelta(milliseconds=int(number)) if unit == "ms" else timedelta(seconds=int(number))
 
 
-def test_what_somebody_has_set_stays() -> None:
+def test_what_the_user_has_set_stays() -> None:
     environ = {"HYPERACTOR_CLEANUP_TIMEOUT": "9s", "RES_OPTIONS": "timeout:3", "OTHER": "x"}
 
     configure(environ)

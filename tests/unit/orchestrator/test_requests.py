@@ -1,4 +1,4 @@
-"""What a living run answers to who asks it to let a replica go."""
+"""What a living run answers to a request to let a replica go."""
 
 import asyncio
 from pathlib import Path
@@ -28,7 +28,7 @@ def asked(folder: Path, replica: int, state: ReplicaState) -> tuple[dict[str, An
     return asyncio.run(answer()), read_all(folder / "events.jsonl")
 
 
-def test_a_replica_that_trains_is_let_go_and_the_log_says_who_wanted_it(tmp_path: Path) -> None:
+def test_a_replica_that_trains_is_let_go_and_the_log_records_the_request(tmp_path: Path) -> None:
     reply, events = asked(tmp_path, 1, ReplicaState.RUNNING)
     assert reply == {"ok": True, "text": "replica 1 leaves at its next sync, and is then started again"}
     assert [(event["event"], event["replica"]) for event in events] == [

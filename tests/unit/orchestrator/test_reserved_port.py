@@ -22,7 +22,7 @@ def test_its_server_can_come_and_go() -> None:
         held.close()
 
 
-def test_nobody_else_gets_it() -> None:
+def test_no_other_socket_gets_it() -> None:
     held = ReservedPort(HOST, 0)
     try:
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
@@ -34,7 +34,7 @@ def test_nobody_else_gets_it() -> None:
         pass
 
 
-def test_a_port_at_which_somebody_listens_is_refused() -> None:
+def test_a_port_at_which_a_server_listens_is_refused() -> None:
     with socket.create_server((HOST, 0)) as server, pytest.raises(OSError, match="in use"):
         ReservedPort(HOST, server.getsockname()[1])
     with pytest.raises(OSError, match="assign requested address"):

@@ -335,7 +335,7 @@ def loss(outer_step: int | None = 3, *, healthy_s: float = 0.0) -> RunFailure:
         cause="signal",
         reason="all are dead",
         outer_step=outer_step,
-        without="no snapshot is there",
+        without="no checkpoint is there",
         healthy_s=healthy_s,
     )
 
@@ -354,12 +354,12 @@ def test_all_go_back_to_the_snapshot_and_wait_longer_each_time() -> None:
         RestoreAll(delay_s=1.0),
     ]
     assert verdict_for_all(losses[3], losses[:3]) == Stop(
-        "signal", "all are dead; the run went back to a durable snapshot 3 times before (recovery.restores = 3)"
+        "signal", "all are dead; the run went back to a checkpoint 3 times before (recovery.restores = 3)"
     )
 
 
 def test_without_a_snapshot_the_run_stops_and_says_what_to_do() -> None:
-    assert verdict_for_all(loss(None)) == Stop("signal", "all are dead; no snapshot is there")
+    assert verdict_for_all(loss(None)) == Stop("signal", "all are dead; no checkpoint is there")
 
 
 def test_going_back_can_be_forbidden() -> None:
@@ -373,6 +373,6 @@ def test_health_forgives_going_back_if_there_is_a_newer_snapshot() -> None:
 
 
 @given(st.lists(st.floats(0.0, 1e6), min_size=4, max_size=4))
-def test_nobody_goes_round_in_a_circle(healths: list[float]) -> None:
+def test_no_run_goes_round_in_a_circle(healths: list[float]) -> None:
     losses = [loss(7, healthy_s=healthy_s) for healthy_s in healths]
     assert isinstance(verdict_for_all(losses[-1], losses[:-1]), Stop)

@@ -1,4 +1,4 @@
-"""From one generation to the next, without processes: who holds the state is said by hand."""
+"""From one run attempt to the next, without processes: the test sets the holders of the state."""
 
 import asyncio
 import dataclasses
@@ -14,7 +14,7 @@ from elastic_train.config import RunConfig
 from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.restart_policy import Failure
-from elastic_train.orchestrator.restore import Restorer, last_snapshot
+from elastic_train.orchestrator.restore import Restorer, last_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.run_folder import RunFolder
@@ -66,7 +66,7 @@ class Scene:
         slots = cast("list[ReplicaSlot]", self.replicas)
         return asyncio.ensure_future(Restorer(self.run, slots, self.hear).keep())
 
-    def snapshot(self, outer_step: int) -> Path:
+    def checkpoint(self, outer_step: int) -> Path:
         return write_snapshot(self.folder.path / self.config.checkpoint.folder, outer_step, self.config).path
 
     async def begin(self) -> RunAttempt:
@@ -116,17 +116,17 @@ async def over(run_attempt: RunAttempt) -> None:
 def test_all_begin_again_from_the_newest_snapshot(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
-        scene.snapshot(1)
-        path = scene.snapshot(2)
+        scene.checkpoint(1)
+        path = scene.checkpoint(2)
         keeping = scene.keep()
         first = await scene.begin()
         first.quorums_shown = 42
         scene.fail_all()
         await over(first)
         second = await scene.begin()
-        # A Lighthouse that was restarted counts from 1, and nobody is left who remembers.
+        # A Lighthouse that was restarted counts from 1, and no remaining replica remembers.
         assert second.quorums_before == 42
-        assert (second.number, second.snapshot is not None and second.snapshot.path) == (1, path)
+        assert (second.number, second.checkpoint is not None and second.checkpoint.path) == (1, path)
         await until(lambda: bool(scene.events("run_restored")))
         (restored,) = scene.events("run_restored")
         assert (restored["outer_step"], restored["path"], restored["replicas"]) == (2, str(path), [0, 1])
@@ -144,10 +144,10 @@ def test_all_begin_again_from_the_newest_snapshot(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_who_was_given_up_is_not_waited_for(tmp_path: Path) -> None:
+def test_a_slot_that_was_given_up_is_not_waited_for(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
-        scene.snapshot(1)
+        scene.checkpoint(1)
         keeping = asyncio.ensure_future(scene.keep())
         first = await scene.begin()
         scene.replicas[0].state = ReplicaState.FAILED
@@ -168,7 +168,7 @@ def test_without_a_snapshot_the_run_ends(tmp_path: Path) -> None:
         scene.fail_all()
         end = await asyncio.wait_for(keeping, END_S)
         assert end.exit_code == 1
-        assert "there is no durable snapshot to go back to: lower checkpoint.interval" in str(end.reason)
+        assert "there is no checkpoint to go back to: lower checkpoint.interval" in str(end.reason)
 
     asyncio.run(play())
 
@@ -176,7 +176,7 @@ def test_without_a_snapshot_the_run_ends(tmp_path: Path) -> None:
 def test_one_that_turns_out_to_hold_the_state_is_enough(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
-        scene.snapshot(1)
+        scene.checkpoint(1)
         keeping = asyncio.ensure_future(scene.keep())
         first = await scene.begin()
         asked = asyncio.Event()
@@ -198,10 +198,10 @@ def test_one_that_turns_out_to_hold_the_state_is_enough(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_nobody_goes_back_once_a_replica_has_finished(tmp_path: Path) -> None:
+def test_no_replica_goes_back_once_a_replica_has_finished(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
-        scene.snapshot(1)
+        scene.checkpoint(1)
         keeping = asyncio.ensure_future(scene.keep())
         first = await scene.begin()
         scene.replicas[0].has_finished = True
@@ -215,10 +215,10 @@ def test_nobody_goes_back_once_a_replica_has_finished(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_a_plea_before_the_release_ends_the_run(tmp_path: Path) -> None:
+def test_a_restore_request_before_the_release_ends_the_run(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
-        scene.snapshot(1)
+        scene.checkpoint(1)
         keeping = scene.keep()
         scene.run.run_attempt.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 cannot start"))
         end = await asyncio.wait_for(keeping, END_S)
@@ -227,10 +227,10 @@ def test_a_plea_before_the_release_ends_the_run(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_a_plea_afterwards_takes_all_back(tmp_path: Path) -> None:
+def test_a_restore_request_afterwards_takes_all_back(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
-        scene.snapshot(1)
+        scene.checkpoint(1)
         keeping = asyncio.ensure_future(scene.keep())
         first = await scene.begin()
         first.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 gave up"))
@@ -245,14 +245,14 @@ def test_a_run_that_was_resumed_can_go_back_to_where_it_began(tmp_path: Path) ->
     began = write_snapshot(tmp_path / "other", 3, CONFIG)
     run_dir = tmp_path / "run"
     run_dir.mkdir()
-    assert last_snapshot(CONFIG, run_dir, began) == (began, "")
+    assert last_checkpoint(CONFIG, run_dir, began) == (began, "")
     own = write_snapshot(run_dir / CONFIG.checkpoint.folder, 4, CONFIG)
-    assert last_snapshot(CONFIG, run_dir, began) == (own, "")
+    assert last_checkpoint(CONFIG, run_dir, began) == (own, "")
     (began.path / "MANIFEST.json").write_text(json.dumps({}))
     (own.path / "data").write_bytes(b"others!")
-    found, why = last_snapshot(CONFIG, run_dir, began)
+    found, why = last_checkpoint(CONFIG, run_dir, began)
     assert found is None
-    assert "no durable snapshot" in why
+    assert "no checkpoint" in why
 
 
 @pytest.mark.parametrize(
@@ -264,4 +264,4 @@ def test_a_run_that_was_resumed_can_go_back_to_where_it_began(tmp_path: Path) ->
 )
 def test_the_advice_fits_the_config(section: str, changes: dict[str, Any], words: str, tmp_path: Path) -> None:
     changed = {section: dataclasses.replace(getattr(CONFIG, section), **changes)}
-    assert words in last_snapshot(dataclasses.replace(CONFIG, **changed), tmp_path, None)[1]
+    assert words in last_checkpoint(dataclasses.replace(CONFIG, **changed), tmp_path, None)[1]

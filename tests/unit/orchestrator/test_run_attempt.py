@@ -1,4 +1,4 @@
-"""What belongs to one generation ends with it, and joiners wait for somebody to join."""
+"""What belongs to one run attempt ends with it, and joiners wait for a donor."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -19,7 +19,7 @@ def play(scenario: Coroutine[Any, Any, None]) -> None:
     asyncio.run(scenario)
 
 
-def test_what_is_waited_for_ends_with_the_generation() -> None:
+def test_what_is_waited_for_ends_with_the_run_attempt() -> None:
     async def scenario() -> None:
         run_attempt, ended = RunAttempt(barrier=StartBarrier(1)), asyncio.Event()
 
@@ -51,7 +51,7 @@ def test_what_is_done_counts_even_at_the_end() -> None:
     play(scenario())
 
 
-def test_the_first_plea_counts() -> None:
+def test_the_first_restore_request_counts() -> None:
     async def scenario() -> None:
         run_attempt = RunAttempt(barrier=StartBarrier(1))
         asked = asyncio.ensure_future(run_attempt.asked())
@@ -65,10 +65,10 @@ def test_the_first_plea_counts() -> None:
     play(scenario())
 
 
-def test_a_joiner_waits_until_somebody_holds_the_state() -> None:
+def test_a_joiner_waits_until_a_replica_holds_the_state() -> None:
     async def scenario() -> None:
         run_attempt = RunAttempt(barrier=StartBarrier(1))
-        # Before the release nobody is a joiner.
+        # Before the release no replica is a joiner.
         await asyncio.wait_for(run_attempt.worth_joining(), 1)
         run_attempt.barrier.give_up(0)
         with pytest.raises(TimeoutError):

@@ -42,7 +42,7 @@ def answers(server: Server) -> bool:
     return server.stdout.readline() == "there?\n"
 
 
-def test_what_everybody_on_a_host_is_told_ends_none_of_them(server: Server) -> None:
+def test_a_signal_to_all_processes_of_a_host_ends_none_of_them(server: Server) -> None:
     subprocess.run(["kill", "-TERM", str(server.pid)], check=True, timeout=END_S)
     assert answers(server)
     assert answers(server)

@@ -39,7 +39,7 @@ def slot_of_a_lost_actor(folder: Path, registry: str, number: int, *events: dict
     context = context_in(folder, registry=registry, token=TOKEN)
     slot = ReplicaSlot(1, context, lambda slot: 1)
     slot._number = number
-    slot._take(SegmentPart(events=list(events), metrics=[], offsets=(1, 0)))
+    slot._hosts.segments._append(SegmentPart(events=list(events), metrics=[], offsets=(1, 0)))
     return slot
 
 
@@ -65,7 +65,7 @@ def test_ranks_without_an_actor_are_ended_and_then_known_to_be_dead(
     assert RegistryClient(registry.url, TOKEN).roll().ended == {1: 2}
 
 
-def test_nobody_is_called_dead_whose_processes_are_not_known(tmp_path: Path, registry: RegistryServer) -> None:
+def test_no_replica_is_called_dead_whose_processes_are_not_known(tmp_path: Path, registry: RegistryServer) -> None:
     slot = slot_of_a_lost_actor(tmp_path, registry.url, 0)
     asyncio.run(slot.shut_down())
     assert RegistryClient(registry.url, TOKEN).roll().ended == {}
@@ -81,7 +81,7 @@ def test_a_newer_incarnation_that_has_not_been_heard_of_is_not_called_dead(
     assert RegistryClient(registry.url, TOKEN).roll().ended == {}
 
 
-def test_the_highest_quorum_that_was_shown_is_known_to_who_begins_after_it(tmp_path: Path) -> None:
+def test_the_highest_quorum_that_was_shown_is_known_to_the_next_run_attempt(tmp_path: Path) -> None:
     quorums = [
         {"t": 0.0, "event": "quorum_changed", "replica": 1, "incarnation": incarnation, "quorum_id": number}
         for incarnation, number in ((0, 41), (1, 42), (0, 40))

@@ -90,14 +90,14 @@ class Scene:
 
     def begins(self) -> asyncio.Task[SlotEnd]:
         actor: Any = self.actor
-        self.slot._ensure_actor_group = lambda: actor  # type: ignore[method-assign]
-        living = self.slot._live
+        self.slot._hosts.ensure_actor_group = lambda *_: actor  # type: ignore[method-assign]
+        living = self.slot._run_incarnation
 
         async def live() -> TrainResult | ReplicaFailure:
-            self.slot._actor_group = actor
+            self.slot._hosts.actor_group = actor
             return await living()
 
-        self.slot._live = live  # type: ignore[method-assign]
+        self.slot._run_incarnation = live  # type: ignore[method-assign]
         return asyncio.ensure_future(self.slot._run_to_end())
 
     async def trains(self) -> asyncio.Task[SlotEnd]:
@@ -175,11 +175,11 @@ def test_one_that_fails_while_the_run_drains_is_stopped(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_nobody_is_started_that_waited_when_the_run_began_to_drain(tmp_path: Path) -> None:
+def test_no_replica_is_started_that_waited_when_the_run_began_to_drain(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
         task = await scene.trains()
-        # While nobody holds the state, there is nobody to join.
+        # While no replica holds the state, there is no donor.
         scene.run.run_attempt.holders.clear()
         scene.actor.ends(KILLED)
         await scene.until(lambda: bool(scene.events("restart_scheduled")))
@@ -192,7 +192,7 @@ def test_nobody_is_started_that_waited_when_the_run_began_to_drain(tmp_path: Pat
     asyncio.run(play())
 
 
-def test_nobody_is_started_who_got_its_hosts_while_the_run_drains(tmp_path: Path) -> None:
+def test_no_replica_is_started_that_got_its_hosts_while_the_run_drains(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
         allocate = scene.run.scheduler.allocate
@@ -221,13 +221,13 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
 
         async def closing(grace_s: float) -> None:
             closed_with.append(scene.slot.state)
-            # The other one goes as well: the pause lasts until somebody holds the state.
+            # The other one goes as well: the pause lasts until a replica holds the state.
             scene.run.run_attempt.holders.clear()
             await close(grace_s)
 
         scene.actor.close = closing  # type: ignore[method-assign]
         scene.actor.ends(TrainResult.LEFT)
-        await scene.until(lambda: bool(closed_with) and scene.slot._allocation is None)
+        await scene.until(lambda: bool(closed_with) and scene.slot._hosts.allocation is None)
         assert closed_with == [ReplicaState.BACKOFF]
         assert scene.states[-2:] == ["DRAINING", "BACKOFF"]
         assert not task.done()
@@ -273,7 +273,7 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
         scene.actor.says("sync_committed", outer_step=2)
         scene.actor.ends(TrainResult.LEFT)
         await scene.until(lambda: "close" in scene.actor.asked)
-        # Nobody goes back to an older one meanwhile.
+        # No replica goes back to an older one meanwhile.
         assert held == [True]
         assert scene.actor.asked[:4] == ["start", "train", "save", "close"]
         assert 0 not in run_attempt.holders
@@ -284,15 +284,15 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
     asyncio.run(play())
 
 
-@pytest.mark.parametrize("why", ["nothing new", "stock"])
-def test_what_nobody_could_go_on_from_is_not_written(tmp_path: Path, why: str) -> None:
-    stock = dataclasses.replace(CONFIG.diloco, engine="torchft")
+@pytest.mark.parametrize("why", ["nothing new", "torchft"])
+def test_what_no_run_could_go_on_from_is_not_written(tmp_path: Path, why: str) -> None:
+    torchft = dataclasses.replace(CONFIG.diloco, engine="torchft")
 
     async def play() -> None:
-        scene = Scene(tmp_path, dataclasses.replace(CONFIG, diloco=stock) if why == "stock" else CONFIG)
+        scene = Scene(tmp_path, dataclasses.replace(CONFIG, diloco=torchft) if why == "torchft" else CONFIG)
         task = await scene.trains()
         scene.run.run_attempt.holders.discard(1)
-        if why == "stock":
+        if why == "torchft":
             scene.actor.says("sync_committed", outer_step=2)
         scene.actor.ends(TrainResult.LEFT)
         await scene.until(lambda: "close" in scene.actor.asked)
@@ -402,9 +402,9 @@ def test_the_others_may_train_to_the_end_as_well_while_they_drain(tmp_path: Path
         async def look() -> None:
             looked.set()
 
-        manager._pump_all = look  # type: ignore[method-assign]
+        manager._merge_all = look  # type: ignore[method-assign]
         tasks = {asyncio.ensure_future(first()): one, asyncio.ensure_future(second()): two}
-        following = asyncio.ensure_future(manager._follow(tasks))
+        following = asyncio.ensure_future(manager._wait_for_slots(tasks))
         await asyncio.wait_for(looked.wait(), END_S)
         going_on.set()
         end = await asyncio.wait_for(following, END_S)

@@ -68,13 +68,15 @@ async def _play(folder: Path, registry: str, surely: bool, within_s: float, ende
     scheduler = Elsewhere(RegistryClient(registry, TOKEN))
     run = context_in(folder, clock=clock, scheduler=scheduler, registry=registry, token=TOKEN)
     slot = ReplicaSlot(1, run, lambda slot: 1)
-    await slot._allocate()
+    await slot._hosts.allocate()
     slot._number = 3
     actor_group: Any = Silent()
-    slot._actor_group = actor_group
+    slot._hosts.actor_group = actor_group
     clock.advance(SILENCE_S)
-    failure = slot._supervisor_lost(
-        ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host a"), "")
+    failure = slot._logged(
+        slot._hosts.abandon_actor_group(
+            ReplicaActorLost(ProcessEnd(cause="host_lost", error="is lost with its host a"), "")
+        )
     )
     assert (failure.cause, failure.detect_s, failure.host) == ("host_lost", SILENCE_S, "a")
 

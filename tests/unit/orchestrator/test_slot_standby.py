@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from elastic_train.lifecycle import Trigger
-from elastic_train.orchestrator import slot as module
+from elastic_train.orchestrator import standbys as module
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.orchestrator.standbys import StandbyGate
@@ -22,7 +22,7 @@ from tests.support.contexts import context_in
 SLOT = 1
 
 
-class FakeTroupe:
+class FakeActorGroup:
     """ReplicaActors that make a standby when the test lets them, and tell its end when the test says so."""
 
     def __init__(self) -> None:
@@ -50,27 +50,27 @@ class FakeTroupe:
         return answer
 
 
-def new_slot(folder: Path, turns: StandbyGate | None = None) -> ReplicaSlot:
-    context = context_in(folder, turns=turns or StandbyGate())
+def new_slot(folder: Path, standby_gate: StandbyGate | None = None) -> ReplicaSlot:
+    context = context_in(folder, standby_gate=standby_gate or StandbyGate())
     return ReplicaSlot(SLOT, context, lambda slot: 1)
 
 
 def hears(slot: ReplicaSlot, name: str, incarnation: int, **fields: Any) -> None:
     event = {"t": 0.0, "event": name, "replica": SLOT, "incarnation": incarnation, **fields}
-    slot._take(SegmentPart(events=[event], metrics=[], offsets=(1, 0)))
+    slot._hosts.segments._append(SegmentPart(events=[event], metrics=[], offsets=(1, 0)))
 
 
 def begins(slot: ReplicaSlot, number: int) -> None:
     """As the slot does when it starts an incarnation."""
     slot._number = number
-    slot._trains.clear()
-    slot._run.turns.starts(SLOT)
+    slot._standbys.training.clear()
+    slot._run.standby_gate.starts(SLOT)
 
 
 @contextlib.asynccontextmanager
-async def keeping(slot: ReplicaSlot, supervisor: FakeTroupe) -> AsyncIterator[None]:
-    slot._actor_group = supervisor  # type: ignore[assignment]
-    task = asyncio.ensure_future(slot._keep_standby(0))
+async def keeping(slot: ReplicaSlot, actors: FakeActorGroup) -> AsyncIterator[None]:
+    slot._hosts.actor_group = actors  # type: ignore[assignment]
+    task = asyncio.ensure_future(slot._standbys.keep(0))
     try:
         async with asyncio.timeout(60):
             yield
@@ -86,8 +86,8 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def until_asked(supervisor: FakeTroupe, *endpoints: str) -> None:
-    while supervisor.asked != list(endpoints):
+async def until_asked(actors: FakeActorGroup, *endpoints: str) -> None:
+    while actors.asked != list(endpoints):
         await asyncio.sleep(0.001)
 
 
@@ -98,23 +98,23 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_there_is_none_before_the_first_step(tmp_path: Path) -> None:
     async def check() -> None:
-        slot, supervisor = new_slot(tmp_path), FakeTroupe()
+        slot, actors = new_slot(tmp_path), FakeActorGroup()
         begins(slot, 0)
-        async with keeping(slot, supervisor):
+        async with keeping(slot, actors):
             hears(slot, "procs_started", 0, pids=[], created=[])
             await settle()
-            assert supervisor.asked == []
+            assert actors.asked == []
             hears(slot, "first_step", 0)
-            await until_asked(supervisor, "make_standby")
+            await until_asked(actors, "make_standby")
 
     asyncio.run(check())
 
 
 def test_they_are_made_one_after_the_other(tmp_path: Path) -> None:
     async def check() -> None:
-        turns = StandbyGate()
-        slots = [new_slot(tmp_path / name, turns) for name in "ab"]
-        first, second = FakeTroupe(), FakeTroupe()
+        standby_gate = StandbyGate()
+        slots = [new_slot(tmp_path / name, standby_gate) for name in "ab"]
+        first, second = FakeActorGroup(), FakeActorGroup()
         async with keeping(slots[0], first), keeping(slots[1], second):
             begins(slots[0], 0)
             hears(slots[0], "first_step", 0)
@@ -132,21 +132,21 @@ def test_they_are_made_one_after_the_other(tmp_path: Path) -> None:
 
 def test_it_is_made_again_after_it_was_taken_once_the_replica_trains(tmp_path: Path) -> None:
     async def check() -> None:
-        slot, supervisor = new_slot(tmp_path), FakeTroupe()
-        supervisor.ready.set()
+        slot, actors = new_slot(tmp_path), FakeActorGroup()
+        actors.ready.set()
         begins(slot, 0)
         hears(slot, "first_step", 0)
-        async with keeping(slot, supervisor):
-            await until_asked(supervisor, "make_standby", "standby_gone")
+        async with keeping(slot, actors):
+            await until_asked(actors, "make_standby", "standby_gone")
             begins(slot, 1)
-            supervisor.gone(taken=True)
+            actors.gone(taken=True)
             await settle()
             hears(slot, "first_step", 0)
             await settle()
-            assert len(supervisor.asked) == 2
+            assert len(actors.asked) == 2
             # No pause: with one of hours this would not be reached.
             hears(slot, "first_step", 1)
-            await until_asked(supervisor, *["make_standby", "standby_gone"] * 2)
+            await until_asked(actors, *["make_standby", "standby_gone"] * 2)
 
     asyncio.run(check())
 
@@ -166,15 +166,15 @@ def test_one_that_was_lost_is_made_again_after_a_pause_that_grows(
     monkeypatch.setattr(asyncio, "sleep", pause)
 
     async def check() -> None:
-        slot, supervisor = new_slot(tmp_path), FakeTroupe()
-        supervisor.ready.set()
+        slot, actors = new_slot(tmp_path), FakeActorGroup()
+        actors.ready.set()
         begins(slot, 0)
         hears(slot, "first_step", 0)
-        async with keeping(slot, supervisor):
+        async with keeping(slot, actors):
             for rounds, taken in enumerate([False] * 9 + [True, False], start=1):
-                await until_asked(supervisor, *["make_standby", "standby_gone"] * rounds)
-                supervisor.gone(taken=taken)
-            await until_asked(supervisor, *["make_standby", "standby_gone"] * 12)
+                await until_asked(actors, *["make_standby", "standby_gone"] * rounds)
+                actors.gone(taken=taken)
+            await until_asked(actors, *["make_standby", "standby_gone"] * 12)
 
     asyncio.run(check())
     assert pauses == [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0, 5.0]
@@ -183,17 +183,17 @@ def test_one_that_was_lost_is_made_again_after_a_pause_that_grows(
 @pytest.mark.usefixtures("no_pause")
 def test_a_new_replica_actor_has_one_made_as_well(tmp_path: Path) -> None:
     async def check() -> None:
-        slot, lost, new = new_slot(tmp_path), FakeTroupe(), FakeTroupe()
+        slot, lost, new = new_slot(tmp_path), FakeActorGroup(), FakeActorGroup()
         lost.ready.set()
         begins(slot, 0)
         hears(slot, "first_step", 0)
         async with keeping(slot, lost):
             await until_asked(lost, "make_standby", "standby_gone")
             begins(slot, 1)
-            slot._actor_group = None
+            slot._hosts.actor_group = None
             lost.dies()
             await settle()
-            slot._actor_group = new  # type: ignore[assignment]
+            slot._hosts.actor_group = new  # type: ignore[assignment]
             hears(slot, "first_step", 1)
             await until_asked(new, "make_standby")
             assert len(lost.asked) == 2
@@ -204,34 +204,34 @@ def test_a_new_replica_actor_has_one_made_as_well(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("no_pause")
 def test_without_a_replica_actor_it_waits_and_lets_the_others_go_on(tmp_path: Path) -> None:
     async def check() -> None:
-        slot, supervisor = new_slot(tmp_path), FakeTroupe()
+        slot, actors = new_slot(tmp_path), FakeActorGroup()
         begins(slot, 0)
         hears(slot, "first_step", 0)
-        async with keeping(slot, supervisor):
-            slot._actor_group = None
+        async with keeping(slot, actors):
+            slot._hosts.actor_group = None
             await settle()
-            assert supervisor.asked == []
-            slot._actor_group = supervisor  # type: ignore[assignment]
-            await until_asked(supervisor, "make_standby")
+            assert actors.asked == []
+            slot._hosts.actor_group = actors  # type: ignore[assignment]
+            await until_asked(actors, "make_standby")
 
     asyncio.run(check())
 
 
 def test_a_replica_that_failed_while_it_waited_for_its_turn_gets_none(tmp_path: Path) -> None:
     async def check() -> None:
-        turns = StandbyGate()
-        slot, supervisor = new_slot(tmp_path, turns), FakeTroupe()
-        turns.starts(0)
+        standby_gate = StandbyGate()
+        slot, actors = new_slot(tmp_path, standby_gate), FakeActorGroup()
+        standby_gate.starts(0)
         begins(slot, 0)
         hears(slot, "first_step", 0)
-        async with keeping(slot, supervisor):
+        async with keeping(slot, actors):
             await settle()
             begins(slot, 1)
             slot.apply(Trigger.ALLOCATED)
             slot.apply(Trigger.FAILED)
-            turns.started(0)
+            standby_gate.started(0)
             await settle()
-            assert supervisor.asked == []
+            assert actors.asked == []
 
     asyncio.run(check())
 
@@ -244,7 +244,7 @@ def test_others_may_make_one_once_a_replica_has_failed_to_start(tmp_path: Path) 
         had = asyncio.Event()
 
         async def other() -> None:
-            async with slot._run.turns.turn():
+            async with slot._run.standby_gate.turn():
                 had.set()
 
         task = asyncio.ensure_future(other())

@@ -59,7 +59,7 @@ def test_not_while_any_replica_starts() -> None:
     asyncio.run(check())
 
 
-def test_who_gives_up_or_fails_leaves_the_turn_to_the_next() -> None:
+def test_a_standby_that_gives_up_or_fails_leaves_the_turn_to_the_next() -> None:
     async def check() -> None:
         turns, had = StandbyGate(), list[str]()
 

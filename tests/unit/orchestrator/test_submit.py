@@ -97,7 +97,7 @@ def test_a_job_that_may_have_been_taken_keeps_its_folder(
     config: RunConfig, scripts: list[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     fail_with(QueueUnreachable("Socket timed out"), monkeypatch)
-    unknown = r"nobody knows whether SLURM has taken .*: Socket timed out; look with"
+    unknown = r"it is unknown whether SLURM has taken .*: Socket timed out; look with"
     with pytest.raises(EnvironmentProblem, match=unknown):
         submit.submit(config, name="a", run_dir=tmp_path / "run", resume=None)
     assert (tmp_path / "run" / "submit.sh").exists()

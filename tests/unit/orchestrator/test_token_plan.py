@@ -33,12 +33,12 @@ def test_a_step(procs: int, training: dict[str, Any], degrees: dict[str, Any], t
 
 def test_a_resumed_run_counts_what_was_trained_before(stored_run: Path) -> None:
     """340 steps of two replicas with 128 tokens each, of which one was away for 9 of 17 outer steps."""
-    snapshot = check(stored_run / "checkpoint" / "step-340")
+    checkpoint = check(stored_run / "checkpoint" / "step-340")
 
     def planned(**flags: str) -> TokenPlan:
         overrides = {f"orchestrator.{name}": value for name, value in flags.items()}
         return token_plan(
-            load_config(stored_run / "config.toml", {"faults.at": "[]", **overrides}, {}).config, snapshot
+            load_config(stored_run / "config.toml", {"faults.at": "[]", **overrides}, {}).config, checkpoint
         )
 
     assert planned() == TokenPlan(whole=4000 * 2 * 128, before=63488)

@@ -5,7 +5,7 @@ import threading
 from elastic_train.replica.lease import Fence, Lease
 
 
-def test_a_lease_that_nobody_renews_ends() -> None:
+def test_a_lease_that_is_not_renewed_ends() -> None:
     lease = Lease(20.0, now=100.0)
     assert not lease.is_over(119.9)
     assert lease.is_over(120.0)

@@ -1,4 +1,4 @@
-"""Who holds the memory that outlives a rank, and for how long."""
+"""Which process holds the memory that outlives a rank, and for how long."""
 
 import os
 from collections.abc import Iterator

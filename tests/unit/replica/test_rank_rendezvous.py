@@ -20,7 +20,7 @@ from elastic_train.exchange.store import open_store
 store = open_store("127.0.0.1")
 use_agent_store()
 os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(store.port))
-# Somebody else has the port, as far as whoever would open it is concerned.
+# The port is taken, so a second store could not open it.
 dist.init_process_group("gloo")
 print(dist.get_world_size(), store.num_keys() > 1)
 dist.destroy_process_group()

@@ -89,7 +89,7 @@ def run(check: Coroutine[Any, Any, None]) -> None:
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_LOOK_S", 0.001)
+    monkeypatch.setattr(module, "_POLL_S", 0.001)
     monkeypatch.setattr(module, "_ASK_EVERY_S", 0.002)
 
 
@@ -205,8 +205,8 @@ def test_one_that_is_lost_while_it_waits_is_ended_and_makes_room(trouble: str) -
 
 
 @pytest.mark.parametrize("trouble", ["dies", "stops"])
-def test_what_nobody_has_seen_fail_is_found_when_it_is_taken(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_LOOK_S", LONG_S)
+def test_an_unnoticed_failure_is_found_when_it_is_taken(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_POLL_S", LONG_S)
 
     async def check() -> None:
         bench = Bench()
@@ -250,7 +250,7 @@ def test_one_that_takes_too_long_is_ended(runs: bool) -> None:
 
 
 @pytest.mark.parametrize("at", ["starting", "warming", "ready"])
-def test_the_end_ends_its_processes_and_holds_nobody_up(at: str) -> None:
+def test_the_end_ends_its_processes_and_blocks_nothing(at: str) -> None:
     async def check() -> None:
         bench = Bench()
         if at == "ready":
@@ -272,7 +272,7 @@ def test_the_end_ends_its_processes_and_holds_nobody_up(at: str) -> None:
 
 
 @pytest.mark.parametrize("at", ["importing", "asked"])
-def test_who_stops_taking_it_leaves_no_processes(at: str) -> None:
+def test_a_caller_that_stops_taking_it_leaves_no_processes(at: str) -> None:
     async def check() -> None:
         bench = Bench()
         if at == "importing":

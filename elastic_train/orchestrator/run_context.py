@@ -1,0 +1,62 @@
+"""The state that the manager, the slots and the Lighthouse's supervisor share."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from elastic_train.clock import Clock
+from elastic_train.config import RunConfig
+from elastic_train.events import EventLog, LineFile, Record
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.orchestrator.restart_policy import (
+    Failure,
+)
+from elastic_train.orchestrator.run_attempt import RunAttempt
+from elastic_train.orchestrator.run_folder import RunFolder
+from elastic_train.orchestrator.scheduler import Scheduler
+from elastic_train.orchestrator.standbys import StandbyGate
+from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.data.run_data import RunData
+
+
+@dataclass(kw_only=True)
+class RunContext:
+    """What all slots of a run share."""
+
+    config: RunConfig
+    folder: RunFolder
+    log: EventLog
+    metrics: LineFile
+    clock: Clock
+    scheduler: Scheduler
+    run_attempt: RunAttempt
+    """The current run attempt."""
+    on_metrics: list[Callable[[Record], None]]
+    """Called with every record of metrics.jsonl."""
+    data: RunData | None = None
+    """The run's data, fixed when the run began."""
+    lighthouse: str = ""
+    """The Lighthouse's address, once it is known."""
+    registry: str = ""
+    """The registry's address, once it is known."""
+    token: str = field(default="", repr=False)
+    """Authenticates requests to the registry and to replicas. Unique to this run, and never stored."""
+    standby_gate: StandbyGate = field(default_factory=StandbyGate)
+    """Decides when a standby may start."""
+    draining: bool = False
+    """Whether the run is interrupted. No replica is restarted then."""
+    fired: set[str] = field(default_factory=set)
+    """Injected faults that have fired."""
+    failures: list[Failure] = field(default_factory=list)
+    """Failures of all slots, oldest first."""
+    skipped: set[str] = field(default_factory=set)
+    """Data records that incarnations which start from now on skip."""
+    jitter: random.Random = field(default_factory=random.Random)
+
+    @cached_property
+    def registry_client(self) -> RegistryClient:
+        """The controller's registry client. Use it only after the registry has started."""
+        return RegistryClient(self.registry, self.token, tls=tls_of(self.config.peer_ckpt))

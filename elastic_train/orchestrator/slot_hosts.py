@@ -1,0 +1,289 @@
+"""A slot's resources: its hosts, the ReplicaActors and ranks on them, and the log segments that they write."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+
+from elastic_train.events import Record
+from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
+from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.monarch_env import trainer_environment
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.scheduler import Allocation, Host
+from elastic_train.orchestrator.visible_devices import find
+from elastic_train.replica.actor import SegmentPart
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
+from elastic_train.replica.incarnation import Incarnation
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S = 1.0
+_TO_END_S = 2.0
+"""Margin on the isolation timeout, for an isolated replica to kill itself."""
+
+_HOSTS_ARE_LOST = frozenset({"host_lost", "preempted"})
+"""Causes of failures that take the hosts away."""
+
+
+class SlotHosts:
+    """Allocates a slot's hosts, starts ReplicaActors on them, and leaves no process behind when it releases them."""
+
+    def __init__(self, slot: int, run: RunContext, on_event: Callable[[Record], None]) -> None:
+        self.slot = slot
+        self._run = run
+        self.allocation: Allocation | None = None
+        self.actor_group: ReplicaActorGroup | None = None
+        self.has_data = False
+        """Whether the run's data is prepared on the hosts of the present allocation."""
+        self.segments = SegmentMerger(slot, run, lambda: self.actor_group, on_event)
+        self._reporting: asyncio.Task[None] | None = None
+        self._leaving: asyncio.Future[None] | None = None
+        """Shuts down the previous actor group after one of its actors was lost."""
+        self._processes: list[ProcessId] = []
+        self._holder = -1
+        """The incarnation that ``_processes`` belong to."""
+        self._standing_by: list[ProcessId] = []
+        """Known standby processes that may still be alive."""
+        self._silent_since: float | None = None
+        """Time of the last heartbeat from the allocation's remote hosts."""
+        self._background: set[asyncio.Future[None]] = set()
+
+    async def allocate(self) -> None:
+        """Wait until the scheduler grants hosts."""
+        name = f"replica_{self.slot}"
+        self._run.log.emit("allocation_requested", replica=self.slot)
+        self._run.run_attempt.barrier.hold_up(self.slot)
+        self.allocation = await self._run.scheduler.allocate(name)
+        # The controller has prepared it on its own host.
+        self.has_data = self.allocation.is_here
+        self._run.log.emit("allocation_granted", replica=self.slot, hosts=self.allocation.host_names)
+        self._silent_since = None
+        if not self.allocation.is_here:
+            # A new remote allocation has empty segments. A local one continues the same segment.
+            self.segments.offsets = [(0, 0) for _ in self.allocation.hosts]
+
+    def environment(self) -> tuple[tuple[str, str], ...]:
+        """Return the environment variables for ranks on the controller's host."""
+        settings = self._run.config.orchestrator
+        environment = trainer_environment(
+            replicas=settings.replicas,
+            procs=settings.procs_per_replica,
+            cores=os.cpu_count() or 1,
+            interface="lo",
+        )
+        environment |= find(os.environ).share(self.slot, settings.procs_per_replica)
+        return tuple(environment.items())
+
+    def ensure_actor_group(self, number: int, emit: EmitEvent) -> ReplicaActorGroup:
+        """Return the ReplicaActors. If there are none, start them for incarnation ``number``."""
+        if self.actor_group is None:
+            assert self.allocation is not None
+            parts = [
+                ReplicaActorHandle(
+                    host,
+                    f"replica_actor_{self.slot}_{number}_{part}",
+                    self.slot,
+                    self._run.folder.path,
+                    part=part,
+                    config=self._run.config,
+                    clock=self._run.clock,
+                )
+                for part, host in enumerate(self.allocation.hosts)
+            ]
+            self.actor_group = ReplicaActorGroup(
+                parts,
+                ranks=self._run.config.orchestrator.procs_per_replica,
+                grace_s=self._run.config.recovery.preemption_grace_s,
+                emit=emit,
+                report_end=self._report_end,
+            )
+        return self.actor_group
+
+    def host_of(self, rank: int) -> Host:
+        """Return the host on which ``rank`` runs."""
+        assert self.allocation is not None
+        hosts = self.allocation.hosts
+        return hosts[rank * len(hosts) // self._run.config.orchestrator.procs_per_replica]
+
+    def track_processes(self, event: Record, number: int) -> None:
+        """Record the pids in an event, in case their ReplicaActor dies. ``number`` is the current incarnation."""
+        if event["event"] == "standby_started":
+            # A standby outlives the incarnation that started it.
+            known = [process for process in self._standing_by if is_alive(process)]
+            self._standing_by = [*known, *zip(event["pids"], event["created"], strict=True)]
+        elif event["event"] == "procs_started" and event.get("incarnation") == number:
+            # Each host emits one.
+            known = self._processes if self._holder == number else []
+            self._processes = [*known, *zip(event["pids"], event["created"], strict=True)]
+            self._holder = number
+
+    def abandon_actor_group(self, lost: ReplicaActorLost) -> ReplicaFailure:
+        """Begin to stop the group of a lost actor, and return the loss as the replica's failure."""
+        actor_group, self.actor_group = self.actor_group, None
+        silence_s, host = 0.0, None
+        if actor_group is not None:
+            host = actor_group.lost_host
+            if actor_group.lost_heard_at is not None:
+                silence_s = self._run.clock.monotonic() - actor_group.lost_heard_at
+            self._leaving = asyncio.ensure_future(self._stop_survivors(actor_group))
+        return ReplicaFailure(
+            cause=lost.end.cause if lost.end else "exception",
+            rank=None,
+            step=self.segments.step,
+            error=f"its ReplicaActor {lost.end.error if lost.end else f'failed: {lost}'}",
+            signal=lost.end.signal if lost.end else None,
+            traceback=None if lost.end else str(lost.__cause__ or lost),
+            detect_s=round(silence_s, 3),
+            host=host,
+        )
+
+    async def _stop_survivors(self, actor_group: ReplicaActorGroup) -> None:
+        """Stop the surviving actors of a group, and their ranks."""
+        await actor_group.end_others()
+        self._silent_since = actor_group.heard_at
+        # A process may have outlived its actor, and stopping a dead one can take long.
+        stopping = asyncio.ensure_future(actor_group.stop())
+        self._background.add(stopping)
+        stopping.add_done_callback(self._background.discard)
+
+    def log_loss(self, number: int, cause: str) -> None:
+        """Log the loss of the allocation, if incarnation ``number`` failed by a cause that takes its hosts."""
+        if cause in _HOSTS_ARE_LOST and self.allocation is not None:
+            self._run.log.emit(
+                "allocation_lost",
+                replica=self.slot,
+                incarnation=number,
+                hosts=self.allocation.host_names,
+                cause=cause,
+            )
+
+    async def release(self, number: int, grace_s: float, *, failed: bool, surely: bool) -> None:
+        """Carry out ``ReplicaSlot.shut_down``. ``number`` is the current incarnation."""
+        if self._reporting is not None:
+            self._reporting.cancel()
+        if self._leaving is not None:
+            await asyncio.wait({self._leaving})
+        if self.actor_group is not None:
+            await self.actor_group.close(grace_s)
+            await self.segments.merge()
+            actor_group, self.actor_group = self.actor_group, None
+            self._silent_since = actor_group.heard_at
+            await actor_group.stop()
+        if self._run.scheduler.is_local:
+            # The ranks of a dead ReplicaActor are orphans.
+            await self._end_ranks(number)
+        if (allocation := self.allocation) is None:
+            return
+        within_s = self._isolated_in_s() if surely else 0.0
+        await self._run.scheduler.release(allocation, failed=failed, within_s=within_s)
+        self.allocation = None
+        if surely and not allocation.is_here:
+            await self._report_end(number)
+
+    def _isolated_in_s(self) -> float:
+        """Return the seconds until an isolated remote replica must have killed itself."""
+        if self._silent_since is None:
+            return 0.0
+        ends_at = self._silent_since + self._run.config.recovery.isolation_timeout_s + _TO_END_S
+        return max(0.0, ends_at - self._run.clock.monotonic())
+
+    async def _end_ranks(self, number: int) -> None:
+        """Kill the known ranks, then report their end to the registry. Peers may be waiting for it."""
+        processes = [*self._processes, *self._standing_by]
+        try:
+            await end_all(processes)
+        except RuntimeError as error:
+            logger.error("replica %d: %s", self.slot, error)
+            return
+        # The current incarnation may have live processes that are not in the log yet.
+        if self._holder == number:
+            await self._report_end(self._holder)
+
+    async def _report_end(self, number: int) -> None:
+        """Report to the registry that all incarnations up to ``number`` are dead."""
+        if self._run.registry and number >= 0:
+            await asyncio.to_thread(self._run.registry_client.ended, self.slot, number)
+
+    def retire(self) -> None:
+        """Begin to report the slot's retirement, after ``release``."""
+        # Its processes must be dead first, because other replicas then read its data.
+        if self._run.registry and not (
+            self._run.scheduler.is_local and any(is_alive(process) for process in self._processes)
+        ):
+            self._reporting = asyncio.ensure_future(self._report_retired())
+
+    async def _report_retired(self) -> None:
+        """Report the retirement to the registry, so that other replicas take over this slot's data."""
+        while not await asyncio.to_thread(self._run.registry_client.retired, self.slot):
+            await asyncio.sleep(_RETRY_S)
+
+
+class SegmentMerger:
+    """Copies the events and metrics that a slot's processes write on their hosts into the run's log."""
+
+    def __init__(
+        self,
+        slot: int,
+        run: RunContext,
+        actor_group: Callable[[], ReplicaActorGroup | None],
+        on_event: Callable[[Record], None],
+    ) -> None:
+        self.slot = slot
+        self._run = run
+        self._actor_group = actor_group
+        self._on_event = on_event
+        self.incarnation: Incarnation | None = None
+        self.offsets = [(0, 0)]
+        """How far the segments of the present allocation were read, by host."""
+        self.step = 0
+        """The inner step of the last merged metrics."""
+        self._merging = asyncio.Lock()
+
+    async def merge(self) -> None:
+        """Merge the slot's new events and metrics into the run's log."""
+        async with self._merging:
+            actor_group, incarnation = self._actor_group(), self.incarnation
+            if actor_group is None or incarnation is None:
+                return
+            await asyncio.gather(
+                *(self._merge_part(actor_group, incarnation, part) for part in range(len(incarnation.hosts)))
+            )
+
+    async def _merge_part(self, actor_group: ReplicaActorGroup, incarnation: Incarnation, part: int) -> None:
+        while True:
+            try:
+                written = await actor_group.read_segment(part, self.offsets[part])
+            except (ReplicaActorLost, TimeoutError) as error:
+                # The pending call reports a dead ReplicaActor. Its successor reads on from this offset.
+                logger.info("replica %d: its events could not be read: %s", self.slot, error)
+                return
+            if incarnation is not self.incarnation or written.offsets == self.offsets[part]:
+                return
+            self._append(written, part)
+
+    async def wait_for_events(self, within_s: float) -> None:
+        """Wait until the slot may have new events to merge, at most ``within_s``."""
+        actor_group, incarnation = self._actor_group(), self.incarnation
+        if actor_group is None or incarnation is None:
+            return
+        try:
+            await actor_group.segment_grows(self.offsets, within_s)
+        except (ReplicaActorLost, TimeoutError) as error:
+            logger.info("replica %d: cannot wait for new events: %s", self.slot, error)
+
+    def _append(self, written: SegmentPart, part: int = 0) -> None:
+        self.offsets[part] = written.offsets
+        for event in written.events:
+            self._on_event(self._run.log.append(event))
+        for record in written.metrics:
+            self.step = record["step"]
+            self._run.metrics.append(record)
+            for subscriber in self._run.on_metrics:
+                try:
+                    subscriber(record)
+                except Exception:
+                    logger.exception("a reader of the metrics failed")

@@ -1,0 +1,426 @@
+"""Starts, watches and kills the ranks of one replica on this host, for its ReplicaActor."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
+from typing import Any
+
+from elastic_train.clock import SystemClock
+from elastic_train.events import EventWriter, read_all, read_records
+from elastic_train.futures import T, cancel_all, first_of, result
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.data.run_data import RunData
+from elastic_train.replica.data_process import DataNotReady, prepare_apart
+from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
+from elastic_train.replica.health.failure_detector import FailureDetector, one_line
+from elastic_train.replica.health.process_watch import ProcessId, end_all
+from elastic_train.replica.health.stacks import RankProcess, stacks_tell_of, write_stacks
+from elastic_train.replica.health.wait_log import WaitLog
+from elastic_train.replica.incarnation import (
+    Incarnation,
+    SegmentPaths,
+    TrainResult,
+    stack_answer_path,
+    stacks_folder,
+)
+from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
+from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
+from elastic_train.replica.rank_proxy import is_importing
+from elastic_train.replica.trainer_actor import TrainerActor
+
+logger = logging.getLogger(__name__)
+
+_IMPORT_POLL_S = 0.02
+
+_STACKS_S = 10.0
+"""Timeout for writing stack traces. The disk may hang too."""
+
+_REFRESH_S = 5.0
+"""Rare enough for any number of replicas. Peers wait for an end only when a commit is in doubt."""
+
+_OUTSIDE_OF_THE_STATE = frozenset(
+    {"signal", "proc_exit", "hang", "comm_error", "heartbeat_lost", "host_lost", "preempted", "start_timeout"}
+)
+"""Failure causes that do not suggest a corrupt state."""
+
+
+class RankSupervisor:
+    """Owns the processes of one incarnation at a time, and the standbys beside them."""
+
+    def __init__(self, slot: int, segment: SegmentPaths) -> None:
+        self._slot = slot
+        self._segment = segment
+        self._writer = EventWriter(self._segment.events, SystemClock(), replica=slot)
+        self.incarnation: Incarnation | None = None
+        self._replaced: Incarnation | None = None
+        """An incarnation that is being replaced, although it has not failed."""
+        self.procs: Procs | None = None
+        self._trainers: Any = None
+        self._standbys: dict[int, Standby] = {}
+        """By their numbers, from 0 to ``recovery.standbys`` - 1."""
+        self._memory = MemoryFiles()
+        self._fired = frozenset[str]()
+        self._fired_until = 0
+        """How far the segment was searched for faults: a restart must not take longer as the log grows."""
+        self._last_cause = ""
+        """Cause of the latest failure."""
+        self._orphans: list[ProcessId] = []
+        """Processes on this host that a ReplicaActor before this one left behind."""
+        self._holder = -1
+        """The newest incarnation that has had processes on this host."""
+        self._reported_end = -1
+        """The newest incarnation whose end the registry has confirmed."""
+        self._registry: RegistryClient | None = None
+        self._refreshing: asyncio.Task[None] | None = None
+        self._ending = asyncio.Lock()
+        self._meshes = 0
+        self._warned: Incarnation | None = None
+        """The incarnation that drains because one of its ranks got a preemption warning."""
+        self._warning = asyncio.Event()
+        """Set if that is the current incarnation."""
+        self._warned_rank = 0
+        """The first rank that got the warning."""
+        self.detector: FailureDetector | None = None
+        """Watches the current incarnation."""
+
+    # -- starting ----------------------------------------------------------------------------------------------------
+
+    async def prepare_data(self, incarnation: Incarnation, data: RunData) -> ReplicaFailure | None:
+        """Prepare the run's data in a separate process."""
+        events = self.events(incarnation)
+        waits = WaitLog(events, SystemClock())
+        try:
+            with waits.waiting(f"the data to be prepared on {incarnation.host_name}"):
+                await prepare_apart(data, lambda text: waits.news(text.removeprefix("data: ")))
+        except DataNotReady as error:
+            failure = ReplicaFailure(
+                cause="data_error", rank=None, step=0, error=str(error), host=incarnation.host_name
+            )
+            if incarnation.is_whole:
+                events.emit("failure_detected", **failure.fields())
+            return failure
+        return None
+
+    async def make_room(self) -> None:
+        """Kill the processes of earlier incarnations on this host, and wait until they are dead."""
+        self._replaced = self.incarnation
+        self._adopt_orphans()
+        await self._end_processes()
+
+    def register(self, incarnation: Incarnation) -> Incarnation:
+        """Connect to the registry and adopt orphans. Return the incarnation with this host's pid and fired faults."""
+        if incarnation.registry and incarnation.is_whole and self._registry is None:
+            tls = tls_of(incarnation.config.peer_ckpt)
+            self._registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls)
+            self._refreshing = asyncio.ensure_future(self._refresh_registry(self._registry))
+        self._adopt_orphans()
+        return replace(incarnation, supervisor_pid=os.getpid(), fired=incarnation.fired | self._fired_here())
+
+    def _adopt_orphans(self) -> None:
+        """Take over the processes of a dead ReplicaActor. The controller may not have received their pids."""
+        if self.incarnation is not None:
+            return
+        events = read_all(self._segment.events)
+        started = [event for event in events if event["event"] == "procs_started"]
+        for event in (*started[-1:], *(event for event in events if event["event"] == "standby_started")):
+            self._orphans += zip(event["pids"], event["created"], strict=True)
+        if started:
+            self._holder = max(self._holder, started[-1]["incarnation"])
+
+    def _fired_here(self) -> frozenset[str]:
+        """Return the faults that fired on this host. The controller misses one that killed the ReplicaActor."""
+        while True:
+            events, offset = read_records(self._segment.events, self._fired_until)
+            if offset == self._fired_until:
+                return self._fired
+            self._fired_until = offset
+            self._fired |= {event["spec"] for event in events if event["event"] == "fault_injected"}
+
+    async def restart(self, incarnation: Incarnation, handle: Any) -> int | ReplicaFailure:
+        """Replace the previous incarnation's processes. Return the rendezvous store's port, if rank 0 is here."""
+        self._replaced = self.incarnation
+        await self._end_processes()
+        if not incarnation.joining or self._last_cause not in _OUTSIDE_OF_THE_STATE:
+            # The new incarnation starts from another state, or this state may have caused the failure.
+            self._memory.forget()
+        if keeps_memory(incarnation.config):
+            incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
+        self.incarnation = incarnation
+        self._warning = asyncio.Event()
+        self.detector = FailureDetector(incarnation)
+        # Remove files that an earlier run in this folder left on this host.
+        self.detector.forget()
+        if failure := await self._started(incarnation, self._spawn(incarnation, handle)):
+            return failure
+        answers = await self.on_all_ranks(lambda trainer: trainer.prepare.call_one())
+        return answers if isinstance(answers, ReplicaFailure) else answers[0]
+
+    async def _started(self, incarnation: Incarnation, start: Coroutine[Any, Any, None]) -> ReplicaFailure | None:
+        """Start the processes. Log and return a failure, if there is one."""
+        try:
+            async with asyncio.timeout(incarnation.config.recovery.start_hang_timeout_s):
+                await start
+        except TimeoutError:
+            late = "its processes did not start within recovery.start_hang_timeout_s"
+            return self._detected(incarnation, ReplicaFailure(cause="start_timeout", rank=None, step=0, error=late))
+        except Exception as error:
+            logger.exception("the processes could not be started")
+            lost = ReplicaFailure(cause="proc_exit", rank=None, step=0, error=one_line(error))
+            return self._detected(incarnation, lost)
+        return None
+
+    async def _spawn(self, incarnation: Incarnation, handle: Any) -> None:
+        procs = await take_furthest(self._standbys.values())
+        warm = procs is not None
+        if procs is None:
+            await self._await_imports(incarnation)
+            procs = self._start_procs(incarnation, "cold")
+        self.procs = procs
+        if not warm:
+            await procs.started()
+        if self.detector is not None:
+            self.detector.watch(procs.watches)
+        self._holder = incarnation.number
+        first_rank = None if incarnation.is_whole else incarnation.ranks.start
+        self.events(incarnation).emit("procs_started", **_pid_fields(procs), standby=warm, first_rank=first_rank)
+        self._trainers = procs.mesh.spawn("trainer", TrainerActor, incarnation, handle)
+
+    async def _await_imports(self, incarnation: Incarnation) -> None:
+        """Wait for the fork server. Monarch gives a process 30 s to come up, and a cold file system takes minutes."""
+        if not is_importing():
+            return
+        with WaitLog(self.events(incarnation), SystemClock()).waiting("PyTorch to be imported"):
+            while is_importing():
+                await asyncio.sleep(_IMPORT_POLL_S)
+
+    def _start_procs(self, incarnation: Incarnation, purpose: str) -> Procs:
+        self._meshes += 1
+        return Procs(
+            f"replica_{self._slot}_{incarnation.number}_{purpose}_{self._meshes}",
+            len(incarnation.ranks),
+            dict(incarnation.environment),
+        )
+
+    async def build(self, incarnation: Incarnation, port: int) -> ReplicaFailure | None:
+        """Build the trainers, up to the start barrier."""
+        answers = await self.on_all_ranks(lambda trainer: trainer.build.call_one(port))
+        if isinstance(answers, ReplicaFailure):
+            return answers
+        if incarnation.is_whole:
+            self.events(incarnation).emit("replica_ready")
+        return None
+
+    async def make_standby(self, number: int) -> None:
+        """Start the warm standby ``number``. Return when it is ready or gone."""
+        incarnation = self.incarnation
+        if incarnation is None:
+            return
+        recovery = incarnation.config.recovery
+        standby = self._standbys.setdefault(
+            number, Standby(silence_s=recovery.silence_timeout_s, start_s=recovery.start_hang_timeout_s)
+        )
+        if standby.state is StandbyState.READY:
+            # It was lost on another host only.
+            return
+        began = time.monotonic()
+
+        def started(procs: Procs) -> None:
+            self.events(incarnation).emit("standby_started", **_pid_fields(procs))
+
+        if await standby.make(lambda: self._start_procs(incarnation, "standby"), started):
+            self.events(incarnation).emit("standby_ready", duration_s=round(time.monotonic() - began, 3))
+
+    async def standby_gone(self, number: int) -> bool:
+        """Wait until standby ``number`` is gone. Return True if it was used, False if it was lost."""
+        return number in self._standbys and await self._standbys[number].gone()
+
+    # -- training and failure detection ------------------------------------------------------------------------------
+
+    async def train(self, late: bool) -> TrainResult | ReplicaFailure:
+        """Train on all ranks, and watch for preemption warnings meanwhile."""
+        watching = asyncio.ensure_future(self._drain_on_warning())
+        try:
+            # All ranks return the same result, because the decision to leave is broadcast.
+            answers = await self.on_all_ranks(lambda trainer: trainer.train.call_one(late))
+            return answers if isinstance(answers, ReplicaFailure) else answers[0]
+        finally:
+            await cancel_all([watching])
+
+    async def _drain_on_warning(self) -> None:
+        """Drain the replica when one of its ranks gets a preemption warning."""
+        incarnation, procs = self.incarnation, self.procs
+        if incarnation is None or procs is None:
+            return
+        warnings: dict[asyncio.Future[None], int] = {
+            asyncio.ensure_future(result(procs.drain_actor(place).warned.call_one())): rank
+            for place, rank in enumerate(incarnation.ranks)
+        }
+        done = await first_of(*warnings)
+        # A dead rank raises an error. When Monarch stops a mesh, that also looks like a warning.
+        rank = min((warnings[warning] for warning in done if not warning.exception()), default=None)
+        if rank is None or incarnation is not self.incarnation or procs is not self.procs:
+            return
+        self._warned = incarnation
+        if not incarnation.is_whole:
+            # Rank 0 takes the drain request, and may be on another host.
+            self._warned_rank = rank
+            self._warning.set()
+            return
+        within_s = incarnation.config.recovery.preemption_grace_s
+        self.events(incarnation).emit("drain_started", rank=rank, within_s=within_s, cause="preempted")
+        await procs.drain(within_s)
+
+    async def warned(self) -> int:
+        """Wait for a preemption warning and return its rank. Only for multi-host replicas: others drain themselves."""
+        await self._warning.wait()
+        return self._warned_rank
+
+    async def on_all_ranks(self, request: Callable[[TrainerActor], Awaitable[T]]) -> list[T] | ReplicaFailure:
+        """Call every local rank. Wait until all have returned, or one fails, dies or hangs."""
+        incarnation, detector = self.incarnation, self.detector
+        assert incarnation is not None
+        assert detector is not None
+        calls = {
+            asyncio.ensure_future(result(request(self._trainers.slice(gpus=place)))): rank
+            for place, rank in enumerate(incarnation.ranks)
+        }
+        reported = asyncio.ensure_future(detector.reported.wait())
+        watch = asyncio.ensure_future(detector.first_failure())
+        try:
+            running = set(calls)
+            while running:
+                done, _ = await asyncio.wait({*running, reported, watch}, return_when=asyncio.FIRST_COMPLETED)
+                running -= done
+                if reported in done or watch in done or any(call.exception() for call in done & set(calls)):
+                    cause = await detector.cause(calls, watch)
+                    failure = self._detected(incarnation, await self._with_stacks(incarnation, cause))
+                    break
+            else:
+                return [call.result() for call in calls]
+        finally:
+            await cancel_all([*calls, reported, watch])
+        await self._give_up(incarnation)
+        return failure
+
+    async def _with_stacks(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
+        """Add the silence time and the stack traces to a failure, before the ranks are killed."""
+        if incarnation is self._warned and failure.cause != "preempted":
+            # After a warning, any failure counts as a preemption.
+            failure = replace(failure, cause="preempted", error=f"{PREEMPTED}; {failure.error}", doubt=0)
+        if self.detector is not None:
+            silence_s, record = self.detector.silence_s(failure.rank), self.detector.record(failure.rank)
+            failure = replace(failure, detect_s=round(silence_s, 3), record=record)
+        processes = self.procs.identities if self.procs is not None else []
+        if not stacks_tell_of(failure, incarnation.config.orchestrator.procs_per_replica):
+            return failure
+        run_dir, slot, number = incarnation.run_dir, incarnation.slot, incarnation.number
+        ranks = [
+            RankProcess(rank=rank, process=process, answer=stack_answer_path(run_dir, slot, number, rank))
+            for rank, process in zip(incarnation.ranks, processes, strict=False)
+        ]
+        where = "" if failure.rank is None else f", rank {failure.rank}"
+        why = f"replica {slot}, incarnation {number} failed{where}: {failure.cause}: {failure.error}"
+        folder = stacks_folder(run_dir, slot, number)
+        try:
+            async with asyncio.timeout(_STACKS_S):
+                await asyncio.to_thread(write_stacks, folder, ranks, why)
+        except (OSError, TimeoutError):
+            logger.exception("cannot write the ranks' stack traces")
+            return failure
+        return replace(failure, stacks=str(folder.relative_to(run_dir)))
+
+    def _detected(self, incarnation: Incarnation, failure: ReplicaFailure) -> ReplicaFailure:
+        """Log a failure before it is handled. With several hosts, the controller finds and logs the root cause."""
+        failure = replace(failure, host=incarnation.host_name)
+        if incarnation is not self.incarnation or incarnation is self._replaced:
+            logger.info("incarnation %d was replaced before it failed: %s", incarnation.number, failure.error)
+            return failure
+        self._last_cause = failure.cause
+        if incarnation.is_whole:
+            self.events(incarnation).emit("failure_detected", **failure.fields())
+        return failure
+
+    # -- ending ------------------------------------------------------------------------------------------------------
+
+    async def end_incarnation(self, number: int, failure: ReplicaFailure) -> None:
+        """Write the stack traces of a failed incarnation, then kill its local ranks."""
+        incarnation = self.incarnation
+        if incarnation is not None and incarnation.number == number and self.procs is not None:
+            await self._with_stacks(incarnation, failure)
+            self._replaced = incarnation
+        self._last_cause = failure.cause
+        await self._end_processes()
+
+    async def shut_down(self, stop_timeout_s: float) -> None:
+        """Give the ranks ``stop_timeout_s`` to close, then kill all processes of this replica."""
+        ending = asyncio.ensure_future(self._end_standbys())
+        if self._trainers is not None:
+            close = asyncio.ensure_future(result(self._trainers.close.call()))
+            await asyncio.wait({close}, timeout=stop_timeout_s)
+            close.cancel()
+        try:
+            await ending
+            await self._end_processes()
+        finally:
+            self._memory.close()
+
+    async def _end_standbys(self) -> None:
+        await asyncio.gather(*(standby.end() for standby in self._standbys.values()))
+
+    async def _give_up(self, incarnation: Incarnation) -> None:
+        """Kill the rest of a failed incarnation. Peers may be waiting for its end."""
+        async with self._ending:
+            if incarnation is self.incarnation:
+                await self._end_now()
+
+    async def _end_processes(self) -> None:
+        """Kill the last incarnation's processes and wait for their end. Two incarnations must never share a slot."""
+        async with self._ending:
+            await self._end_now()
+
+    async def _end_now(self) -> None:
+        procs, self.procs, self._trainers = self.procs, None, None
+        if self.detector is not None:
+            # The following kills are not failures.
+            self.detector.watch(())
+        if procs is not None:
+            # If one survives, the next call retries the kill.
+            self._orphans += procs.identities
+            await procs.end()
+        await end_all(self._orphans)
+        self._orphans = []
+        if (ended := self.incarnation) is not None:
+            if self.detector is not None:
+                self.detector.forget()
+            for rank in ended.ranks:
+                stack_answer_path(ended.run_dir, ended.slot, ended.number, rank).unlink(missing_ok=True)
+        await self._report_end()
+
+    async def _report_end(self) -> None:
+        """Report to the registry that all incarnations so far are dead."""
+        number = self._holder
+        if self._registry is None or number <= self._reported_end:
+            return
+        if await asyncio.to_thread(self._registry.ended, self._slot, number):
+            self._reported_end = number
+
+    async def _refresh_registry(self, registry: RegistryClient) -> None:
+        """Resend the ended incarnations, in case the registry was unreachable or restarted."""
+        while True:
+            await asyncio.sleep(_REFRESH_S)
+            await asyncio.to_thread(registry.refresh)
+
+    def events(self, incarnation: Incarnation) -> EventWriter:
+        """Return the writer for an incarnation's events."""
+        return self._writer.bind(incarnation=incarnation.number)
+
+
+def _pid_fields(procs: Procs) -> dict[str, Any]:
+    """Return the event fields that identify the processes."""
+    return {"pids": [pid for pid, _ in procs.identities], "created": [created for _, created in procs.identities]}
