@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, TypeVar, cast
@@ -128,6 +128,4 @@ def _parse(kind: type[_Message], value: Any) -> _Message:
         raise ValueError(f"invalid {kind.__name__}: {' '.join(repr(error).split())}") from error
 
 
-@cache
-def _adapter(kind: type) -> TypeAdapter[Any]:
-    return TypeAdapter(kind)
+_adapter: Callable[[type], TypeAdapter[Any]] = cache(lambda kind: TypeAdapter(kind))
