@@ -128,4 +128,4 @@ def _parse(kind: type[_Message], value: Any) -> _Message:
         raise ValueError(f"invalid {kind.__name__}: {' '.join(repr(error).split())}") from error
 
 
-_adapter: Callable[[type], TypeAdapter[Any]] = cache(lambda kind: TypeAdapter(kind))
+_adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
