@@ -161,14 +161,14 @@ def read_run(run_dir: Path) -> SampledRun:
     Raises:
         ConfigError: the required files are missing or unreadable.
     """
-    from elastic_train.replica.checkpoint.storage import newest_sound
+    from elastic_train.replica.checkpoint.storage import newest_valid
 
     config = load_config(run_dir / "config.toml", {}, {}).config
     shards = config.training.dataloader.virtual_shards
     files = sample_files(run_dir)
     if not files:
         raise ConfigError(f"{run_dir} has no log of samples: run with --training.dataloader.log_samples true")
-    snapshot, passed = newest_sound(run_dir / config.checkpoint.folder)
+    snapshot, passed = newest_valid(run_dir / config.checkpoint.folder)
     if snapshot is None:
         why = f" ({'; '.join(passed)})" if passed else ""
         raise ConfigError(

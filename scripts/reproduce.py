@@ -18,7 +18,7 @@ from elastic_train.events import read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.observe.report.figures import participation
 from elastic_train.observe.report.pictures import draw_losses, draw_participants, step_losses
-from elastic_train.observe.report.reported_run import Run, told_apart
+from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import panels, picture
 from scripts.faults.faulted_run import Target, make_target
 from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main
@@ -161,7 +161,7 @@ def _last_loss(run: Run) -> float | None:
 
 
 def _draw(calm: Run, struck: Run, path: Path) -> None:
-    runs = told_apart([struck, calm])
+    runs = with_distinct_labels([struck, calm])
 
     def paint(figure: Figure) -> None:
         above, below = panels(figure, 2, 1, top=0.42)

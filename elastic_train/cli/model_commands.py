@@ -83,7 +83,7 @@ def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str 
     exported = export(run_dir, out, step=step, dtype=dtype)
     for note in exported.passed:
         click.echo(f"note: {note}")
-    what = f"the model of step {exported.snapshot.facts.step}, {size(exported.size)} in {exported.dtype}"
+    what = f"the model of step {exported.checkpoint.facts.step}, {size(exported.size)} in {exported.dtype}"
     click.echo(f"{out}: {what}")
 
 

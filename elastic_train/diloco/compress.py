@@ -11,11 +11,12 @@ from abc import ABC, abstractmethod
 
 import torch
 
+from elastic_train.device import cache_spans
+
 BLOCK = 128
 """Numbers that share one scale. Offsets that are multiples of it fall between encoded bytes for every codec."""
 
 _ALIGNMENT = 4
-_ALL = slice(0, None)
 
 
 class Scratch:
@@ -42,19 +43,27 @@ class Codec(ABC):
         """Return the bytes that ``numel`` numbers need: a multiple of 4."""
 
     @abstractmethod
-    def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
+    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
         """Encode ``values``, float32 ``[n]``, into ``out``, uint8 ``[encoded_size(n)]``, 4-byte aligned.
 
-        Encode only ``span``. It starts at a block boundary, and stops at one or at the end.
         Numbers that are not finite decode to numbers that are not finite, possibly with others of their block.
         """
 
     @abstractmethod
-    def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
-        """Decode the output of ``encode`` into ``out``, float32 ``[n]``. Every device gives the same bits.
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
+        """Decode the output of ``encode`` into ``out``, float32 ``[n]``. Every device gives the same bits."""
 
-        Of ``numel`` encoded numbers, ``out`` receives those from ``at`` on, which is a block boundary.
-        """
+    def spans(self, values: torch.Tensor) -> list[slice]:
+        """Return the spans of ``values`` to work on one by one. Override it together with the next two methods."""
+        return [slice(0, values.numel())] if values.numel() else []
+
+    def encode_span(self, values: torch.Tensor, out: torch.Tensor, span: slice) -> None:
+        """Write the bytes of one of ``spans`` where ``encode`` would. ``out`` may be longer than needed."""
+        self.encode(values, out[: self.encoded_size(values.numel())])
+
+    def decode_span(self, encoded: torch.Tensor, out: torch.Tensor, at: int, total: int) -> None:
+        """Decode the span that starts ``at`` into ``out``, of ``total`` encoded numbers."""
+        self.decode(encoded[: self.encoded_size(total)], out)
 
 
 class Bfloat16(Codec):
@@ -66,12 +75,12 @@ class Bfloat16(Codec):
         return _aligned(2 * numel)
 
     @torch.no_grad()
-    def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
-        out.view(torch.bfloat16)[: values.numel()][span].copy_(values[span])
+    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+        out.view(torch.bfloat16)[: values.numel()].copy_(values)
 
     @torch.no_grad()
-    def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
-        out.copy_(encoded.view(torch.bfloat16)[at : at + out.numel()])
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
+        out.copy_(encoded.view(torch.bfloat16)[: out.numel()])
 
 
 class BlockQuantizer(Codec):
@@ -92,8 +101,17 @@ class BlockQuantizer(Codec):
     def encoded_size(self, numel: int) -> int:
         return 4 * _blocks(numel) + _aligned(-(-numel // self._per_byte))
 
+    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+        self.encode_span(values, out, slice(0, None))
+
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
+        self.decode_span(encoded, out, 0, out.numel())
+
+    def spans(self, values: torch.Tensor) -> list[slice]:
+        return cache_spans(values)
+
     @torch.no_grad()
-    def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice = _ALL) -> None:
+    def encode_span(self, values: torch.Tensor, out: torch.Tensor, span: slice) -> None:
         total, values = values.numel(), values[span]
         numel, count = values.numel(), _blocks(values.numel())
         scales, numbers = self._parts(out, total, span.start, numel)
@@ -117,8 +135,8 @@ class BlockQuantizer(Codec):
             numbers.copy_(pairs[:, 0].add_(pairs[:, 1], alpha=16)[: numbers.numel()])
 
     @torch.no_grad()
-    def decode(self, encoded: torch.Tensor, out: torch.Tensor, at: int = 0, numel: int | None = None) -> None:
-        scales, numbers = self._parts(encoded, numel or out.numel(), at, out.numel())
+    def decode_span(self, encoded: torch.Tensor, out: torch.Tensor, at: int, total: int) -> None:
+        scales, numbers = self._parts(encoded, total, at, out.numel())
         numel, whole = out.numel(), out.numel() // BLOCK
         if self._per_byte == 1:
             out.copy_(numbers.view(torch.int8))

@@ -114,9 +114,11 @@ class SnapshotPublisher:
 
     @property
     def newest(self) -> Snapshot:
-        """The newest snapshot. Waits for a pending one."""
+        """The newest snapshot, also if it is retired. Waits for a pending one."""
         self.settle()
-        return self._published[-1]
+        newest = self._buffer_sets[-1].snapshot
+        assert newest is not None, "a rank publishes before it trains"
+        return newest
 
     def retire(self, section: str) -> None:
         """Invalidate ``section`` in all published snapshots."""

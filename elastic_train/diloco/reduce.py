@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from elastic_train.device import cache_spans
 from elastic_train.diloco.compress import BLOCK, Codec, Scratch
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
 from elastic_train.exchange.group import Group
@@ -242,8 +241,8 @@ class Reducer:
         self._encode(self._codec, parts[wire.rank], size, outgoing[:1], summed, at)
         wire.all_gather(outgoing[0], out=incoming)
         for part, encoded in zip(parts, incoming, strict=True):
-            for span in cache_spans(part):
-                self._codec.decode(encoded, part[span], span.start, part.numel())
+            for span in self._codec.spans(part):
+                self._codec.decode_span(encoded, part[span], span.start, part.numel())
 
     def _buffers(self, size: int, sent: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return rows of ``size`` bytes: ``sent`` outgoing ones, and an incoming one for each member."""
@@ -258,22 +257,22 @@ class Reducer:
         kept, held = (residual.kept(at), residual.held(at, values)) if residual is not None else (None, None)
         for number, row in enumerate(rows):
             part = values[number * size : (number + 1) * size]
-            for span in cache_spans(part):
+            for span in codec.spans(part):
                 piece, place = part[span], slice(number * size + span.start, number * size + span.stop)
                 if kept is not None:
                     piece.add_(kept[place])
-                codec.encode(part, row, span)
+                codec.encode_span(part, row, span)
                 if held is not None:
                     lost = held[place]
-                    codec.decode(row, lost, span.start, part.numel())
+                    codec.decode_span(row, lost, span.start, part.numel())
                     torch.sub(piece, lost, out=lost)
 
     def _add_up(self, codec: Codec, encoded: torch.Tensor, weights: Sequence[float], out: torch.Tensor) -> None:
         """Write the weighted sum of the decoded rows of ``encoded`` into ``out``."""
         rows = [(row, weight) for row, weight in zip(encoded, weights, strict=True) if weight > 0]
-        for span in cache_spans(out):
+        for span in codec.spans(out):
             total = out[span].zero_()
             decoded = self._decoded.take(total.numel(), out.device)
             for row, weight in rows:
-                codec.decode(row, decoded, span.start, out.numel())
+                codec.decode_span(row, decoded, span.start, out.numel())
                 total.add_(decoded, alpha=weight)

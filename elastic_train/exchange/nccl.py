@@ -69,7 +69,8 @@ class NcclCommunicator:
 
 def can_reconfigure() -> bool:
     """Return whether this torch has NCCL groups whose failure raises an error instead of ending the process."""
-    if not hasattr(_c10d, "ProcessGroupNCCL2"):
+    # Without a driver, the destructor of such a group aborts the process.
+    if not hasattr(_c10d, "ProcessGroupNCCL2") or not torch.cuda.is_available():
         return False
     return bool(_nccl2(dist.HashStore(), 0, 1, timedelta(seconds=1)).supports_reconfigure)
 

@@ -324,5 +324,5 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "note": lambda e, _: e["text"],
 }
 
-TOLD = frozenset(_FORMATTERS)
+SHOWN_EVENTS = frozenset(_FORMATTERS)
 """The events that can have a message."""

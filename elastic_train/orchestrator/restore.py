@@ -15,7 +15,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
-from elastic_train.orchestrator.resume import find_snapshot
+from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
@@ -166,7 +166,7 @@ def last_checkpoint(config: RunConfig, run_dir: Path, first: Checkpoint | None) 
         first: the checkpoint that the run resumed from; used until the run writes its own.
     """
     try:
-        return find_snapshot(config, run_dir)[0], ""
+        return find_checkpoint(config, run_dir)[0], ""
     except (ConfigError, EnvironmentProblem) as problem:
         logger.warning("%s", problem)
     if first is not None:

@@ -16,7 +16,7 @@ _NAMED = 3
 """How many files a message names."""
 
 
-def find_snapshot(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[str]]:
+def find_checkpoint(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[str]]:
     """Return the newest valid checkpoint below ``run_dir`` that fits the config, and why newer ones were skipped.
 
     Reads every byte of it.
@@ -67,7 +67,7 @@ def continued(data: RunData, checkpoint: Checkpoint) -> tuple[RunData, list[str]
     """Return the data of a resumed run, and remarks. It has only the files that the checkpoint's positions count.
 
     The files' location and modification time do not matter. A checkpoint of the first release has no file list. Its
-    data is identified by the path, which ``find_snapshot`` compares.
+    data is identified by the path, which ``find_checkpoint`` compares.
 
     Raises:
         ConfigError: the checkpoint is of a run with other data or another tokenizer.

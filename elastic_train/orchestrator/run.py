@@ -20,7 +20,7 @@ from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import ReservedPort, bracketed, with_addresses
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
-from elastic_train.orchestrator.resume import continued, find_snapshot
+from elastic_train.orchestrator.resume import continued, find_checkpoint
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
@@ -31,7 +31,7 @@ from elastic_train.replica.data.preparation import mended_notes, prepare
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.replica.data.sources import check_dataset, check_tokenizer
 from elastic_train.replica.rank_proxy import server_socket
-from elastic_train.replica.weights.initial import find_beginning
+from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 from elastic_train.replica.weights.tokenizer import copy_tokenizer
 
@@ -77,11 +77,11 @@ def run(
     check_scheduler(config)
     _check_tls(config)
     config = _with_seed(config)
-    config, beginning = find_beginning(config) if resume is None else (config, [])
+    config, beginning = find_initial_weights(config) if resume is None else (config, [])
     # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
     _check_port(addressed)
-    checkpoint, passed = (None, beginning) if resume is None else find_snapshot(config, resume)
+    checkpoint, passed = (None, beginning) if resume is None else find_checkpoint(config, resume)
     if checkpoint is not None:
         passed.append(
             f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})"

@@ -20,7 +20,7 @@ from elastic_train.orchestrator import run_folder
 from elastic_train.orchestrator.scheduler import check_scheduler, slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import TIME_IS_UP, controller_script, job_environment
-from elastic_train.replica.checkpoint.storage import has_whole
+from elastic_train.replica.checkpoint.storage import has_resumable
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +134,9 @@ def next_job_run(run_dir: Path, resume: Path | None, checkpoint_folder: str) -> 
     for number in itertools.count(1):
         folder = run_dir if number == 1 else run_dir.with_name(f"{run_dir.name}-{number}")
         if not run_folder.holds_run(folder):
-            found = next((job_run for job_run in reversed(earlier) if has_whole(job_run / checkpoint_folder)), resume)
+            found = next(
+                (job_run for job_run in reversed(earlier) if has_resumable(job_run / checkpoint_folder)), resume
+            )
             return JobRun(run_dir=folder, resume=found)
         earlier.append(folder)
     raise AssertionError("numbers do not end")
@@ -170,7 +172,7 @@ def queue_again(config: RunConfig, job_run: JobRun) -> str:
     """Requeue the job if there is a checkpoint to resume. Return the outcome as text for the user."""
     if not config.scheduler.slurm.controller_requeue:
         return "the job is not queued again: scheduler.slurm.controller_requeue = false"
-    if job_run.resume is None and not has_whole(job_run.run_dir / config.checkpoint.folder):
+    if job_run.resume is None and not has_resumable(job_run.run_dir / config.checkpoint.folder):
         return "the job is not queued again: there is no checkpoint to go on from, which takes checkpoint.enable = true"
     try:
         slurm_commands.requeue(os.environ[_NUMBER])

@@ -25,7 +25,7 @@ class DataNotReady(Exception):
     """The run's data cannot be prepared on this host; the message has the reason."""
 
 
-async def prepare_apart(data: RunData, progress: Callable[[str], None]) -> None:
+async def prepare_in_subprocess(data: RunData, progress: Callable[[str], None]) -> None:
     """Call ``prepare`` in another process. Cancelling this ends it.
 
     Raises:

@@ -47,8 +47,8 @@ from elastic_train.replica.torchft_manager import (
     ReplicaManager,
     ended_among,
     make_group,
+    make_healing_manager,
     make_manager,
-    make_stock_manager,
     send_heartbeat,
 )
 from elastic_train.replica.trainer_state import (
@@ -314,7 +314,7 @@ def make_torchft_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
     """Build the torchft engine. The replica becomes a member at the Lighthouse at once."""
     incarnation, config = trainer.incarnation, trainer.run_config
     hooks = TorchftAdapter(trainer)
-    hooks.manager = make_stock_manager(
+    hooks.manager = make_healing_manager(
         ManagerAddress.of(incarnation, rank=trainer.rank, ranks=trainer.control.ranks),
         config=config.diloco,
         min_replicas=config.lighthouse.min_replicas,

@@ -16,11 +16,11 @@ from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.data_process import DataNotReady, prepare_apart
+from elastic_train.replica.data_process import DataNotReady, prepare_in_subprocess
 from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector, one_line
 from elastic_train.replica.health.process_watch import ProcessId, end_all
-from elastic_train.replica.health.stacks import RankProcess, stacks_tell_of, write_stacks
+from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
 from elastic_train.replica.health.wait_log import WaitLog
 from elastic_train.replica.incarnation import (
     Incarnation,
@@ -97,7 +97,7 @@ class RankSupervisor:
         waits = WaitLog(events, SystemClock())
         try:
             with waits.waiting(f"the data to be prepared on {incarnation.host_name}"):
-                await prepare_apart(data, lambda text: waits.news(text.removeprefix("data: ")))
+                await prepare_in_subprocess(data, lambda text: waits.news(text.removeprefix("data: ")))
         except DataNotReady as error:
             failure = ReplicaFailure(
                 cause="data_error", rank=None, step=0, error=str(error), host=incarnation.host_name
@@ -317,7 +317,7 @@ class RankSupervisor:
             silence_s, record = self.detector.silence_s(failure.rank), self.detector.record(failure.rank)
             failure = replace(failure, detect_s=round(silence_s, 3), record=record)
         processes = self.procs.identities if self.procs is not None else []
-        if not stacks_tell_of(failure, incarnation.config.orchestrator.procs_per_replica):
+        if not needs_stack_dump(failure, incarnation.config.orchestrator.procs_per_replica):
             return failure
         run_dir, slot, number = incarnation.run_dir, incarnation.slot, incarnation.number
         ranks = [

@@ -222,7 +222,7 @@ def make_manager(
         )
 
 
-def make_stock_manager(
+def make_healing_manager(
     address: ManagerAddress,
     *,
     config: DilocoConfig,

@@ -31,7 +31,7 @@ from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.data import read_monitor
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId
-from elastic_train.replica.health.stacks import answer_in
+from elastic_train.replica.health.stacks import register_stack_dump
 from elastic_train.replica.health.wait_log import RankMonitor
 from elastic_train.replica.incarnation import (
     Incarnation,
@@ -114,7 +114,7 @@ class TrainerActor(Actor):
     def _prepare(self) -> int:
         incarnation, rank = self._incarnation, self._rank
         redirect_output(rank_log_path(incarnation.run_dir, incarnation.slot, rank))
-        answer_in(stack_answer_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+        register_stack_dump(stack_answer_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
         for name in VARIABLES:
             # torchft prefers them to its arguments; the controller has already put them into the config.
             os.environ.pop(name, None)
@@ -166,9 +166,9 @@ class TrainerActor(Actor):
         try:
             yield
         except BaseException as error:
-            from elastic_train.replica.health.causes import is_of_the_system, of_exception
+            from elastic_train.replica.health.causes import is_io_error, of_exception
 
-            if is_of_the_system(error):
+            if is_io_error(error):
                 read_monitor.current().reading("")
             text = traceback.format_exc()
             # A config that has already trained cannot be the cause.

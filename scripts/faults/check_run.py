@@ -9,7 +9,8 @@ from math import inf
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
-from elastic_train.run_state import Recovery, RunState
+from elastic_train.recovery_times import Recovery
+from elastic_train.run_state import RunState
 from scripts.faults.fault_plan import FaultPlan
 
 CAUSE_OF_KIND: Mapping[str, str] = {

@@ -128,8 +128,8 @@ def test_ranks_fail_together_and_write_the_next_one(tmp_path: Path) -> None:
     with running(RANK, 0, tmp_path) as leader, running(RANK, 1, tmp_path) as other:
         led, followed = (process.communicate(timeout=END_S)[0].splitlines() for process in (leader, other))
 
-    own = "the snapshot could not be written: OSError: denied"
-    others = "the snapshot could not be written: NotWritten: another rank failed; its log says why"
-    note = "the snapshot of step 1 could not be written: OSError: denied"
+    own = "the checkpoint could not be written: OSError: denied"
+    others = "the checkpoint could not be written: NotWritten: another rank failed; see its log"
+    note = "the checkpoint of step 1 could not be written: OSError: denied"
     assert led == [own, own, own, str([note, note, note, "step-1"])]
     assert followed == [others, own, others, "[]"]

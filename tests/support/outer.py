@@ -23,7 +23,7 @@ from elastic_train.replica.torchft_manager import (
     ManagerAddress,
     ManagerQuorum,
     ReplicaManager,
-    make_stock_manager,
+    make_healing_manager,
 )
 
 HOST = "127.0.0.1"
@@ -77,7 +77,7 @@ def member(
     """A member of the quorum at ``address``, until the end of the context."""
     store = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
     transport = MeteredHTTPTransport(timeout_s=20.0, chunks=0, advertise_host=HOST, on_receive=lambda: None)
-    manager = make_stock_manager(
+    manager = make_healing_manager(
         ManagerAddress(slot=slot, rank=0, ranks=1, lighthouse=address, host=HOST),
         config=config,
         min_replicas=1,

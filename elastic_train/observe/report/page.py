@@ -24,7 +24,7 @@ from elastic_train.observe import messages
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
-from elastic_train.observe.report.reported_run import Run, told_apart
+from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import INKS, Picture
 from elastic_train.recovery_times import Recovery
 from elastic_train.timeline import BUCKETS
@@ -252,7 +252,7 @@ def report(run_dirs: Sequence[Path], as_json: bool = False, *, clock: Clock | No
 
 def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
     """Write `report/` in the folder of the first run. Raise EnvironmentProblem if that fails."""
-    runs = told_apart([Run.read(path, clock) for path in run_dirs])
+    runs = with_distinct_labels([Run.read(path, clock) for path in run_dirs])
     drawn = {
         "loss": pictures.losses(runs),
         "participants": pictures.participants(runs[0]),

@@ -69,7 +69,7 @@ class Run:
         return self.start + self.figures.wall_s
 
 
-def told_apart(runs: Sequence[Run]) -> list[Run]:
+def with_distinct_labels(runs: Sequence[Run]) -> list[Run]:
     """Give each run a distinct name and colour. The first without failures is the reference for those with some."""
     names = [run.name for run in runs]
     all_calm = all(run.is_calm for run in runs)

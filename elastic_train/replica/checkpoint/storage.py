@@ -72,7 +72,7 @@ def staging_folder(folder: Path, slot: int, incarnation: int) -> Path:
     return folder / f"{_staging_prefix(slot)}{incarnation}"
 
 
-def place_of(folder: Path, step: int) -> Path:
+def checkpoint_path(folder: Path, step: int) -> Path:
     """Return the path of a step's checkpoint below ``folder``."""
     return folder / f"step-{step}"
 
@@ -99,7 +99,7 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
         file.flush()
         os.fsync(file.fileno())
     _sync(staging)
-    target = place_of(staging.parent, facts.step)
+    target = checkpoint_path(staging.parent, facts.step)
     try:
         staging.rename(target)
     except OSError:
@@ -142,7 +142,7 @@ def check(path: Path) -> Checkpoint:
     return Checkpoint(path=path, facts=facts)
 
 
-def newest_sound(folder: Path) -> tuple[Checkpoint | None, list[str]]:
+def newest_valid(folder: Path) -> tuple[Checkpoint | None, list[str]]:
     """Return the newest valid, resumable checkpoint below ``folder``, and the reasons for skipping newer ones."""
     passed: list[str] = []
     return next(valid_checkpoints(folder, passed), None), passed
@@ -167,7 +167,7 @@ def valid_checkpoints(folder: Path, passed: list[str], *, whole: bool = True) ->
             passed.append(f"the checkpoint {path.name} was passed over: it holds the parameters alone")
 
 
-def has_whole(folder: Path) -> bool:
+def has_resumable(folder: Path) -> bool:
     """Return whether ``folder`` has a resumable checkpoint. Only the manifests are read."""
     return any(map(_is_whole, _step_folders(folder)))
 

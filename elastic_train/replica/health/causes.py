@@ -53,7 +53,7 @@ def of_exception(error: BaseException, *, proven: bool = False) -> str:
     return "exception"
 
 
-def is_of_the_system(error: BaseException) -> bool:
+def is_io_error(error: BaseException) -> bool:
     """Return whether an exception comes from a disk or a network, and not from the data record that was read."""
     cause: BaseException | None = error
     while cause is not None:

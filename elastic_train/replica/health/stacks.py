@@ -29,7 +29,7 @@ _POLL_S = 0.02
 _STOPPED = ("T", "t")
 
 
-def answer_in(path: Path) -> None:
+def register_stack_dump(path: Path) -> None:
     """Make this process dump its stacks to ``path`` on each ``STACK_SIGNAL``."""
     path.parent.mkdir(parents=True, exist_ok=True)
     # Keep the file open: the handler cannot open files.
@@ -37,7 +37,7 @@ def answer_in(path: Path) -> None:
     faulthandler.register(STACK_SIGNAL, file=file, all_threads=True, chain=False)
 
 
-def stacks_tell_of(failure: ReplicaFailure, ranks: int) -> bool:
+def needs_stack_dump(failure: ReplicaFailure, ranks: int) -> bool:
     """Return whether stack dumps can explain this failure of a replica with ``ranks`` ranks."""
     if failure.cause == "hang":
         return True
@@ -52,7 +52,7 @@ class RankProcess:
     rank: int
     process: ProcessId
     answer: Path
-    """The path that the rank passed to ``answer_in``."""
+    """The path that the rank passed to ``register_stack_dump``."""
 
 
 def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patience_s: float = _TIMEOUT_S) -> None:

@@ -31,7 +31,13 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.flavors import SHAPES
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, holds
-from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check, place_of, valid_checkpoints
+from elastic_train.replica.checkpoint.storage import (
+    Checkpoint,
+    CorruptCheckpoint,
+    check,
+    checkpoint_path,
+    valid_checkpoints,
+)
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX
 from elastic_train.replica.weights.llama import config_of
@@ -44,7 +50,7 @@ Tensors = Mapping[str, torch.Tensor]
 class Exported:
     """The result of an export."""
 
-    snapshot: Checkpoint
+    checkpoint: Checkpoint
     dtype: str
     size: int
     """Bytes of all weights."""
@@ -78,7 +84,7 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
         # transformers renamed torch_dtype in version 5, but still reads it.
         _write_json(folder / CONFIG, {**config_of(shape), **tokens, "torch_dtype": name})
         _write_json(folder / "generation_config.json", tokens)
-    return Exported(snapshot=checkpoint, dtype=name, size=size, passed=tuple(passed))
+    return Exported(checkpoint=checkpoint, dtype=name, size=size, passed=tuple(passed))
 
 
 def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list[str]]:
@@ -97,7 +103,7 @@ def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list
     passed: list[str] = []
     if step is not None:
         try:
-            return check(place_of(folder, step)), passed
+            return check(checkpoint_path(folder, step)), passed
         except CorruptCheckpoint as damaged:
             there = (
                 ", ".join(str(found.facts.step) for found in valid_checkpoints(folder, passed, whole=False)) or "none"

@@ -33,7 +33,7 @@ class IncompatibleWeights(ValueError):
     """A folder does not hold the required weights; the message has the reason."""
 
 
-def find_beginning(config: RunConfig) -> tuple[RunConfig, list[str]]:
+def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
     """Return the config with the absolute path of its initial weights, and notes about them for the user.
 
     Raises:

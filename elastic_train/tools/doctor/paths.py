@@ -12,7 +12,7 @@ from elastic_train.observe import messages
 from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
 from elastic_train.replica.data.run_data import extent
 from elastic_train.replica.data.sources import check_dataset, check_tokenizer, find_source
-from elastic_train.replica.weights.initial import find_beginning
+from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 from elastic_train.tools.planning.memory import share_of
@@ -104,7 +104,7 @@ def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:
     if config is None:
         return
     try:
-        _, notes = find_beginning(config)
+        _, notes = find_initial_weights(config)
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return

@@ -12,7 +12,8 @@ from pathlib import Path
 from elastic_train.events import Record
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run
-from elastic_train.run_state import Recovery, RunState
+from elastic_train.recovery_times import Recovery
+from elastic_train.run_state import RunState
 from elastic_train.tools.simulation.inputs import Duration
 
 

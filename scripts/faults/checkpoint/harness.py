@@ -32,7 +32,7 @@ from elastic_train.config import (
     TrainingConfig,
 )
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.orchestrator.resume import find_snapshot
+from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.checkpoint.content import OUTER_MOMENTUM, what_failed
 from elastic_train.replica.checkpoint.storage import MANIFEST, Checkpoint, CheckpointInfo, training_identity
@@ -168,7 +168,7 @@ class Scene:
 
     def _find(self) -> Found:
         try:
-            checkpoint, passed = find_snapshot(config(), self._run_dir)
+            checkpoint, passed = find_checkpoint(config(), self._run_dir)
         except EnvironmentProblem as error:
             return Found(step=0, passed=(str(error),))
         return Found(step=checkpoint.facts.step, wrong=tuple(differences(checkpoint)), passed=tuple(passed))

@@ -394,3 +394,12 @@ def test_a_snapshot_is_kept_between_two_parts_unless_there_is_one_buffer_set(ser
         train_and_show(shop, outer_step)
 
     assert slow.is_retired(INNER) is slow.is_retired(OUTER) is (snapshots == 1)
+
+
+def test_the_newest_snapshot_is_known_after_its_outer_state_was_retired(shop: Shop) -> None:
+    newest = shop.publish()
+
+    shop.publisher.retire(OUTER)
+    shop.publisher.retire_candidate_of(shop.fragments[0])
+
+    assert shop.publisher.newest is newest

@@ -167,8 +167,8 @@ def test_weight_zero_keeps_anything_out(joined: Members, codec: str, poison: flo
 
 def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
     class Garbage(Bfloat16):
-        def encode(self, values: torch.Tensor, out: torch.Tensor, span: slice) -> None:
-            super().encode(torch.full_like(values, float("nan")), out, span)
+        def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+            super().encode(torch.full_like(values, float("nan")), out)
 
     codecs, bucket = (Bfloat16(), Garbage()), [torch.ones(5), torch.ones(5)]
     two.each(lambda rank: Reducer(two.wires[rank], codecs[rank]).reduce(bucket[rank], [1.0, 0.0]))

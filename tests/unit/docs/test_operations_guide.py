@@ -8,7 +8,7 @@ from scripts.docs_site import ROOT
 
 
 @pytest.mark.parametrize(
-    ("section", "names", "known"), [("Causes", CAUSES, CAUSES), ("Events", messages.TOLD, EVENTS.keys())]
+    ("section", "names", "known"), [("Causes", CAUSES, CAUSES), ("Events", messages.SHOWN_EVENTS, EVENTS.keys())]
 )
 def test_the_guide_explains_every_cause_and_console_event(section, names, known):
     page = (ROOT / "docs" / "operations.md").read_text()

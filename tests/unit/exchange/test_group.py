@@ -21,7 +21,7 @@ from elastic_train.exchange.isolated import IsolatedCommunicator
 from elastic_train.exchange.libraries import accelerator_library, with_spare
 from elastic_train.exchange.store import open_store
 from scripts.testbed import nccl_like
-from tests.support.programs import running
+from tests.support.programs import finished, running
 from tests.support.waiting import wait_until
 
 CPU = torch.device("cpu")
@@ -267,9 +267,20 @@ def test_members_connect_torchs_reconfigurable_backends():
         assert [rows for rows, _ in both.each(connect)] == [[[0], [1]]] * 2
 
 
-@pytest.mark.skipif(bool(torch.version.hip), reason="on ROCm it depends on the build")
 def test_this_torch_is_asked_whether_it_can_reconfigure():
-    assert nccl.can_reconfigure() == (hasattr(dist, "_reconfigure") and dist.is_nccl_available())
+    has_groups = hasattr(dist, "_reconfigure") and dist.is_nccl_available() and not torch.version.hip
+    assert nccl.can_reconfigure() == (has_groups and torch.cuda.is_available())
+
+
+@pytest.mark.skipif(not hasattr(torch._C._distributed_c10d, "ProcessGroupNCCL2"), reason="this torch has no nccl2")
+def test_nccl2_takes_the_options_that_it_is_given():
+    # The process skips the group's destructor, which needs a driver.
+    done = finished(
+        "import datetime, os, torch.distributed as dist; from elastic_train.exchange import nccl; "
+        "group = nccl._nccl2(dist.HashStore(), 0, 1, datetime.timedelta(seconds=1)); "
+        "print(group.supports_reconfigure, flush=True); os._exit(0)"
+    )
+    assert done.stdout.split() == [str(not torch.version.hip)], done.stderr
 
 
 @pytest.mark.parametrize(

@@ -236,7 +236,7 @@ def test_every_event_can_be_told() -> None:
         "note": {"text": "t"},
     }
     untold = {"procs_started", "first_step"}
-    for name in messages.TOLD:
+    for name in messages.SHOWN_EVENTS:
         each = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
         run_state.apply(each)
         assert (messages.event_message(each, run_state) is None) == (name in untold), name

@@ -2,8 +2,7 @@
 
 import pytest
 
-from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.schema import LighthouseConfig, OrchestratorConfig, SchedulerConfig
+from elastic_train.config import EnvironmentProblem, LighthouseConfig, OrchestratorConfig, RunConfig, SchedulerConfig
 from elastic_train.orchestrator.addresses import bracketed, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import host_environment, interface_of
 

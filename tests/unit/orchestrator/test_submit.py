@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
-from elastic_train.config.schema import SchedulerConfig
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, SchedulerConfig, load_config
 from elastic_train.config.torchtitan_schema import JobConfig
 from elastic_train.orchestrator import submit
 from elastic_train.orchestrator.scheduler import slurm_commands

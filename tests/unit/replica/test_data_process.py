@@ -12,7 +12,7 @@ import pytest
 from elastic_train.config import RunConfig
 from elastic_train.replica.data.preparation import _home, ensure_prepared
 from elastic_train.replica.data.run_data import RunData, settle
-from elastic_train.replica.data_process import DataNotReady, prepare_apart
+from elastic_train.replica.data_process import DataNotReady, prepare_in_subprocess
 
 END_S = 60
 
@@ -26,7 +26,7 @@ def data(tmp_path: Path) -> RunData:
 
 
 def test_what_it_has_prepared_is_in_the_cache_of_the_host(data: RunData, monkeypatch: pytest.MonkeyPatch) -> None:
-    asyncio.run(asyncio.wait_for(prepare_apart(data, print), END_S))
+    asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
     monkeypatch.setattr("elastic_train.replica.data.preparation._Preparation.run", None)
     assert ensure_prepared(data.training, print).documents == 3
 
@@ -35,7 +35,7 @@ def test_what_is_wrong_with_the_data_is_told(data: RunData) -> None:
     path = Path(data.training.path, data.training.files[0].name)
     path.write_text("changed")
     with pytest.raises(DataNotReady, match=r"texts.jsonl is not what it was when the run began"):
-        asyncio.run(asyncio.wait_for(prepare_apart(data, print), END_S))
+        asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
 
 
 def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
@@ -44,7 +44,7 @@ def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
     lock = home.with_name(f"{home.name}.lock")
 
     async def play() -> psutil.Process:
-        preparing = asyncio.ensure_future(prepare_apart(data, print))
+        preparing = asyncio.ensure_future(prepare_in_subprocess(data, print))
         # The second thread waits for the end of its input.
         while not (found := [child for child in psutil.Process().children() if child.num_threads() > 1]):
             assert not preparing.done()

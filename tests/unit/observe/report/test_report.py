@@ -12,7 +12,7 @@ from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import LineFile
 from elastic_train.observe.report.page import Written, as_dict, report, write
-from elastic_train.observe.report.reported_run import Run, told_apart
+from elastic_train.observe.report.reported_run import Run, with_distinct_labels
 from elastic_train.observe.report.style import INKS, picture
 from tests.support import walkthrough
 from tests.support.walkthrough import START
@@ -89,15 +89,15 @@ def test_runs_are_told_apart_by_name_and_colour(tmp_path: Path) -> None:
         return Run.read(walkthrough.write(tmp_path / folder, upto=upto), ManualClock(START))
 
     calm, struck, again, other = run("calm", 7.5), run("one/run"), run("two/run"), run("calm too", 7.5)
-    told = [(run.name, run.ink) for run in told_apart([calm, struck, again, other])]
+    told = [(run.name, run.ink) for run in with_distinct_labels([calm, struck, again, other])]
     assert told == [
         ("calm, without failures", "reference"),
         (str(struck.folder), "run"),
         (str(again.folder), "other-1"),
         ("calm too", "other-2"),
     ]
-    assert [run.name for run in told_apart([calm, other])] == ["calm", "calm too"]
-    assert [run.ink for run in told_apart([calm])] == ["run"]
+    assert [run.name for run in with_distinct_labels([calm, other])] == ["calm", "calm too"]
+    assert [run.ink for run in with_distinct_labels([calm])] == ["run"]
 
 
 def test_pictures_show_something(written: Written) -> None:

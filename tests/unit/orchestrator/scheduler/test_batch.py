@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.schema import OrchestratorConfig, SchedulerConfig
+from elastic_train.config import EnvironmentProblem, OrchestratorConfig, RunConfig, SchedulerConfig
 from elastic_train.orchestrator.scheduler import batch, interface, worker_link
 from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler, FailedHosts
 from elastic_train.orchestrator.scheduler.queue import (

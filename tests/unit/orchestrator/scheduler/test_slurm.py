@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig
 from elastic_train.config.scheduler_schema import SlurmConfig
-from elastic_train.config.schema import SchedulerConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import SlurmQueue

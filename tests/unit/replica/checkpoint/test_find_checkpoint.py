@@ -14,7 +14,7 @@ from elastic_train.config import (
     RunConfig,
     TrainingConfig,
 )
-from elastic_train.orchestrator.resume import find_snapshot
+from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, training_identity
 
 
@@ -46,7 +46,7 @@ def test_the_newest_that_is_sound(tmp_path: Path) -> None:
     sound = left_by_a_run(tmp_path, step=40, outer_step=2)
     (left_by_a_run(tmp_path, step=60, outer_step=3) / "__0_0.distcp").write_text("tensor")
 
-    snapshot, passed = find_snapshot(config(), tmp_path)
+    snapshot, passed = find_checkpoint(config(), tmp_path)
 
     assert (snapshot.path, snapshot.facts.outer_step) == (sound, 2)
     assert len(passed) == 1
@@ -57,9 +57,9 @@ def test_without_one_it_says_what_to_do(tmp_path: Path) -> None:
     left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
 
     with pytest.raises(EnvironmentProblem, match=r"holds no checkpoint .*parameters alone.* checkpoint\.enable"):
-        find_snapshot(config(), tmp_path)
+        find_checkpoint(config(), tmp_path)
     with pytest.raises(EnvironmentProblem, match="no_such_run: there is no such run folder to resume from"):
-        find_snapshot(config(), tmp_path / "no_such_run")
+        find_checkpoint(config(), tmp_path / "no_such_run")
 
 
 @pytest.mark.parametrize(
@@ -74,14 +74,14 @@ def test_a_config_that_does_not_go_on_there_is_refused(other: RunConfig, words: 
     left_by_a_run(tmp_path, step=40, outer_step=2)
 
     with pytest.raises(ConfigError, match=words):
-        find_snapshot(other, tmp_path)
+        find_checkpoint(other, tmp_path)
 
 
 def test_where_training_steps_cut_the_last_interval_short_the_one_before_is_taken(tmp_path: Path) -> None:
     before = left_by_a_run(tmp_path, step=90, outer_step=3)
     left_by_a_run(tmp_path, step=100, outer_step=4)
 
-    snapshot, passed = find_snapshot(config(steps=200, sync_every=30), tmp_path)
+    snapshot, passed = find_checkpoint(config(steps=200, sync_every=30), tmp_path)
 
     assert snapshot.path == before
     assert len(passed) == 1
@@ -92,7 +92,7 @@ def test_if_no_older_one_fits_it_names_what_may_have_cut_it_short(tmp_path: Path
     left_by_a_run(tmp_path, step=100, outer_step=4)
 
     with pytest.raises(ConfigError, match=r"step-100 .* no older one fits.* diloco\.sync_every .*training\.steps"):
-        find_snapshot(config(steps=200, sync_every=30), tmp_path)
+        find_checkpoint(config(steps=200, sync_every=30), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -110,14 +110,14 @@ def test_where_the_numbers_mean_something_else_the_keys_are_named(key: str, valu
     left_by_a_run(tmp_path, step=40, outer_step=2, origin={key: value})
 
     with pytest.raises(ConfigError, match=re.escape(f"of a run with another config ({key} was {value!r} and is ")):
-        find_snapshot(config(), tmp_path)
+        find_checkpoint(config(), tmp_path)
 
 
 def test_one_without_the_outer_momentum_is_refused(tmp_path: Path) -> None:
     left_by_a_run(tmp_path, step=40, outer_step=2, origin={"diloco.engine": "torchft"})
 
     with pytest.raises(ConfigError, match=r'with diloco\.engine = "torchft": it lacks the outer momentum'):
-        find_snapshot(config(), tmp_path)
+        find_checkpoint(config(), tmp_path)
 
 
 def test_a_run_folder_may_be_relative_or_a_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,5 +125,5 @@ def test_a_run_folder_may_be_relative_or_a_link(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "latest").symlink_to("run")
     monkeypatch.chdir(tmp_path)
 
-    assert find_snapshot(config(), Path("run"))[0].path == path
-    assert find_snapshot(config(), Path("latest"))[0].path == path
+    assert find_checkpoint(config(), Path("run"))[0].path == path
+    assert find_checkpoint(config(), Path("latest"))[0].path == path

@@ -13,7 +13,7 @@ from elastic_train.replica.checkpoint.storage import (
     check,
     clear_stagings,
     finish,
-    newest_sound,
+    newest_valid,
     staging_folder,
 )
 
@@ -42,7 +42,7 @@ def test_what_was_finished_is_whole(tmp_path: Path) -> None:
     assert path == tmp_path / "step-40"
     assert names(tmp_path) == ["step-40"]
     assert check(path).facts == facts(40)
-    found, passed = newest_sound(tmp_path)
+    found, passed = newest_valid(tmp_path)
     assert found is not None
     assert (found.path, passed) == (path, [])
 
@@ -113,7 +113,7 @@ def test_what_is_damaged_is_passed_over_and_its_file_named(damage: str, name: st
 
     with pytest.raises(CorruptCheckpoint, match=name.replace(".", r"\.")):
         check(newest)
-    found, passed = newest_sound(tmp_path)
+    found, passed = newest_valid(tmp_path)
     assert found is not None
     assert found.facts == facts(30)
     assert [str(newest / name) in text for text in passed] == [True]
@@ -142,7 +142,7 @@ def test_one_that_holds_the_parameters_alone_is_passed_over(tmp_path: Path) -> N
     write(tmp_path, 30)
     write(tmp_path, 40, whole=False)
 
-    found, passed = newest_sound(tmp_path)
+    found, passed = newest_valid(tmp_path)
 
     assert found is not None
     assert found.facts.step == 30
@@ -153,8 +153,8 @@ def test_where_there_is_nothing_nothing_is_found(tmp_path: Path) -> None:
     staging_folder(tmp_path, 0, 0).mkdir()
     (tmp_path / "step-x").mkdir()
 
-    assert newest_sound(tmp_path) == (None, [])
-    assert newest_sound(tmp_path / "no_such_folder") == (None, [])
+    assert newest_valid(tmp_path) == (None, [])
+    assert newest_valid(tmp_path / "no_such_folder") == (None, [])
 
 
 def test_only_what_the_own_slot_left_half_written_is_cleared_away(tmp_path: Path) -> None:

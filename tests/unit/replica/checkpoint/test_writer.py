@@ -22,7 +22,7 @@ from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import parameters, read, whole_state
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_sound, staging_folder
+from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_valid, staging_folder
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.data.position import PositionTable, ShardPosition
 from elastic_train.replica.titan.steps import lr_step
@@ -228,7 +228,7 @@ def test_training_goes_on_while_it_is_written(tmp_path: Path, monkeypatch: pytes
     told.writer.start(whole_state(replica), replica.facts)
     assert told.writer.is_busy()
     replica.train(2)
-    assert newest_sound(tmp_path) == (None, [])
+    assert newest_valid(tmp_path) == (None, [])
     go_on.set()
     told.writer.wait()
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import ConfigError, ModelConfig, RunConfig, TrainingConfig
-from elastic_train.orchestrator.resume import continued, find_snapshot
+from elastic_train.orchestrator.resume import continued, find_checkpoint
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CheckpointInfo,
@@ -54,7 +54,7 @@ def snapshot(tmp_path: Path, old: Path) -> Checkpoint:
 
 
 def go_on(place: Path, run_dir: Path) -> tuple[RunData, list[str]]:
-    found, _ = find_snapshot(config(place), run_dir)
+    found, _ = find_checkpoint(config(place), run_dir)
     return continued(settle(config(place)), found)
 
 
@@ -106,7 +106,7 @@ def test_other_data_is_refused_by_name(
 
 def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
     other = dataclasses.replace(config(old), training=TrainingConfig(steps=100))
-    found, _ = find_snapshot(other, tmp_path / "run")
+    found, _ = find_checkpoint(other, tmp_path / "run")
 
     with pytest.raises(ConfigError, match="not stdlib: give it the same data"):
         continued(settle(other), found)
@@ -147,7 +147,7 @@ def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path
     finish(staging, CheckpointInfo(**manifest["facts"]), keep=0)
 
     data = settle(config(old))
-    assert continued(data, find_snapshot(config(old), tmp_path / "first")[0]) == (data, [])
+    assert continued(data, find_checkpoint(config(old), tmp_path / "first")[0]) == (data, [])
     shutil.copytree(old, tmp_path / "new")
     with pytest.raises(ConfigError, match=r"training\.dataset was '.*old/data' and is '.*new/data'"):
         go_on(tmp_path / "new", tmp_path / "first")

@@ -12,7 +12,7 @@ from elastic_train.lighthouse.registry_client import RegistryUnreachable
 from elastic_train.peer_ckpt.shards import StateMismatch
 from elastic_train.replica.data.sources import DataError
 from elastic_train.replica.fault_injection import InjectedError
-from elastic_train.replica.health.causes import is_of_the_system, of_exception
+from elastic_train.replica.health.causes import is_io_error, of_exception
 
 CONNECTION_CLOSED = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer [127.0.0.1]:9"
 
@@ -61,4 +61,4 @@ def test_a_disk_or_a_network_that_fails_is_no_fault_of_the_record_that_was_read(
     unreadable, broken = DataError("a.jsonl cannot be read"), DataError("a.jsonl:7 is no JSON")
     unreadable.__cause__ = OSError(5, "Input/output error")
     broken.__cause__ = ValueError("Expecting value")
-    assert [is_of_the_system(error) for error in (unreadable, unreadable.__cause__, broken)] == [True, True, False]
+    assert [is_io_error(error) for error in (unreadable, unreadable.__cause__, broken)] == [True, True, False]

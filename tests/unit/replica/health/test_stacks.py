@@ -13,14 +13,14 @@ import pytest
 
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId
-from elastic_train.replica.health.stacks import RankProcess, stacks_tell_of, write_stacks
+from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
 from tests.support.programs import running
 from tests.support.waiting import wait_until
 
 # A rank that has begun to build, and then does what its second argument says; one of its threads waits meanwhile.
 PROGRAM = """
 import ctypes, pathlib, signal, sys, threading
-from elastic_train.replica.health.stacks import STACK_SIGNAL, answer_in
+from elastic_train.replica.health.stacks import STACK_SIGNAL, register_stack_dump
 
 entered = threading.Event()
 
@@ -47,7 +47,7 @@ def is_deaf():
     waits()
 
 if sys.argv[2] != "waits_in_the_standby":
-    answer_in(pathlib.Path(sys.argv[1]))
+    register_stack_dump(pathlib.Path(sys.argv[1]))
 if sys.argv[2] == "is_deaf":
     # Its only thread, or another one would answer.
     entered.set()
@@ -224,4 +224,4 @@ def test_files_can_be_read_by_others_as_logs_can_and_raw_answers_cannot(replica:
 def test_stacks_are_taken_where_a_rank_may_hang(cause: str, by: str | None, ranks: int, tell: bool) -> None:
     failure = ReplicaFailure(cause=cause, rank=0, step=3, error="it failed", signal=by)
 
-    assert stacks_tell_of(failure, ranks) is tell
+    assert needs_stack_dump(failure, ranks) is tell

@@ -10,7 +10,7 @@ import pytest
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig
 from elastic_train.config.flavors import SHAPES
 from elastic_train.config.torchtitan_schema import ModelConfig
-from elastic_train.replica.weights.initial import IncompatibleWeights, check_folder, find_beginning
+from elastic_train.replica.weights.initial import IncompatibleWeights, check_folder, find_initial_weights
 from elastic_train.replica.weights.llama import config_of, tensors_of
 
 TINY = SHAPES["tiny"]
@@ -60,14 +60,14 @@ def test_a_whole_folder_is_found_by_every_process(folder: Path, monkeypatch: pyt
     (folder.parent / "latest").symlink_to(folder.name)
     monkeypatch.chdir(folder.parent)
 
-    found, notes = find_beginning(config(Path("latest")))
+    found, notes = find_initial_weights(config(Path("latest")))
 
     assert found.checkpoint.initial_load_path == str(folder)
     assert notes == [f"the run begins from the weights in {folder}"]
 
 
 def test_without_a_path_the_weights_lie_beside_the_tokenizer(folder: Path) -> None:
-    assert find_beginning(config(None, assets=str(folder)))[0].checkpoint.initial_load_path == str(folder)
+    assert find_initial_weights(config(None, assets=str(folder)))[0].checkpoint.initial_load_path == str(folder)
 
 
 def test_tokens_that_mean_something_else_are_told(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -75,14 +75,14 @@ def test_tokens_that_mean_something_else_are_told(folder: Path, tmp_path_factory
     (folder / "tokenizer.json").write_text("{}")
     (other / "tokenizer.json").write_text('{"version": "2"}')
 
-    assert len(find_beginning(config(folder, assets=str(folder)))[1]) == 1
-    note = find_beginning(config(folder, assets=str(other)))[1][-1]
+    assert len(find_initial_weights(config(folder, assets=str(folder)))[1]) == 1
+    note = find_initial_weights(config(folder, assets=str(other)))[1][-1]
     assert f'set model.hf_assets_path = "{folder}", unless that is intended' in note
 
 
 def test_most_runs_begin_from_nothing() -> None:
     nothing = config(None, in_hf=False)
-    assert find_beginning(nothing) == (nothing, [])
+    assert find_initial_weights(nothing) == (nothing, [])
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.T
         empty / "none": "there is no folder",
     }.items():
         with pytest.raises(EnvironmentProblem, match=f"cannot begin from checkpoint.initial_load_path: .*{text}"):
-            find_beginning(config(path, in_hf=False))
+            find_initial_weights(config(path, in_hf=False))
 
 
 @pytest.mark.parametrize(
