@@ -7,7 +7,7 @@
 - ``replica_group``: collectives between the ranks of one replica
 - ``quorum``: requests a quorum and waits for it
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
-- ``consensus``: pure decisions: participants, votes, weights, step quotas
+- ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
 - ``reduce``: collectives between replicas, the weighted mean, error feedback
 - ``compress``: codecs for pseudo-gradients
 - ``outer_state``: fragments, anchor, momentum and the outer optimizer

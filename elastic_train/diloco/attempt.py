@@ -21,11 +21,11 @@ from functools import cache
 import torch
 
 from elastic_train.device import cache_spans, new_stream, side_stream
-from elastic_train.diloco.consensus import MemberReport, MemberStatus, averaging_weights, classify
 from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
 from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, averaging_weights, classify
 from elastic_train.peer_ckpt.shards import BLOCK_BYTES, combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 

@@ -16,15 +16,6 @@ from enum import Enum
 from typing import Any
 
 from elastic_train.diloco.attempt import AttemptResult, LiveMemberMissing
-from elastic_train.diloco.consensus import (
-    MemberReport,
-    MemberStatus,
-    Vote,
-    VoteChoice,
-    VoteResult,
-    count_votes,
-    minority,
-)
 from elastic_train.diloco.engine import FaultHook
 from elastic_train.diloco.in_doubt import AttemptLog, Resolution, resolve
 from elastic_train.diloco.outer_state import FlatFragment
@@ -33,6 +24,15 @@ from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.quorum import QuorumNumbering
 from elastic_train.diloco.reduce import PeerGroup
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.votes_and_weights import (
+    MemberReport,
+    MemberStatus,
+    Vote,
+    VoteChoice,
+    VoteResult,
+    count_votes,
+    minority,
+)
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.lighthouse.members import Member
 from elastic_train.peer_ckpt.shards import combine

@@ -20,10 +20,6 @@ from elastic_train.diloco.attempt import (
     NonFiniteMean,
 )
 from elastic_train.diloco.commit import CommitOutcome, CommitResult, CommittedState, MemberGuard
-from elastic_train.diloco.consensus import (
-    MemberReport,
-    MemberStatus,
-)
 from elastic_train.diloco.engine import (
     Diverged,
     Interval,
@@ -45,6 +41,10 @@ from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest,
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.sync_phases import SyncPhases
+from elastic_train.diloco.votes_and_weights import (
+    MemberReport,
+    MemberStatus,
+)
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.client import PeerClient

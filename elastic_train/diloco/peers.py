@@ -13,10 +13,10 @@ from typing import Any
 
 import torch
 
-from elastic_train.diloco.consensus import IntRecord
 from elastic_train.diloco.engine import SyncListener
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.lighthouse.members import Member
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.channel import Channels

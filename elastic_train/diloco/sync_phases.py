@@ -23,13 +23,6 @@ from elastic_train.diloco.attempt import (
 )
 from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, CommittedState, MemberGuard
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.consensus import (
-    MemberReport,
-    float_bits,
-    float_of,
-    steps_until_sync,
-    weighted_mean,
-)
 from elastic_train.diloco.engine import (
     Interval,
     Sync,
@@ -44,6 +37,13 @@ from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.votes_and_weights import (
+    MemberReport,
+    float_bits,
+    float_of,
+    steps_until_sync,
+    weighted_mean,
+)
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory

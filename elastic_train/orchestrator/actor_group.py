@@ -18,7 +18,7 @@ from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaA
 from elastic_train.replica.actor import ReplicaActor, SegmentPart
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 
 logger = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import TOLD_S, ProcessEnd, ReplicaFailure, of_process, of_status
 from elastic_train.replica.health.process_watch import ProcessWatch
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation_spec import Incarnation
 
 logger = logging.getLogger(__name__)
 

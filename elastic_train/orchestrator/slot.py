@@ -32,7 +32,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
 from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """One replica: the processes that hold one copy of the model, and their data. No other package imports torchtitan.
 
-- ``incarnation``: the settings and file paths of one start of a replica
+- ``incarnation_spec``: the settings and file paths of one start of a replica
 - ``actor``: the ReplicaActor, which runs the ranks of one host for the controller
 - ``rank_supervisor``: starts, watches and stops those ranks
 - ``procs``: the rank processes and their standbys

@@ -27,7 +27,7 @@ from elastic_train.process_setup import redirect_output
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId
-from elastic_train.replica.incarnation import (
+from elastic_train.replica.incarnation_spec import (
     Incarnation,
     SegmentPaths,
     TrainResult,

@@ -13,9 +13,9 @@ from contextlib import contextmanager
 import torch
 from torch.distributed.fsdp import FSDPModule
 
-from elastic_train.diloco.consensus import float_bits, float_of
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.data.held_out import GivenUp, HeldOutData
 from elastic_train.replica.health.heartbeat import Phase

@@ -22,7 +22,7 @@ from elastic_train.replica.health.failure_detector import FailureDetector, one_l
 from elastic_train.replica.health.process_watch import ProcessId, end_all
 from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
 from elastic_train.replica.health.wait_log import WaitLog
-from elastic_train.replica.incarnation import (
+from elastic_train.replica.incarnation_spec import (
     Incarnation,
     SegmentPaths,
     TrainResult,

@@ -30,7 +30,7 @@ from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library, with_spare
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation_spec import Incarnation
 
 logger = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from elastic_train.replica.engines import make_engine, make_peer_group, make_sto
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation import Incarnation, TrainResult, rank_log_path
+from elastic_train.replica.incarnation_spec import Incarnation, TrainResult, rank_log_path
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_step, throw_away_step

@@ -33,7 +33,7 @@ from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.health.stacks import register_stack_dump
 from elastic_train.replica.health.wait_log import RankMonitor
-from elastic_train.replica.incarnation import (
+from elastic_train.replica.incarnation_spec import (
     Incarnation,
     SegmentPaths,
     TrainResult,

@@ -31,7 +31,7 @@ from elastic_train.replica.data.loader import PositionTable
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation_spec import Incarnation
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.steps import lr_step, set_lr_step
 

@@ -152,7 +152,7 @@ class _Stage:
         from elastic_train.replica.engines import make_torchft_engine
         from elastic_train.replica.fault_injection import FaultPlan
         from elastic_train.replica.health.heartbeat import Heartbeat
-        from elastic_train.replica.incarnation import Incarnation, SegmentPaths, heartbeat_path
+        from elastic_train.replica.incarnation_spec import Incarnation, SegmentPaths, heartbeat_path
         from elastic_train.replica.titan import fixes
         from elastic_train.replica.torchft_manager import make_group
         from elastic_train.replica.trainer import ElasticTrainer

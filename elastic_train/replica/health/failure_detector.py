@@ -19,7 +19,7 @@ from elastic_train.replica.health.failure import (
 )
 from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
-from elastic_train.replica.incarnation import Incarnation, heartbeat_path
+from elastic_train.replica.incarnation_spec import Incarnation, heartbeat_path
 
 _POLL_S = 0.1
 _SETTLE_S = 1.5

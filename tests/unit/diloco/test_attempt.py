@@ -18,11 +18,11 @@ from elastic_train.diloco.attempt import (
     NonFiniteMean,
 )
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.consensus import MemberReport, MemberStatus
 from elastic_train.diloco.engine import IncompatibleReplica
 from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer, flatten
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.peer_groups import CPU, Members, members
 from tests.support.reports import NEWEST, ROW

@@ -11,10 +11,10 @@ import pytest
 
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult
-from elastic_train.diloco.consensus import MemberStatus, Vote, VoteChoice, classify
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
 from elastic_train.diloco.quorum import Quorum
 from elastic_train.diloco.replica_group import ReplicaBroken
+from elastic_train.diloco.votes_and_weights import MemberStatus, Vote, VoteChoice, classify
 from elastic_train.exchange.communicator import ExchangeError
 from elastic_train.peer_ckpt.shards import combine
 from tests.support.reports import NEWEST, ROW

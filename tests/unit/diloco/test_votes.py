@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.consensus import MemberStatus, Vote, VoteChoice, VoteResult, count_votes, minority
+from elastic_train.diloco.votes_and_weights import MemberStatus, Vote, VoteChoice, VoteResult, count_votes, minority
 
 OK = MemberStatus.OK
 NO = Vote(choice=VoteChoice.NO)

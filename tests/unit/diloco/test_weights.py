@@ -5,7 +5,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.consensus import averaging_weights, weighted_mean
+from elastic_train.diloco.votes_and_weights import averaging_weights, weighted_mean
 
 MEMBERS = st.lists(st.tuples(st.integers(0, 10**12), st.booleans()), max_size=8)
 WEIGHTINGS = st.sampled_from(["tokens", "uniform"])

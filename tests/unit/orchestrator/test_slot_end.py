@@ -20,7 +20,7 @@ from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sources import Source
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 from tests.support.contexts import context_in
 
 END_S = 60

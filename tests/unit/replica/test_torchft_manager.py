@@ -16,7 +16,7 @@ from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.exchange.group import Group
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation_spec import Incarnation
 from elastic_train.replica.torchft_manager import ManagerAddress, make_group, make_manager, slot_of
 from tests.support.outer import HOST, OUTER, lighthouse
 from tests.support.programs import running

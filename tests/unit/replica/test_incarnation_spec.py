@@ -1,7 +1,7 @@
 from pathlib import Path
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.replica.incarnation import Incarnation
+from elastic_train.replica.incarnation_spec import Incarnation
 
 
 def test_an_incarnation_can_be_logged_without_its_token() -> None:

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.consensus import MemberReport, MemberStatus, classify, majority
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify, majority
 
 OK, BEHIND, NON_FINITE, DIVERGED, FOREIGN = MemberStatus
 
