@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 MIB = 1 << 20
 
 _FLAT_MIB = 4
-_WARM_UP_ROUNDS = 2
 _LONG_NUMEL = 200_000
 _LONG_BUCKET_BYTES = _LONG_NUMEL
 _LONG_FIRST = 200
@@ -80,7 +79,8 @@ def bench_sync(
     bytes           sent by one replica in one sync
     seconds_ratio   both divided by those without compression
     bytes_ratio
-    rates           nanoseconds a parameter of each stage by itself, at the middle size: what the dry run estimates with
+    rates           processor nanoseconds a parameter of each stage alone (stages_ns of the middle case with two
+                    replicas); the dry run estimates with such rates
     estimate_ratio  that estimate, with these rates, divided by seconds
     relative_error  of the mean of all pseudo-gradients (normal noise, tokens as weights), against float64, in a first
                     sync, where no error of an earlier one is fed back
@@ -131,8 +131,8 @@ def bench_sync(
         except (ReplicaFailed, MemoryError) as error:
             figures["failed"].append(f"{name}: {error}")
     figures["rates"] = None
-    if figures["cases"] and not figures["failed"]:
-        rates = measure_rates(round(statistics.median_low(millions) * 1e6), rounds, bucket_mb * MIB)
+    if pairs := [case for case in figures["cases"] if case["replicas"] == 2]:
+        rates = rates_of(pairs[len(pairs) // 2]["stages_ns"])
         figures["rates"] = asdict(rates)
         predict(figures["cases"], rates, figures["cores"])
     figures |= headline(figures["cases"])
@@ -156,29 +156,26 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
         errors = {method: replicas.check(method) for method in METHODS}
         warm = [replicas.sync(method) for method in METHODS]
         syncs: dict[str, list[Sequence[TimedSync]]] = {method: [] for method in METHODS}
-        plain_s = []
+        plain_s, stages = [], []
         for turn in range(rounds):
             plain_s.append(replicas.plain_s())
+            stages += replicas.stages()
             for method in in_turn(METHODS, turn):
                 syncs[method].append(replicas.sync(method))
     measured = [sync for method in METHODS for sync in syncs[method]]
     return {
         "plain_s": statistics.median(plain_s),
+        "stages_ns": {stage: round(statistics.median(row[stage] for row in stages), 2) for stage in stages[0]},
         "methods": compare({method: method_figures(syncs[method], errors[method]) for method in METHODS}),
         "growth_mib": growth([[s.peak_rss for s in sync] for sync in (*warm, *measured)], since=len(warm) - 1),
     }
 
 
-def measure_rates(numel: int, rounds: int, bucket_bytes: int) -> Rates:
-    """Time each stage of a sync of two replicas by itself."""
+def rates_of(stages_ns: Mapping[str, float]) -> Rates:
+    """Split the reductions of two replicas into the shares of gloo and of the codec."""
     from scripts.benchmarks.sync_replica import METHODS
 
-    with _replicas(2, numel, bucket_bytes) as replicas:
-        # A compression, so that error feedback has its memory.
-        for _ in range(_WARM_UP_ROUNDS):
-            replicas.sync(METHODS[1])
-        rows = [row for _ in range(rounds) for row in replicas.stages()]
-    took = {stage: round(statistics.median(row[stage] for row in rows), 2) for stage in rows[0]}
+    took = dict(stages_ns)
     gloo = took["none"]
     codecs = {method: round(took.pop(method) - gloo * sent_bytes(method, 2) / 4, 2) for method in METHODS}
     return Rates(gloo=gloo, codecs=codecs, **took)

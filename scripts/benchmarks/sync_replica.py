@@ -244,12 +244,13 @@ class _Replica:
         self._mine = Contribution(
             fragment=0, row=_row(rank, tokens[rank]), trained=0, progress=torch.zeros(1, 4, dtype=torch.int64)
         )
+        self._reducers = {method: Reducer(self._wire, make_codec(method)) for method in METHODS}
         self._runners = {
             method: AttemptRunner(
                 quorum=_FixedQuorum(formed),
                 count=QuorumNumbering(),
                 wire=self._wire,
-                reducer=Reducer(self._wire, make_codec(method)),
+                reducer=self._reducers[method],
                 outer=_OUTER,
                 fragments=[self._fragment],
                 weighting="tokens",
@@ -307,16 +308,16 @@ class _Replica:
         fragment, rates = self._fragment, defaultdict[str, float](float)
 
         def timed(stage: str, act: Callable[..., None], *arguments: Any, **settings: Any) -> None:
-            began = time.perf_counter_ns()
+            # Processor time, since other stages use the core while one waits for the peer.
+            began = time.process_time_ns()
             act(*arguments, **settings)
-            rates[stage] += (time.perf_counter_ns() - began) / fragment.numel
+            rates[stage] += (time.process_time_ns() - began) / fragment.numel
 
         writer = CandidateWriter(_OUTER, fragment)
-        reducers = {method: Reducer(self._wire, make_codec(method)) for method in METHODS}
         for at in range(0, fragment.numel, self._bucket_numel):
             bucket = self._wire.buffer("bucket 0", min(self._bucket_numel, fragment.numel - at), torch.float32)
             timed("pseudo_gradient", fragment.pseudo_gradient, bucket, at)
-            for method, reducer in reducers.items():
+            for method, reducer in self._reducers.items():
                 timed(method, reducer.reduce, bucket, self._weights, feedback=self._feedback, at=at)
             timed("outer_step", writer.step, bucket, at)
         self._feedback.abort()
