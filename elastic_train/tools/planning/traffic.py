@@ -83,7 +83,11 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=1.5, gloo=5, codecs={"none": 0.0, "bf16": 4, "int8": 6, "int4": 9}, outer_step=4, new_parameters=1
+    pseudo_gradient=1.73,
+    gloo=5.55,
+    codecs={"none": 0.0, "bf16": 9.32, "int8": 13.19, "int4": 20.46},
+    outer_step=7.65,
+    new_parameters=1.21,
 )
 """The ``rates`` of ``python -m scripts.bench_sync`` on a Xeon at 2.0 GHz."""
 
