@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple
 
 import xxhash
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.flavors import SHAPES
 from elastic_train.replica.data.text_files import TEXT_COLUMN, read_json, read_text
 from elastic_train.replica.weights.tokenizer import Tokenizer
@@ -123,6 +123,21 @@ def find_source(dataset: str, dataset_path: str) -> Source:
     if _may_be_on_hub(dataset):
         return Source(kind="hub", name=dataset)
     raise EnvironmentProblem(_unknown(dataset))
+
+
+def check_inputs(config: RunConfig) -> None:
+    """Run the quick checks of training data, validation data and tokenizer.
+
+    Raises:
+        EnvironmentProblem: one of them cannot be used.
+    """
+    check_dataset(config.training.dataset, config.training.dataset_path)
+    if config.validation.enable:
+        try:
+            check_dataset(config.validation.dataset, config.validation.dataset_path)
+        except EnvironmentProblem as problem:
+            raise EnvironmentProblem(str(problem).replace("training.dataset", "validation.dataset")) from problem
+    check_tokenizer(config.model.hf_assets_path, config.model.flavor)
 
 
 def check_dataset(dataset: str, dataset_path: str) -> None:
