@@ -3,7 +3,10 @@
 import json
 import logging
 import math
+import resource
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,7 +15,8 @@ from hypothesis import strategies as st
 
 from elastic_train.clock import ManualClock
 from elastic_train.event_types import CAUSES, EVENTS
-from elastic_train.events import EventLog, EventWriter, LineFile, read_all, read_records
+from elastic_train.events import EventLog, EventWriter, LineFile, Record, read_all, read_records
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -135,14 +139,79 @@ def test_a_file_that_cannot_be_written_is_an_error_at_the_start(tmp_path: Path, 
         EventWriter(tmp_path / "file" / "events.jsonl", clock)
 
 
-def test_a_full_disk_stops_no_writer_and_is_logged_once(clock: ManualClock, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_full_disk_stops_no_writer_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     lines = LineFile(Path("/dev/full"))
     with caplog.at_level(logging.ERROR):
         lines.append({"a": 1})
         lines.append({"a": 2})
+        lines.close()
     assert [record.message for record in caplog.records] == [
-        "/dev/full: cannot write, records are lost from here on: [Errno 28] No space left on device"
+        "/dev/full: cannot write, records wait in memory until there is room: [Errno 28] No space left on device",
+        "/dev/full: 2 records could not be written",
     ]
+
+
+@contextmanager
+def disk_of(size: int) -> Iterator[None]:
+    """The kernel cuts writes short at that size of a file, and refuses later ones, as on a full disk."""
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    # pytest's own output may be a file.
+    logging.disable()
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+        logging.disable(logging.NOTSET)
+
+
+@pytest.mark.parametrize("can_overwrite", [True, False], ids=["in place", "copy on write"])
+def test_no_record_is_lost_or_doubled_wherever_the_disk_fills(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_overwrite: bool
+) -> None:
+    if not can_overwrite:
+        monkeypatch.setattr(LineFile, "_blank_out", lambda self, count: False)
+    records = [{"n": number} for number in range(4)]
+    for size in range(26):
+        lines = LineFile(tmp_path / str(size))
+        with disk_of(size):
+            for record in records[:3]:
+                lines.append(record)
+        lines.append(records[3])
+        lines.close()
+        assert read_all(lines.path) == records
+
+
+def test_another_writer_is_not_glued_to_a_line_that_did_not_fit(path: Path) -> None:
+    first, second = LineFile(path), LineFile(path)
+    with disk_of(4):
+        first.append({"n": 1})
+    second.append({"n": 2})
+    first.close()
+    assert sorted(json.loads(line)["n"] for line in path.read_bytes().splitlines()) == [1, 2]
+
+
+def test_the_backlog_keeps_the_newest_records(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    lines = LineFile(path, backlog_bytes=3 * len('{"n":0}\n'))
+    with disk_of(0):
+        for number in range(10):
+            lines.append({"n": number})
+    assert lines.flush()
+    assert read_all(path) == [{"n": 7}, {"n": 8}, {"n": 9}]
+    assert "7 records were dropped" in caplog.text
+
+
+def test_subscribers_get_events_at_once_and_the_file_when_there_is_room(
+    path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("elastic_train.events._RETRY_S", 0.01)
+    log, told = EventLog(path, clock), list[Record]()
+    log.subscribe(told.append)
+    with disk_of(10):
+        event = log.emit("note", text="x")
+        is_written = log.flush()
+    assert (told, is_written) == ([event], False)
+    wait_until(lambda: read_all(path) == [event])
 
 
 def test_a_missing_file_has_no_records(tmp_path: Path) -> None:
