@@ -1,12 +1,14 @@
-"""What a process inherits from the place where it starts: output, cores, temporary folder and DNS timeout."""
+"""What a process inherits from the place where it starts: output, cores, folders, proxies and DNS timeout."""
 
 from __future__ import annotations
 
 import logging
 import math
 import os
+import socket
 import sys
-from collections.abc import Iterator, MutableMapping
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -15,6 +17,10 @@ _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 VARIABLE = "RES_OPTIONS"
 _SHORT_TIMEOUT = "timeout:1 attempts:2"
 """Options as in resolv.conf(5). One second per attempt is the minimum."""
+
+_TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
+_TEMPORARY_BYTES = 48
+"""The path of a Unix socket has at most 107 bytes. The rest is for Monarch's names and ours."""
 
 
 def redirect_output(path: Path) -> None:
@@ -55,6 +61,56 @@ def limit_dns_timeout(environ: MutableMapping[str, str] = os.environ) -> None:
     retries a lost query after 5 s, and in that time a replica can miss a quorum.
     """
     environ.setdefault(VARIABLE, _SHORT_TIMEOUT)
+
+
+def has_proxy(environ: Mapping[str, str]) -> bool:
+    """Return whether the environment names a proxy."""
+    return any(environ.get(name) or environ.get(name.upper()) for name in ("http_proxy", "https_proxy", "all_proxy"))
+
+
+def bypass_proxy(hosts: Iterable[str], environ: MutableMapping[str, str] = os.environ) -> None:
+    """Exempt loopback and ``hosts`` from the environment's proxy, if it names one. Proxies lead to the internet."""
+    if not has_proxy(environ):
+        return
+    # Libraries disagree on which spelling wins.
+    names = ("no_proxy", "NO_PROXY")
+    exempt = [each.strip() for name in names for each in environ.get(name, "").split(",")]
+    every = "*" if "*" in exempt else ",".join(filter(None, dict.fromkeys([*exempt, "localhost", "127.0.0.1", *hosts])))
+    environ.update(dict.fromkeys(names, every))
+
+
+def settle_temporary_folder(environ: MutableMapping[str, str] = os.environ) -> str:
+    """Point TMPDIR to a folder that can hold Unix sockets, for this process and its children.
+
+    Returns:
+        a note for the user if the folder is another than TMPDIR named; else "".
+    """
+    wanted = os.path.abspath(environ.get("TMPDIR") or _TEMPORARY[0])
+    problem = _why_no_sockets(wanted)
+    usable = next((folder for folder in _TEMPORARY if not _why_no_sockets(folder)), wanted) if problem else wanted
+    environ["TMPDIR"] = usable
+    # tempfile remembers its first choice.
+    tempfile.tempdir = None
+    return f"TMPDIR = {wanted} cannot hold the run's sockets ({problem}): the run uses {usable}" if problem else ""
+
+
+def _why_no_sockets(folder: str) -> str:
+    if len(os.fsencode(folder)) > _TEMPORARY_BYTES:
+        return f"its path has more than {_TEMPORARY_BYTES} bytes"
+    try:
+        with tempfile.TemporaryDirectory(dir=folder) as private, socket.socket(socket.AF_UNIX) as probe:
+            probe.bind(f"{private}/probe")
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
+def current_folder() -> str:
+    """Return the current folder, or the root if it was deleted. A run's paths are absolute, so either serves."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return "/"
 
 
 def usable_cores() -> int:

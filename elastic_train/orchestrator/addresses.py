@@ -1,4 +1,4 @@
-"""Finds this machine's addresses where the config leaves them open, and reserves ports."""
+"""Finds this machine's addresses where the config leaves them open, tries them, and reserves ports."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import contextlib
 import dataclasses
 import ipaddress
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from urllib.parse import urlsplit
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 
+_CONNECT_S = 2.0
 _ANY_PORT = 9
 _ANYWHERE = "203.0.113.1"
 """An address for documentation (RFC 5737), to which nothing is sent: it only stands for "not in this network"."""
@@ -37,6 +39,93 @@ def with_addresses(config: RunConfig) -> RunConfig:
         orchestrator=dataclasses.replace(config.orchestrator, advertise_host=host),
         lighthouse=dataclasses.replace(config.lighthouse, host=config.lighthouse.host or host),
     )
+
+
+def address_problems(config: RunConfig) -> list[str]:
+    """Try every address and port of a config on this machine. Return a sentence for each key that cannot be used.
+
+    Args:
+        config: with its addresses filled in.
+    """
+    problems: dict[str, str] = {}
+    unusable_hosts: set[str] = set()
+    with contextlib.ExitStack() as held:
+        for host_key, host, port_key, port in _listeners(config):
+            if host in unusable_hosts:
+                continue
+            try:
+                ReservedPort(host, 0).close()
+            except (OSError, UnicodeError) as error:
+                unusable_hosts.add(host)
+                problems[host_key] = (
+                    f'{host_key} = "{host}" cannot be used ({_why(error)}): give an address of this machine'
+                )
+                continue
+            try:
+                # It listens until all are tried, so that two keys with one port collide.
+                held.enter_context(contextlib.closing(ReservedPort(host, port))).listen()
+            except OSError as error:
+                problems[port_key] = (
+                    f"{port_key} = {port} cannot be used on {host} ({_why(error)}): choose another port, or 0 for any"
+                )
+    if external := config.lighthouse.address:
+        try:
+            address_of(urlsplit(external).hostname or "")
+        except (OSError, ValueError) as error:
+            problems["lighthouse.address"] = (
+                f'lighthouse.address = "{external}" has no address ({_why(error)}): correct its host name'
+            )
+    return list(problems.values())
+
+
+def _listeners(config: RunConfig) -> Iterator[tuple[str, str, str, int]]:
+    """Yield the host's key, the host, the port's key and the port of each listener on the controller's machine."""
+    kind, lighthouse = config.scheduler.kind, config.lighthouse
+    controller = ("orchestrator.advertise_host", config.orchestrator.advertise_host)
+    if kind == "local" and config.peer_ckpt.advertise_host:
+        yield (
+            "peer_ckpt.advertise_host",
+            config.peer_ckpt.advertise_host,
+            "diloco.manager_port",
+            config.diloco.manager_port,
+        )
+    elif kind in ("local", "process"):
+        yield *controller, "diloco.manager_port", config.diloco.manager_port
+    else:
+        yield *controller, "scheduler.port", 0 if kind == "ssh" else config.scheduler.port
+    # The registry listens there also beside an external Lighthouse.
+    yield "lighthouse.host", lighthouse.host, "lighthouse.port", 0 if lighthouse.address else lighthouse.port
+    if config.dashboard.enable:
+        yield "dashboard.host", config.dashboard.host, "dashboard.port", config.dashboard.port
+
+
+def lighthouse_note(config: RunConfig) -> str:
+    """Return a note if the external Lighthouse does not answer, else "". It may be started after the run."""
+    if not config.lighthouse.address:
+        return ""
+    place = urlsplit(config.lighthouse.address)
+    try:
+        socket.create_connection((place.hostname, place.port or 80), _CONNECT_S).close()
+    except (OSError, ValueError) as error:
+        return (
+            f'lighthouse.address = "{config.lighthouse.address}" does not answer ({_why(error)}): start that '
+            "Lighthouse, or remove the key"
+        )
+    return ""
+
+
+def own_hosts(config: RunConfig) -> list[str]:
+    """Return the hosts of a run that its config names.
+
+    Args:
+        config: with its addresses filled in.
+    """
+    named = (config.orchestrator.advertise_host, config.peer_ckpt.advertise_host, config.lighthouse.host)
+    return [host for host in (*named, urlsplit(config.lighthouse.address).hostname) if host]
+
+
+def _why(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)
 
 
 def address_of(host: str) -> str:
@@ -157,6 +246,14 @@ class ReservedPort:
             self._socket.close()
             raise
         self.number: int = self._socket.getsockname()[1]
+
+    def listen(self) -> None:
+        """Take the port from servers too.
+
+        Raises:
+            OSError: a server listens on it.
+        """
+        self._socket.listen()
 
     def close(self) -> None:
         """Release the port. A second call does nothing."""

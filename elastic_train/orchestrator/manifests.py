@@ -6,7 +6,10 @@ The controller creates its pods itself, with only the permissions listed here.
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import math
+import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +30,8 @@ _CONTROLLER = "controller"
 _RBAC = "rbac.authorization.k8s.io"
 _END_S = 60
 """Time for a run's shutdown, in addition to its drain."""
+_NAME_LETTERS = 52
+"""Kubernetes appends to a Job's name, and a label has at most 63 letters."""
 
 
 def manifests(config: RunConfig, name: str) -> list[Object]:
@@ -43,7 +48,7 @@ def manifests(config: RunConfig, name: str) -> list[Object]:
             f'scheduler.kind = "{config.scheduler.kind}" makes no objects of Kubernetes: set scheduler.kind = '
             '"kubernetes"'
         )
-    called = f"{objects.APP}-{objects.label_of(name).lower()}"[:52].rstrip("-")
+    called = _object_name(name)
     settings = config.scheduler.kubernetes
     labels = {objects.APP_LABEL: objects.APP, INSTANCE_LABEL: called}
     in_namespace = {"name": called, "namespace": settings.namespace, "labels": labels}
@@ -70,6 +75,16 @@ def manifests(config: RunConfig, name: str) -> list[Object]:
     ]
 
 
+def _object_name(name: str) -> str:
+    """Return the name of a run's objects. A hash keeps names apart that lose letters on the way."""
+    whole = f"{objects.APP}-{objects.label_of(name).lower()}"
+    # Underscores and dots alone get no hash: the first release named such runs without one.
+    if len(whole) <= _NAME_LETTERS and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{,62}", name):
+        return whole
+    mark = hashlib.blake2b(os.fsencode(name), digest_size=3).hexdigest()
+    return f"{whole[: _NAME_LETTERS - len(mark) - 1].rstrip('-')}-{mark}"
+
+
 def rules(config: RunConfig) -> list[Object]:
     """Return the minimal RBAC rules of the controller."""
     pods = (
@@ -89,7 +104,7 @@ def write(made: list[Object], folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     files = [folder / f"{number:02d}-{each['kind'].lower()}.yaml" for number, each in enumerate(made)]
     for file, each in zip(files, made, strict=True):
-        file.write_text(to_yaml([each]))
+        file.write_text(to_yaml([each]), encoding="utf-8")
     return files
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 
 from elastic_train.process_setup import limit_dns_timeout
 
@@ -58,15 +58,17 @@ def _kernel_tells_exit_status() -> bool:
     return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
 
 
-def trainer_environment(*, replicas: int, procs: int, cores: int, interface: str) -> dict[str, str]:
-    """Return the variables for the ranks on one host. Each rank gets its share of the cores.
+def trainer_environment(
+    *, replicas: int, procs: int, cores: int, interface: str, environ: Mapping[str, str] = os.environ
+) -> dict[str, str]:
+    """Return the variables for the ranks on one host. Each gets its share of the cores, unless OMP_NUM_THREADS is set.
 
     Args:
         replicas: how many share the host.
         interface: the network interface to their peers; "": the libraries choose.
     """
     environment = {"TOKENIZERS_PARALLELISM": "false", "PYTHONUNBUFFERED": "1"}
-    environment["OMP_NUM_THREADS"] = str(max(1, cores // (replicas * procs)))
+    environment["OMP_NUM_THREADS"] = environ.get("OMP_NUM_THREADS") or str(max(1, cores // (replicas * procs)))
     if interface:
         environment["GLOO_SOCKET_IFNAME"] = interface
     return environment

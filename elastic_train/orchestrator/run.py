@@ -9,6 +9,7 @@ import os
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -18,13 +19,13 @@ from elastic_train.config.parallelism import lacking
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
-from elastic_train.orchestrator.addresses import ReservedPort, bracketed, with_addresses
+from elastic_train.orchestrator.addresses import address_problems, bracketed, lighthouse_note, own_hosts, with_addresses
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.resume import continued, find_checkpoint
-from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
-from elastic_train.process_setup import stderr_to
+from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to, usable_cores
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.preparation import mended_notes, prepare
@@ -80,7 +81,8 @@ def run(
     config, beginning = find_initial_weights(config) if resume is None else (config, [])
     # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
-    _check_port(addressed)
+    if problems := address_problems(addressed):
+        raise EnvironmentProblem("\n".join(problems))
     checkpoint, passed = (None, beginning) if resume is None else find_checkpoint(config, resume)
     if checkpoint is not None:
         passed.append(
@@ -91,17 +93,12 @@ def run(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
         )
-    reserved = run_folder.reserve(config, name, run_dir)
-    with _fork_server(config, run_folder.RunFolder(reserved), view):
-        try:
-            data, data_notes = _ready_data(config, checkpoint, view.progress)
-        except BaseException:
-            run_folder.give_back(reserved)
-            raise
+    passed += filter(None, [settle_temporary_folder(), lighthouse_note(config)])
+    bypass_proxy(own_hosts(addressed))
+    with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
+        data, data_notes = _ready_data(config, checkpoint, view.progress)
         passed += data_notes
-        folder = run_folder.create(config, name, reserved)
-        (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
-        copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
+        run_folder.create(config, name, folder.path, partial(_store_inputs, config, data))
         monarch_env.configure(is_local=config.scheduler.kind == "local")
         view.start()
         try:
@@ -109,6 +106,11 @@ def run(
                 return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, checkpoint, view))
         finally:
             view.stop()
+
+
+def _store_inputs(config: RunConfig, data: RunData, folder: run_folder.RunFolder) -> None:
+    (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
+    copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
 
 
 @contextmanager
@@ -121,7 +123,7 @@ def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) ->
     environment = monarch_env.trainer_environment(
         replicas=config.orchestrator.replicas,
         procs=config.orchestrator.procs_per_replica,
-        cores=os.cpu_count() or 1,
+        cores=usable_cores(),
         interface="lo",
     )
     present = bool(visible_devices.find(os.environ).ids)
@@ -197,6 +199,10 @@ async def _run(
         log.emit("note", text=note)
     try:
         return await OrchestrationManager(context, name).run(signals)
+    except Exception:
+        # The console may be gone.
+        logger.exception("the controller failed")
+        raise
     finally:
         await _leave_monarch()
 
@@ -251,16 +257,3 @@ def _check_tls(config: RunConfig) -> None:
             tls.check()
     except TlsProblem as problem:
         raise EnvironmentProblem(f"peer_ckpt.tls_*: {problem}") from problem
-
-
-def _check_port(config: RunConfig) -> None:
-    settings = config.lighthouse
-    if settings.address or not settings.port:
-        return
-    try:
-        ReservedPort(settings.host, settings.port).close()
-    except OSError as error:
-        raise EnvironmentProblem(
-            f"lighthouse.port = {settings.port} cannot be used on {settings.host} ({error.strerror}): "
-            "choose another port, or 0 for any"
-        ) from error

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
@@ -38,7 +40,10 @@ class RunResult:
 
 
 class ShutdownSignals:
-    """Ctrl-C and SIGTERM: the first drains the run, the second forces its shutdown, the third kills the controller."""
+    """Ctrl-C and SIGTERM: the first drains the run, the second forces its shutdown, the third kills the controller.
+
+    A closed terminal (SIGHUP) only drains. The shell and the kernel each send that signal, and the user sends neither.
+    """
 
     def __init__(self) -> None:
         self._asked = asyncio.Event()
@@ -48,6 +53,8 @@ class ShutdownSignals:
         """Install the signal handlers. Call it in the main thread, with the loop running."""
         for number in _SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, self.interrupt)
+        for number in _hangup():
+            asyncio.get_running_loop().add_signal_handler(number, self._asked.set)
 
     def interrupt(self) -> None:
         """Handle one signal."""
@@ -70,6 +77,22 @@ class ShutdownSignals:
     async def hurried(self) -> None:
         """Wait for the second signal."""
         await self._hurried.wait()
+
+
+@contextmanager
+def ending_as_ctrl_c() -> Iterator[None]:
+    """Raise ``KeyboardInterrupt`` on SIGTERM and SIGHUP within the block, so that an aborted start cleans up."""
+    before = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGTERM, *_hangup())}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _hangup() -> tuple[signal.Signals, ...]:
+    """Return SIGHUP, unless this process ignores it, as under ``nohup``."""
+    return () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
 
 
 @dataclass(frozen=True, kw_only=True)

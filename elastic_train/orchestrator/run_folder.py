@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import re
 import secrets
+import shutil
 import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from socket import gethostname
@@ -60,22 +63,34 @@ class RunFolder:
         write_atomically(self.controller, json.dumps(address).encode())
 
 
-def create(config: RunConfig, name: str, run_dir: Path | None) -> RunFolder:
+def create(
+    config: RunConfig, name: str, run_dir: Path | None, fill: Callable[[RunFolder], object] = lambda _: None
+) -> RunFolder:
     """Make the run's folder, with the resolved config in it, and let ``latest`` beside it point to it.
+
+    After a failure the folder holds no run, so that the same command can be given again.
 
     Args:
         name: what the run is called, from the config file's name.
         run_dir: the folder to use; None makes ``<job.dump_folder>/<time>-<name>``.
+        fill: writes the run's other first files.
 
     Raises:
         EnvironmentProblem: the folder cannot be written, or holds a run already.
     """
     folder = RunFolder(reserve(config, name, run_dir))
     try:
+        before = set(folder.path.iterdir())
         # Create it exclusively, so that only one of two simultaneous runs gets the folder.
-        folder.events.open("x").close()
-        (folder.path / "segments").mkdir(exist_ok=True)
-        (folder.path / "config.toml").write_text(to_toml(config))
+        folder.events.open("xb").close()
+        try:
+            (folder.path / "segments").mkdir(exist_ok=True)
+            write_atomically(folder.path / "config.toml", to_toml(config).encode())
+            fill(folder)
+        except BaseException:
+            for path in set(folder.path.iterdir()) - before:
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            raise
     except OSError as error:
         raise _unusable(folder.path, error) from error
     with contextlib.suppress(OSError):
@@ -108,12 +123,26 @@ def reserve(config: RunConfig, name: str, run_dir: Path | None) -> Path:
     return path
 
 
-def give_back(path: Path) -> None:
-    """Remove the folder that ``reserve`` made, if the run does not begin after all and nothing else is in it."""
-    with contextlib.suppress(OSError):
-        RunFolder(path).fork_server_log.unlink(missing_ok=True)
-        (path / "logs").rmdir()
-        path.rmdir()
+@contextlib.contextmanager
+def reserved(config: RunConfig, name: str, run_dir: Path | None) -> Iterator[RunFolder]:
+    """Reserve a folder for the block. If no run has begun there by its end, remove the folders that this call made.
+
+    Raises:
+        EnvironmentProblem: the folder cannot be written, or holds a run already.
+    """
+    wanted = proposed(config, name, run_dir)
+    new_parents = [parent for parent in wanted.parents if not os.path.lexists(parent)]
+    was_there = run_dir is not None and os.path.lexists(wanted)
+    folder = RunFolder(reserve(config, name, run_dir))
+    try:
+        yield folder
+    finally:
+        if not holds_run(folder.path):
+            # rmdir leaves a folder that holds other files.
+            with contextlib.suppress(OSError):
+                folder.fork_server_log.unlink(missing_ok=True)
+                for path in (folder.path / "logs", *([] if was_there else [folder.path, *new_parents])):
+                    path.rmdir()
 
 
 def holds_run(path: Path) -> bool:
@@ -130,6 +159,10 @@ def _unusable(path: Path, error: OSError) -> EnvironmentProblem:
         if error.filename == str(RunFolder(path).events):
             return _is_taken(path)
         return EnvironmentProblem(f"cannot make the run folder {path}: {error.filename} is in the way")
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return EnvironmentProblem(
+            f"the disk of the run folder {path} is full ({error.strerror}): free some space, or set job.dump_folder"
+        )
     return EnvironmentProblem(
         f"cannot write the run folder {path} ({error.strerror}): "
         "set job.dump_folder or --run_dir to a folder that you may write"

@@ -14,6 +14,7 @@ from elastic_train.orchestrator.monarch_env import trainer_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.visible_devices import find
+from elastic_train.process_setup import usable_cores
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
@@ -72,7 +73,7 @@ class SlotHosts:
         environment = trainer_environment(
             replicas=settings.replicas,
             procs=settings.procs_per_replica,
-            cores=os.cpu_count() or 1,
+            cores=usable_cores(),
             interface="lo",
         )
         environment |= find(os.environ).share(self.slot, settings.procs_per_replica)

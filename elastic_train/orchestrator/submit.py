@@ -57,13 +57,13 @@ def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path |
     folder = run_folder.reserve(config, name, run_dir)
     script = _script(config, name, folder, resume)
     try:
-        with (folder / _SCRIPT).open("x") as file:
+        with (folder / _SCRIPT).open("x", encoding="utf-8", errors="surrogateescape") as file:
             file.write(script)
     except FileExistsError as error:
         raise EnvironmentProblem(
             f"{folder} is the folder of a run that was submitted already: choose another --run_dir"
         ) from error
-    _config_file(folder, name).write_text(to_toml(config))
+    _config_file(folder, name).write_text(to_toml(config), encoding="utf-8")
     try:
         return slurm_commands.sbatch(script, job_environment(os.environ, {})), folder
     except JobRefused as refusal:
@@ -90,7 +90,7 @@ def _script(config: RunConfig, name: str, folder: Path, resume: Path | None) -> 
         *(config.scheduler.python or sys.executable, "-P", "-m", "elastic_train", "controller-job"),
         str(_config_file(folder, name)),
         *("--run_dir", str(folder)),
-        *(("--resume", str(resume.absolute())) if resume else ()),
+        *(("--resume", str(resume.resolve())) if resume else ()),
     ]
     return controller_script(
         f"elastic-train-{_NOT_IN_A_NAME.sub('-', name)}",

@@ -23,6 +23,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, NoReturn
 
+from elastic_train.process_setup import current_folder
+
 SERVER_VARIABLE = "ELASTIC_TRAIN_FORK_SERVER"
 """Holds the path of the fork server's socket, in all processes that may start ranks."""
 NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
@@ -146,7 +148,7 @@ def _inherited(blocked: Collection[int]) -> Mapping[str, Any]:
     names = [name for name in dir(resource) if name.startswith("RLIMIT_")]
     return {
         "environment": dict(os.environ),
-        "folder": os.getcwd(),
+        "folder": current_folder(),
         "command": [sys.executable, *sys.orig_argv[1:]],
         "arguments": sys.argv,
         "module_path": sys.path,

@@ -1,6 +1,9 @@
 """The controller: how it is interrupted, how it dies, and what it refuses to start with."""
 
+import contextlib
+import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -10,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.testbed.launched_run import ROOT
+from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
 
 START_S = 120
@@ -37,6 +40,50 @@ def test_a_controller_is_reached_from_no_other_machine_and_takes_everything_with
     _, left = psutil.wait_procs([p for p in living if p.pid != run.process.pid], timeout=GONE_S)
     assert left == []
     assert not Path(server).parent.exists()
+
+
+@pytest.mark.timeout(3 * START_S)
+def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(launch: Launch, tmp_path: Path) -> None:
+    place, temporary, outputs = tmp_path / "place", tmp_path / ("long" * 25), tmp_path / "home" / "runs"
+    for folder in (place, temporary, outputs):
+        folder.mkdir(parents=True)
+    terminal, line = os.openpty()
+    shell = [
+        *("env", "-C", str(place), f"TMPDIR={temporary}", "LC_ALL=C", "PYTHONUTF8=0", "PYTHONCOERCECLOCALE=0"),
+        # The first terminal that a session's leader opens becomes its own.
+        *("sh", "-c", f'exec "$@" <>{os.ttyname(line)} >&0 2>&0', "sh"),
+    ]
+    config = tmp_path / "tiny.toml"
+    text = (ROOT / "configs" / "llama3_tiny.toml").read_text(encoding="utf-8")
+    config.write_text(re.sub(r"(?m)^description = .*", 'description = "Größe 模型"', text), encoding="utf-8")
+    flags = ("--orchestrator.replicas", "2", "--training.steps", "10000", "--recovery.standby", "false")
+    with LaunchedRun(str(config), outputs / "first", flags, prefix=shell) as run:
+        os.set_blocking(terminal, False)
+
+        def seen(event: str, incarnation: int = 0) -> bool:
+            # A terminal that is not read blocks its writer.
+            with contextlib.suppress(BlockingIOError):
+                os.read(terminal, 1 << 16)
+            return any(e["event"] == event and e.get("incarnation") == incarnation for e in run.events())
+
+        run.wait_until(lambda: seen("sync_committed"), START_S)
+        place.rmdir()
+        os.kill(process_of_rank(run.events(), 0, 0)[0], signal.SIGKILL)
+        run.wait_until(lambda: seen("first_step", 1), START_S)
+        os.close(line)
+        os.close(terminal)
+        assert run.wait(START_S) == 130
+        assert run.end() == []
+    notes = [event["text"] for event in run.events() if event["event"] == "note"]
+    assert any("TMPDIR" in note for note in notes)
+    assert not any("fork" in note for note in notes)
+    (manifest,) = (outputs / "latest" / "checkpoint").glob("*/MANIFEST.json")
+    step = json.loads(manifest.read_text())["facts"]["step"]
+
+    again = ("--resume", str(outputs / "latest"), "--training.steps", str(step + 1))
+    second = launch(str(outputs / "latest" / "config.toml"), *again, name="home/runs/second")
+    assert second.wait(START_S) == 0, second.tail()
+    assert {event["inner_step"] for event in second.events() if event["event"] == "first_step"} == {step + 1}
 
 
 def test_without_a_lighthouse_that_can_be_kept_a_run_ends_and_says_so(launch: Launch) -> None:

@@ -1,4 +1,4 @@
-"""Check resource limits, /dev/shm, clock synchronization, and this machine's addresses and ports."""
+"""Check resource limits, /dev/shm, clock synchronization, the environment, and this machine's addresses and ports."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ import ctypes
 import os
 import resource
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.observe import messages
-from elastic_train.orchestrator.addresses import ReservedPort, address_of, with_addresses
+from elastic_train.orchestrator.addresses import address_of, address_problems, lighthouse_note, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
+from elastic_train.process_setup import has_proxy, settle_temporary_folder, usable_cores
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 
@@ -140,7 +141,7 @@ def _limit_text(size: int) -> str:
 
 
 def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
-    """Check this machine's host name, and the address at which other hosts reach it."""
+    """Check this machine's host name, and the addresses and ports of the config."""
     name = socket.gethostname()
     try:
         named = address_of(name)
@@ -154,42 +155,23 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
             yield ok(f"{name} is {named}")
         return
     try:
-        host = with_addresses(config).orchestrator.advertise_host
-        # It may be a name.
-        address = address_of(host)
+        config = with_addresses(config)
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return
-    except OSError as failure:
-        yield error(
-            f"orchestrator.advertise_host = {host} has no address here ({failure.strerror})",
-            "give this machine's address, or a name that resolves on all hosts",
-        )
+    if problems := address_problems(config):
+        yield from map(error, problems)
         return
-    interface = interface_of(address)
-    if config.scheduler.kind in ON_THIS_MACHINE or interface:
-        yield ok(f"hosts reach this machine at {address} ({interface or 'no interface of its own'})")
-    else:
-        yield warning(
-            f"hosts are to reach this machine at {address}, which no interface here has",
-            "set orchestrator.advertise_host to an address of this machine, or route that address here",
-        )
+    address = address_of(config.orchestrator.advertise_host)
+    yield ok(f"hosts reach this machine at {address} ({interface_of(address) or 'no interface of its own'})")
+    if note := lighthouse_note(config):
+        yield warning(note)
 
 
-def judge_ports(
-    config: RunConfig | None, *, is_free: Callable[[str, int], str] | None = None, ports: Path = _RANGE
-) -> Iterator[Finding]:
-    """Check that the configured ports are free, and that there are enough ephemeral ports.
-
-    Args:
-        is_free: why a port cannot be used at an address; "" if it can.
-    """
-    asks = is_free or why_taken
-    for key, host, port in _fixed(config):
-        if port and (why := asks(host, port)):
-            yield error(f"{key} = {port} cannot be used on {host or 'this machine'} ({why})", "choose another, or 0")
+def judge_ports(ports: Path = _RANGE) -> Iterator[Finding]:
+    """Check that there are enough ephemeral ports."""
     with contextlib.suppress(OSError, ValueError):
-        first, last = map(int, ports.read_text().split())
+        first, last = map(int, ports.read_bytes().split())
         if last - first < _FEW_PORTS:
             yield warning(
                 f"only {last - first + 1} ports for connections ({first} to {last})",
@@ -199,27 +181,11 @@ def judge_ports(
             yield ok(f"{first} to {last} for connections; hosts of a run must reach each other at all of them")
 
 
-def why_taken(host: str, port: int) -> str:
-    """Return why the port cannot be bound, or "" if it can."""
-    try:
-        ReservedPort(host, port).close()
-    except OSError as failure:
-        return failure.strerror or str(failure)
-    return ""
-
-
-def _fixed(config: RunConfig | None) -> Iterator[tuple[str, str, int]]:
-    """Yield key, address and port of each configured listener on the controller's machine."""
-    if config is None:
-        return
-    try:
-        addressed = with_addresses(config)
-    except EnvironmentProblem:
-        # The address check reports this.
-        return
-    if not addressed.lighthouse.address:
-        yield "lighthouse.port", addressed.lighthouse.host, addressed.lighthouse.port
-    if config.scheduler.kind not in (*ON_THIS_MACHINE, "ssh"):
-        yield "scheduler.port", addressed.orchestrator.advertise_host, config.scheduler.port
-    if config.scheduler.kind in ON_THIS_MACHINE:
-        yield "diloco.manager_port", addressed.orchestrator.advertise_host, config.diloco.manager_port
+def judge_environment(environ: Mapping[str, str] = os.environ) -> Iterator[Finding]:
+    """Report the cores, and the variables that a run overrides."""
+    threads = environ.get("OMP_NUM_THREADS")
+    yield ok(f"{usable_cores()} usable cores" + (f"; OMP_NUM_THREADS gives each rank {threads}" if threads else ""))
+    if note := settle_temporary_folder(dict(environ)):
+        yield warning(note)
+    if has_proxy(environ):
+        yield ok("a proxy is set: downloads use it, the run's own traffic does not")

@@ -1,5 +1,6 @@
 """What `elastic-train manifests` writes, against the cluster's schemas and what the controller really asks."""
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -124,3 +125,15 @@ def test_another_scheduler_and_a_missing_package_are_one_line_each(file, capsys,
         cli.main(["manifests", str(file), *(word for key, value in FLAGS.items() for word in (f"--{key}", value))])
     assert ended.value.code == 2
     assert "pip install 'elastic_train[kubernetes]'" in capsys.readouterr().err
+
+
+def test_runs_with_different_names_get_different_objects(file):
+    config = load_config(file, FLAGS, {}).config
+    long = "llama3_8b_diloco_sync50_lr3e-4_outer0.7_seed"
+    names = ["llama3_tiny", f"{long}1", f"{long}2", "训练", "测试", "a" + "_" * 70 + "b", "c" + "_" * 70 + "b"]
+
+    called = [manifests(config, name)[-1]["metadata"]["name"] for name in names]
+
+    assert called[0] == "elastic-train-llama3-tiny"
+    assert len(set(called)) == len(names)
+    assert all(re.fullmatch(r"[a-z][a-z0-9-]{,50}[a-z0-9]", name) for name in called)

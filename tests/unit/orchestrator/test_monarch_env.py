@@ -43,7 +43,7 @@ def test_the_watchdog_waits_longer_than_what_it_watches() -> None:
 
 
 def environment(*, replicas: int = 3, procs: int = 2, **settings: Any) -> dict[str, str]:
-    settings = {"cores": 12, "interface": "lo", **settings}
+    settings = {"cores": 12, "interface": "lo", "environ": {}, **settings}
     return trainer_environment(replicas=replicas, procs=procs, **settings)
 
 
@@ -55,6 +55,10 @@ def test_ranks_on_a_host_share_its_cores(replicas: int, procs: int, cores: int, 
     made = environment(replicas=replicas, procs=procs, cores=cores)
 
     assert made["OMP_NUM_THREADS"] == threads
+
+
+def test_threads_that_the_user_has_set_hold() -> None:
+    assert environment(environ={"OMP_NUM_THREADS": "7"})["OMP_NUM_THREADS"] == "7"
 
 
 def test_gloo_takes_the_interface_that_is_known() -> None:

@@ -62,7 +62,7 @@ def refusals(taken_port: int, tmp_path_factory: pytest.TempPathFactory) -> dict[
         ("port", "lighthouse.port = {port} cannot be used on 127.0.0.1 (Address already in use): choose another port"),
         ("backend", 'diloco.backend = "nccl" needs accelerators, and this machine shows none'),
         ("context", "parallelism.context_parallel_degree = 2 needs accelerators"),
-        ("host", "lighthouse.port = 29510 cannot be used on 192.0.2.1 (Cannot assign requested address)"),
+        ("host", 'lighthouse.host = "192.0.2.1" cannot be used (Cannot assign requested address)'),
         ("dataset", 'training.dataset "/no/such/data"'),
         ("empty dataset", "holds nothing: its files are empty"),
         ("validation dataset", 'validation.dataset "/no/validation"'),

@@ -1,3 +1,4 @@
+import errno
 import json
 import os
 import threading
@@ -7,7 +8,7 @@ from socket import gethostname
 import pytest
 
 from elastic_train.config import EnvironmentProblem, JobConfig, RunConfig, load_config
-from elastic_train.orchestrator.run_folder import create
+from elastic_train.orchestrator.run_folder import create, reserved
 
 
 def config_below(folder: Path) -> RunConfig:
@@ -117,3 +118,34 @@ def test_the_controller_says_where_it_is(run_dir: Path, tmp_path: Path) -> None:
         "socket": "/tmp/second.sock",
     }
     assert not list(run_dir.glob("*.tmp"))
+
+
+def fill_the_disk(folder) -> None:
+    (folder.path / "tokenizer").mkdir()
+    (folder.path / "tokenizer" / "half").touch()
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def test_a_start_that_fails_leaves_no_folder(tmp_path: Path) -> None:
+    config = config_below(tmp_path / "new" / "outputs")
+
+    with pytest.raises(EnvironmentProblem, match=r"the disk .* is full"), reserved(config, "run", None) as folder:
+        create(config, "run", folder.path, fill_the_disk)
+
+    assert not (tmp_path / "new").exists()
+
+
+def test_a_start_that_fails_leaves_the_users_folder_and_latest_as_they_were(tmp_path: Path) -> None:
+    config, mine = config_below(tmp_path), tmp_path / "mine"
+    earlier = create(config, "earlier", None)
+    mine.mkdir()
+    (mine / "notes.txt").touch()
+
+    with pytest.raises(EnvironmentProblem), reserved(config, "run", mine):
+        create(config, "run", mine, fill_the_disk)
+
+    assert [path.name for path in mine.iterdir()] == ["notes.txt"]
+    assert (tmp_path / "latest").resolve() == earlier.path
+    with reserved(config, "run", mine):
+        create(config, "run", mine)
+    assert (mine / "logs").is_dir()

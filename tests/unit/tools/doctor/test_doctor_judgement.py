@@ -206,45 +206,21 @@ class TestNetwork:
     def test_this_machine_is_reached_at_loopback_by_its_own_replicas(self, make) -> None:
         assert "127.0.0.1 (lo)" in only(machine.judge_addresses(make())).text
 
-    def test_an_address_of_another_machine_is_a_warning(self, make) -> None:
+    def test_an_address_of_another_machine_is_an_error(self, make) -> None:
         config = large(make, kind="slurm", orchestrator__advertise_host='"192.0.2.7"')
         found = list(machine.judge_addresses(config))[-1]
-        assert found.level is Level.WARNING
-        assert "192.0.2.7, which no interface here has" in found.text
+        assert found.level is Level.ERROR
+        assert found.text.startswith('orchestrator.advertise_host = "192.0.2.7" cannot be used')
 
-    def test_an_unknown_name_is_an_error(self, make, monkeypatch: pytest.MonkeyPatch) -> None:
-        def unknown(host: str) -> str:
-            raise OSError(-2, "Name or service not known")
-
-        monkeypatch.setattr(machine, "address_of", unknown)
-        config = large(make, kind="slurm", orchestrator__advertise_host='"nowhere"')
-        assert list(machine.judge_addresses(config))[-1].level is Level.ERROR
-
-    def test_a_port_that_is_taken_is_an_error(self, make, tmp_path: Path) -> None:
-        ports = tmp_path / "range"
-        ports.write_text("32768\t60999\n")
-        asked: list[tuple[str, int]] = []
-
-        def is_free(host: str, port: int) -> str:
-            asked.append((host, port))
-            return "Address already in use"
-
-        config = large(
-            make,
-            kind="slurm",
-            orchestrator__advertise_host='"192.0.2.7"',
-            lighthouse__port="29510",
-            scheduler__port="29511",
-        )
-        found = list(machine.judge_ports(config, is_free=is_free, ports=ports))
-        assert asked == [("192.0.2.7", 29510), ("192.0.2.7", 29511)]
-        assert levels(found) == [Level.ERROR, Level.ERROR, Level.OK]
-        assert found[0].text.startswith("lighthouse.port = 29510 cannot be used on 192.0.2.7")
+    def test_the_environment_is_reported(self) -> None:
+        found = list(machine.judge_environment({"TMPDIR": "/no/such", "HTTP_PROXY": "x", "OMP_NUM_THREADS": "7"}))
+        assert levels(found) == [Level.OK, Level.WARNING, Level.OK]
+        assert "gives each rank 7" in found[0].text
 
     def test_few_ports_for_connections_are_a_warning(self, tmp_path: Path) -> None:
         ports = tmp_path / "range"
         ports.write_text("60000 60999\n")
-        assert levels(machine.judge_ports(None, ports=ports)) == [Level.WARNING]
+        assert levels(machine.judge_ports(ports)) == [Level.WARNING]
 
 
 class TestCluster:

@@ -1,0 +1,49 @@
+"""Every address and port of a config is tried before the start, and a problem names its key."""
+
+import socket
+from contextlib import closing
+
+import pytest
+
+from elastic_train.config import load_config
+from elastic_train.orchestrator.addresses import ReservedPort, address_problems, lighthouse_note, with_addresses
+
+ELSEWHERE = "192.0.2.1"
+
+
+@pytest.fixture
+def config(tmp_path):
+    (tmp_path / "run.toml").write_text("[orchestrator]\nreplicas = 1\n[dashboard]\nenable = true\n")
+    return lambda flags: with_addresses(load_config(tmp_path / "run.toml", flags, {}).config)
+
+
+@pytest.mark.parametrize("key", ["lighthouse.port", "diloco.manager_port", "dashboard.port"])
+def test_a_port_in_use(config, key):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        (problem,) = address_problems(config({key: str(port)}))
+    assert problem.startswith(f"{key} = {port} cannot be used on 127.0.0.1 (Address already in use)")
+    assert address_problems(config({key: str(port)})) == []
+
+
+@pytest.mark.parametrize(
+    "key", ["orchestrator.advertise_host", "peer_ckpt.advertise_host", "lighthouse.host", "dashboard.host"]
+)
+def test_an_address_of_another_machine(config, key):
+    (problem,) = address_problems(config({key: f'"{ELSEWHERE}"'}))
+    assert problem.startswith(f'{key} = "{ELSEWHERE}" cannot be used')
+
+
+def test_two_keys_with_one_port(config):
+    with closing(ReservedPort("127.0.0.1", 0)) as free:
+        (problem,) = address_problems(config(dict.fromkeys(["lighthouse.port", "dashboard.port"], str(free.number))))
+    assert problem.startswith("dashboard.port")
+
+
+def test_an_external_lighthouse_that_is_down_is_a_note(config):
+    with closing(ReservedPort("127.0.0.1", 0)) as port:
+        external = config({"lighthouse.address": f'"http://127.0.0.1:{port.number}"'})
+        assert address_problems(external) == []
+        assert "does not answer (Connection refused)" in lighthouse_note(external)
+        port.listen()
+        assert lighthouse_note(external) == ""
