@@ -30,7 +30,7 @@ from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.preparation import mended_notes, prepare
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
-from elastic_train.replica.data.sources import check_dataset, check_tokenizer
+from elastic_train.replica.data.sources import check_inputs
 from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
@@ -72,8 +72,7 @@ def run(
         ConfigError: the config does not match that run's checkpoint.
         EnvironmentProblem: this machine cannot run this config, or that run left no valid checkpoint.
     """
-    _check_datasets(config)
-    check_tokenizer(config.model.hf_assets_path, config.model.flavor)
+    check_inputs(config)
     _check_accelerators(config)
     check_scheduler(config)
     _check_tls(config)
@@ -223,17 +222,6 @@ def _with_seed(config: RunConfig) -> RunConfig:
     if config.debug.seed is not None:
         return config
     return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=secrets.randbelow(2**31)))
-
-
-def _check_datasets(config: RunConfig) -> None:
-    check_dataset(config.training.dataset, config.training.dataset_path)
-    if not config.validation.enable:
-        return
-    try:
-        check_dataset(config.validation.dataset, config.validation.dataset_path)
-    except EnvironmentProblem as problem:
-        # The keys to blame have the same names in their own section.
-        raise EnvironmentProblem(str(problem).replace("training.dataset", "validation.dataset")) from problem
 
 
 def _check_accelerators(config: RunConfig) -> None:
