@@ -12,17 +12,20 @@ changes how a run behaves.
 
 from __future__ import annotations
 
+import codecs
 import copy
 import errno
 import json
 import logging
 import math
 import os
+import re
+import reprlib
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from elastic_train.clock import Clock
 from elastic_train.event_types import EVENTS
@@ -36,6 +39,14 @@ _RESERVED = frozenset({"t", "seq", "event"})
 BACKLOG_BYTES = 16 << 20
 """Of the lines of one file that wait in memory while the disk is full."""
 _RETRY_S = 1.0
+
+LINE_LIMIT = 4 << 20
+"""Bytes of a line that is read."""
+REPLICA_LIMIT = 1 << 14
+"""Replicas of a run whose log is read. Readers keep a record for each."""
+_NAMED_LINES = 5
+"""Skipped lines that one read logs singly."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def plain(value: Any) -> Any:
@@ -197,7 +208,7 @@ class EventLog:
 
     def __init__(self, path: Path, clock: Clock) -> None:
         """Open the log, continuing an existing one. Raise OSError if `path` cannot be written."""
-        self._seq = max((record.get("seq", 0) for record in read_all(path)), default=0)
+        self._seq = max((seq for record in read_all(path) if _is_count(seq := record.get("seq"))), default=0)
         self._file = LineFile(path)
         self._clock = clock
         self._subscribers: list[Callable[[Record], None]] = []
@@ -236,32 +247,40 @@ class EventLog:
 def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[list[Record], int]:
     """Return the complete records of `path` after byte `offset`, and the offset for the next call.
 
-    Read about `limit_bytes`, more only if a single line is longer. Leave an unterminated last line for the next call.
-    Skip a line that is not a JSON object: its writer was killed. A missing file has no records.
+    Read about `limit_bytes`. A last line without a line end counts if it is a whole JSON object; otherwise the next
+    call reads it again. Skip a line that is too long or not a JSON object, with a warning. A missing file has no
+    records. The records of a run's events.jsonl and metrics.jsonl are checked too: see `FIELD_CHECKS`.
     """
     try:
         file = path.open("rb")
     except FileNotFoundError:
         return [], offset
+    records: list[Record] = []
+    skipped: list[str] = []
     with file:
         file.seek(offset)
-        data = file.read(limit_bytes)
-        while b"\n" not in data and (more := file.read(limit_bytes)):
-            data += more
-    whole = data[: data.rfind(b"\n") + 1]
-    records: list[Record] = []
-    for line in whole.split(b"\n"):
-        if not line.strip():
-            continue
-        try:
-            record = json.loads(line)
-        except ValueError:
-            record = None
-        if isinstance(record, dict):
-            records.append(record)
-        else:
-            logger.warning("%s: skipped a damaged line of %d bytes", path, len(line))
-    return records, offset + len(whole)
+        stop = offset + limit_bytes
+        while offset < stop and (line := file.readline(LINE_LIMIT + 1)):
+            if offset == 0 and line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+                logger.warning("%s is saved as UTF-16, and is not read: save it as UTF-8", path)
+                return [], file.seek(0, os.SEEK_END)
+            try:
+                if len(line) > LINE_LIMIT:
+                    _skip_line(file, line)
+                    raise ValueError(f"it has more than {LINE_LIMIT} bytes")
+                # A host that crashed may leave zeros where its last lines were.
+                if content := line.removeprefix(codecs.BOM_UTF8).strip(b"\0 \t\r\n"):
+                    records.append(_checked(_parsed(content), _REQUIRED.get(path.name)))
+            except ValueError as error:
+                if len(line) <= LINE_LIMIT and not line.endswith(b"\n"):
+                    break
+                skipped.append(f"the line at byte {offset}: {error}")
+            offset = file.tell()
+    for reason in skipped[:_NAMED_LINES]:
+        logger.warning("%s: skipped %s", path, reason)
+    if len(skipped) > _NAMED_LINES:
+        logger.warning("%s: skipped %d more lines before byte %d", path, len(skipped) - _NAMED_LINES, offset)
+    return records, offset
 
 
 def read_all(path: Path) -> list[Record]:
@@ -274,3 +293,109 @@ def read_all(path: Path) -> list[Record]:
             return records
         records += batch
         offset = after
+
+
+def _skip_line(file: BinaryIO, begun: bytes) -> None:
+    while begun and not begun.endswith(b"\n"):
+        begun = file.readline(LINE_LIMIT)
+
+
+def _parsed(line: bytes) -> Record:
+    """Raises ValueError."""
+    try:
+        record = json.loads(line.decode(errors="replace"))
+    except (ValueError, RecursionError):
+        record = None
+    if not isinstance(record, dict):
+        raise ValueError("it is not a JSON object")
+    return record
+
+
+def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
+    """Return a record whose known fields all have usable values. Raises ValueError.
+
+    Args:
+        required: the fields that it must have. None: the file is no log of a run, so any record is valid.
+    """
+    if required is None:
+        return record
+    checked: Record = {}
+    for name, value in record.items():
+        if value is None or (isinstance(value, float) and not math.isfinite(value)):
+            # Null says that a measure was not finite. Of any other field it says that the value is unknown.
+            if name in _MEASURES:
+                checked[name] = None
+        elif (check := FIELD_CHECKS.get(name)) is None or check(value):
+            checked[name] = _encodable(value) if check is not None else value
+        else:
+            raise ValueError(f"its {name} cannot be {reprlib.repr(value)}")
+    if missing := [name for name in required if name not in checked]:
+        raise ValueError(f"it has no {missing[0]}")
+    # The one name with two meanings: a count in run_started, slots in run_restored.
+    if "replicas" in checked and isinstance(checked["replicas"], list) == (checked.get("event") == "run_started"):
+        raise ValueError(f"its replicas cannot be {reprlib.repr(checked['replicas'])}")
+    return checked
+
+
+def _encodable(value: Any) -> Any:
+    """Replace halves of surrogate pairs, which no console or page can encode."""
+    if isinstance(value, list):
+        return [_encodable(item) for item in value]
+    return _SURROGATE.sub("\ufffd", value) if isinstance(value, str) and not value.isascii() else value
+
+
+Check = Callable[[Any], bool]
+
+
+def _whole(least: int, most: int) -> Check:
+    return lambda value: type(value) is int and least <= value <= most
+
+
+def _number(least: float, most: float) -> Check:
+    return lambda value: type(value) in (int, float) and least <= value <= most
+
+
+def _list_of(check: Check) -> Check:
+    return lambda value: isinstance(value, list) and all(map(check, value))
+
+
+def _is_text(value: Any) -> bool:
+    return isinstance(value, str)
+
+
+def _is_bytes_by_slot(value: Any) -> bool:
+    return isinstance(value, dict) and all(map(_is_count, value.values()))
+
+
+_is_count = _whole(0, 2**63 - 1)
+_is_slot = _whole(0, REPLICA_LIMIT - 1)
+_is_time = _number(0, 1e10)
+_MEASURES = ("loss", "grad_norm", "lr", "tps")
+_REQUIRED = {"events.jsonl": ("t", "event"), "metrics.jsonl": ("t", "replica", "step")}
+
+_NAMES_BY_CHECK: Mapping[Check, str] = {
+    _is_time: "t",
+    _list_of(_is_time): "created",
+    # The clocks of two hosts differ, so a duration may be negative.
+    _number(-1e10, 1e10): " ".join({name for kind in EVENTS.values() for name in kind.fields if name.endswith("_s")}),
+    # The range of float32.
+    _number(-3.5e38, 3.5e38): " ".join(_MEASURES),
+    _is_count: "seq incarnation rank first_rank pid restarts live quorum_id attempt step steps inner_step outer_step "
+    "tokens tokens_before all_tokens bytes",
+    _whole(1, 2**63 - 1): "total_bytes procs_per_replica",
+    _list_of(_is_count): "pids",
+    _is_bytes_by_slot: "donor_bytes",
+    _is_slot: "replica donor",
+    _list_of(_is_slot): "participants donors rank_donors",
+    lambda value: _whole(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
+    lambda value: isinstance(value, bool): "standby out_of_memory",
+    _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
+    "host record what reason level outcome source point spec config_digest anchor_hash state_hash",
+    _list_of(_is_text): "hosts rank_hashes",
+}
+
+FIELD_CHECKS: Mapping[str, Check] = {name: check for check, names in _NAMES_BY_CHECK.items() for name in names.split()}
+"""By the name of a field of an event or a metrics record: whether readers can compute with a value.
+
+A record with any other value is skipped. Fields that a later version adds pass unchecked.
+"""

@@ -13,6 +13,7 @@ import pytest
 
 from elastic_train.process_setup import limit_dns_timeout
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
+from tests.support.mutations import EXAMPLES_VARIABLE
 
 TESTS = Path(__file__).parent
 
@@ -28,7 +29,9 @@ LEAVE_S = 5.0
 # A deadline would measure the machine; in CI the examples are the same in every run.
 hypothesis.settings.register_profile("local", deadline=None)
 hypothesis.settings.register_profile("ci", deadline=None, derandomize=True, database=None)
-hypothesis.settings.load_profile("ci" if os.environ.get("CI") else "local")
+_EXAMPLES = int(os.environ.get(EXAMPLES_VARIABLE, "0"))
+hypothesis.settings.register_profile("long", deadline=None, max_examples=_EXAMPLES or 1)
+hypothesis.settings.load_profile("long" if _EXAMPLES else "ci" if os.environ.get("CI") else "local")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -247,7 +247,7 @@ def test_a_torn_tail_is_never_returned_and_never_lost(
             if after == offset:
                 break
             offset = after
-        assert seen == texts[: written[:size].count(b"\n")]
+        assert seen == texts[: (written[:size] + written[size : size + 1]).count(b"\n")]
     assert offset == len(written)
 
 
