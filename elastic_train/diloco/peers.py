@@ -182,7 +182,7 @@ class Peers:
         entry = self._registry.peers().get(slot)
         if entry is None or entry.incarnation != incarnation:
             return None
-        status = self._client.status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
+        status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
         if status is None or status["incarnation"] != incarnation:
             return None
         # A peer that left at a later step holds a commit that must not be repeated with another result.
@@ -196,7 +196,7 @@ class Peers:
         """Return the slots of those members that answer and have not reached their next sync."""
         known, slots = self._registry.peers(), []
         for slot, incarnation in members:
-            status = self._client.status(known[slot].addresses[0]) if slot in known else None
+            status = self._client.replica_status(known[slot].addresses[0]) if slot in known else None
             if status and status["incarnation"] == incarnation and not (status["at_sync"] or status["left"]):
                 slots.append(slot)
         return slots
@@ -208,7 +208,7 @@ class Peers:
             entry = known.get(slot)
             if slot == self._slot or entry is None or entry.incarnation != incarnation:
                 continue
-            status = self._client.status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
+            status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
             if status is None or status["incarnation"] != incarnation:
                 continue
             if (status["outer_step"], status["state_hash"]) == (offer.outer_step, offer.state_hash):
@@ -220,7 +220,7 @@ class Peers:
         entry = self._registry.peers().get(slot)
         if entry is None:
             return None
-        status = self._client.status(entry.addresses[0], attempt, dead)
+        status = self._client.replica_status(entry.addresses[0], attempt, dead)
         if status is None or status["incarnation"] != incarnation:
             return None
         try:
@@ -324,7 +324,7 @@ class Peers:
         return DonorOffer(
             outer_step=answer.outer_step,
             state_hash=answer.state_hash,
-            donors=tuple((donor.slot, donor.incarnation) for donor in answer.donors),
+            donors=tuple((donor.slot, donor.incarnation) for donor in answer.donors[:count]),
         )
 
     def _offer_from_peers(
@@ -348,7 +348,7 @@ class Peers:
         for slot, entry in self._registry.peers().items():
             if slot == self._slot or (among is not None and slot not in among):
                 continue
-            status = self._client.status(entry.addresses[0])
+            status = self._client.replica_status(entry.addresses[0])
             if status is not None and status["outer_step"] >= at_least:
                 found.append(
                     PeerState(

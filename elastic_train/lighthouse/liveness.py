@@ -1,9 +1,12 @@
-"""Liveness probe of a Lighthouse, over HTTP."""
+"""Liveness probe of a Lighthouse, over HTTP and never through a proxy."""
 
 from __future__ import annotations
 
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
+
+_PAGE_BYTES = 1 << 20
+"""Read of the page at most, whatever length it claims."""
 
 
 def is_responding(address: str, timeout_s: float) -> bool:
@@ -17,8 +20,8 @@ def is_responding(address: str, timeout_s: float) -> bool:
     connection = HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
     try:
         connection.request("GET", "/status")
-        connection.getresponse().read()
-    except (OSError, HTTPException):
+        connection.getresponse().read(_PAGE_BYTES)
+    except (OSError, HTTPException, ValueError):
         return False
     finally:
         connection.close()

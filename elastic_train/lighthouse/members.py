@@ -6,9 +6,11 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Annotated, Any, TypeVar, cast
 
-from pydantic import TypeAdapter
+from pydantic import Field, TypeAdapter, ValidationError
+
+from elastic_train.events import REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
 
@@ -17,13 +19,22 @@ _Message = TypeVar("_Message", "Membership", "DonorList")
 Member = tuple[int, int]
 """Slot and incarnation."""
 
+INT64 = 2**63
+"""Ranks pass the registry's numbers on in tensors of signed 64 bit."""
+TEXT_LIMIT = 1024
+"""Characters of an address, a host's name or a replica's id."""
+
+_Slot = Annotated[int, Field(ge=0, lt=REPLICA_LIMIT)]
+_Count = Annotated[int, Field(ge=0, lt=INT64)]
+_Addresses = Annotated[tuple[Annotated[str, Field(max_length=TEXT_LIMIT)], ...], Field(min_length=1)]
+
 
 @dataclass(frozen=True, kw_only=True)
 class PeerEntry:
     """One registered replica."""
 
-    incarnation: int
-    addresses: tuple[str, ...]
+    incarnation: _Count
+    addresses: _Addresses
     """Of its ranks, in their order, as ``http://host:port``."""
 
 
@@ -34,11 +45,11 @@ class Membership:
     Incarnations of a slot follow one another, so the end of one holds for those before it too.
     """
 
-    peers: Mapping[int, PeerEntry] = field(default_factory=dict)
+    peers: Mapping[_Slot, PeerEntry] = field(default_factory=dict)
     """By slot, the newest incarnation that has registered and not ended."""
-    ended: Mapping[int, int] = field(default_factory=dict)
+    ended: Mapping[_Slot, _Count] = field(default_factory=dict)
     """By slot, the newest incarnation of which no process is left."""
-    retired: tuple[int, ...] = ()
+    retired: tuple[_Slot, ...] = ()
     """Permanently retired slots, in the order reported. Append-only, so a length identifies a prefix."""
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
@@ -68,12 +79,12 @@ class Membership:
 
         The longer ``retired`` list wins. If neither extends the other, ours stays, because its order is already in use.
         """
-        merged = replace(self, retired=self._longer(other.retired))
-        for slot, entry in other.peers.items():
-            merged = merged.with_peer(slot, entry)
-        for slot, incarnation in other.ended.items():
-            merged = merged.with_end(slot, incarnation)
-        return merged
+        ended = {**self.ended, **{slot: max(last, self.ended.get(slot, last)) for slot, last in other.ended.items()}}
+        news = {slot: entry for slot, entry in other.peers.items() if not self.is_dead(slot, entry.incarnation)}
+        peers = {
+            slot: entry for slot, entry in {**self.peers, **news}.items() if entry.incarnation > ended.get(slot, -1)
+        }
+        return Membership(peers=peers, ended=ended, retired=self._longer(other.retired))
 
     def _longer(self, retired: tuple[int, ...]) -> tuple[int, ...]:
         shorter, longer = sorted((self.retired, retired), key=len)
@@ -95,9 +106,9 @@ class Membership:
 class ListedDonor:
     """One replica that holds the state."""
 
-    slot: int
-    incarnation: int
-    addresses: tuple[str, ...]
+    slot: _Slot
+    incarnation: _Count
+    addresses: _Addresses
     """Of its ranks, in their order, as ``http://host:port``."""
 
 
@@ -105,9 +116,9 @@ class ListedDonor:
 class DonorList:
     """Replicas that hold the same state, best donor first; immutable."""
 
-    outer_step: int = -1
+    outer_step: Annotated[int, Field(ge=-1, lt=INT64)] = -1
     """Of the state that each of them holds; -1 if there is none."""
-    state_hash: int = 0
+    state_hash: Annotated[int, Field(ge=-INT64, lt=INT64)] = 0
     """Of that state over all ranks of a replica, signed 64 bit."""
     donors: tuple[ListedDonor, ...] = ()
 
@@ -124,8 +135,11 @@ def _parse(kind: type[_Message], value: Any) -> _Message:
     """Validate JSON against a dataclass. Every field is required, even one with a default."""
     try:
         return cast(_Message, _adapter(kind).validate_python({each.name: value[each.name] for each in fields(kind)}))
-    except (ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"invalid {kind.__name__}: {' '.join(repr(error).split())}") from error
+    except ValidationError as error:
+        first = error.errors()[0]
+        raise ValueError(f"invalid {kind.__name__}: {'.'.join(map(str, first['loc'])):.80}: {first['msg']}") from error
+    except (KeyError, TypeError) as error:
+        raise ValueError(f"invalid {kind.__name__}: {error!r}") from error
 
 
 _adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)

@@ -10,17 +10,17 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeGuard
 
 from elastic_train.clock import Clock, SystemClock
+from elastic_train.events import REPLICA_LIMIT
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
-from elastic_train.lighthouse.members import DonorList, ListedDonor, Member, Membership, PeerEntry
+from elastic_train.lighthouse.members import INT64, TEXT_LIMIT, DonorList, ListedDonor, Member, Membership, PeerEntry
 from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.tls import Tls
 
 _HELD = 2
 """Outer steps that a replica serves at once."""
-_INT64 = 2**63
 
 
 class IncarnationEnded(ValueError):
@@ -207,7 +207,7 @@ class RegistryServer:
                 case "POST", "/ended":
                     self._registry.ended(*_member(_body(request)))
                 case "POST", "/retired":
-                    self._registry.retired(_number(_body(request), "slot"))
+                    self._registry.retired(_slot(_body(request)))
                 case "POST", "/held":
                     self._held(_body(request))
                 case "POST", "/taken":
@@ -231,13 +231,13 @@ class RegistryServer:
     def _register(self, body: dict[str, Any]) -> None:
         slot, incarnation = _member(body)
         addresses = body.get("addresses")
-        if not isinstance(addresses, list) or not all(isinstance(address, str) for address in addresses):
-            raise BadRequest("addresses must be a list of strings")
+        if not isinstance(addresses, list) or not addresses or not all(map(_is_text, addresses)):
+            raise BadRequest(f"addresses must be a list of strings, at least one, of at most {TEXT_LIMIT} characters")
         self._registry.register(slot, PeerEntry(incarnation=incarnation, addresses=tuple(addresses)))
 
     def _held(self, body: dict[str, Any]) -> None:
         state_hash = body.get("state_hash")
-        if type(state_hash) is not int or not -_INT64 <= state_hash < _INT64:
+        if type(state_hash) is not int or not -INT64 <= state_hash < INT64:
             raise BadRequest("state_hash must be a signed 64-bit number")
         state = HeldState(outer_step=_number(body, "outer_step"), state_hash=state_hash)
         self._registry.held(*_member(body), state, host=_text(body, "host"), load=_number(body, "load"))
@@ -271,22 +271,30 @@ def _donor_request(body: dict[str, Any]) -> DonorRequest:
 
 
 def _member(body: dict[str, Any]) -> Member:
-    return _number(body, "slot"), _number(body, "incarnation")
+    return _slot(body), _number(body, "incarnation")
+
+
+def _slot(body: dict[str, Any]) -> int:
+    return _number(body, "slot", below=REPLICA_LIMIT)
 
 
 def _is_member(value: Any) -> bool:
     return isinstance(value, list) and len(value) == 2 and all(type(part) is int for part in value)
 
 
-def _number(body: dict[str, Any], name: str, *, least: int = 0) -> int:
+def _number(body: dict[str, Any], name: str, *, least: int = 0, below: int = INT64) -> int:
     value = body.get(name)
-    if type(value) is not int or value < least:
-        raise BadRequest(f"{name} must be a whole number, {least} or more")
+    if type(value) is not int or not least <= value < below:
+        raise BadRequest(f"{name} must be a whole number, {least} or more and below {below}")
     return value
 
 
 def _text(body: dict[str, Any], name: str) -> str:
     value = body.get(name)
-    if not isinstance(value, str):
-        raise BadRequest(f"{name} must be a string")
+    if not _is_text(value):
+        raise BadRequest(f"{name} must be a string of at most {TEXT_LIMIT} printable characters")
     return value
+
+
+def _is_text(value: Any) -> TypeGuard[str]:
+    return isinstance(value, str) and len(value) <= TEXT_LIMIT and value.isprintable()

@@ -12,6 +12,7 @@
 - ``http_server``: HTTP server that requires the run's token
 - ``http_client``: HTTP client with deadlines
 - ``http_connection``: the socket below server and client
+- ``bounded_json``: parses JSON from other processes, with limited nesting
 - ``tls``: mutual TLS
 - ``torchft_transport``: the torchft engine's transport
 """

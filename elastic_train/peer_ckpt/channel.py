@@ -40,6 +40,8 @@ _AHEAD = 4
 """Operations that are started before the first one is waited for."""
 _NCCL_TIMEOUT_S = 60.0
 """Timeout of NCCL operations. The first one includes NCCL's set-up."""
+SHORTEST_S = 0.002
+"""Least timeout of an operation. Half of less would round to 0 ms, which a store takes as no timeout."""
 _LONGEST_S = 30.0
 _GREETING = 0x5A
 _CHANNELS = 64
@@ -74,11 +76,11 @@ class Invitation:
     """The address at which a donor waits for one joiner. Sent only to clients with the run's token."""
 
     library: str
-    host: str
+    host: Annotated[str, Field(pattern=r"^[^/\s\x00]+$", max_length=255)]
     port: Annotated[int, Field(strict=True, gt=0, lt=1 << 16)]
-    secret: str
+    secret: Annotated[str, Field(pattern=r"^[0-9A-Za-z]+$", max_length=255)]
     """Random prefix in the store. It prevents accidental joins, but any client of the store can find it."""
-    bound_s: Annotated[float, Field(strict=True, gt=0, le=_LONGEST_S)]
+    bound_s: Annotated[float, Field(strict=True, ge=SHORTEST_S, le=_LONGEST_S)]
     """Timeout of one operation. Connecting gets half of it."""
 
     def to_json(self) -> dict[str, Any]:

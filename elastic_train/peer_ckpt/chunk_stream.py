@@ -6,7 +6,6 @@ connection at any time.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections import deque
 from collections.abc import Sequence
@@ -14,6 +13,7 @@ from collections.abc import Sequence
 import torch
 import xxhash
 
+from elastic_train.peer_ckpt.bounded_json import parse_json
 from elastic_train.peer_ckpt.channel import CHECKSUMS, JOINER, Channel, ChannelBroken, Invitation, library_of, pieces
 from elastic_train.peer_ckpt.http_client import Connection, HttpResponse
 from elastic_train.peer_ckpt.layout import CHECKSUM_BYTES, Chunk, LayoutError, views
@@ -64,7 +64,7 @@ class ChunkStream:
         """
         body = {"library": library_of(device), "bound_s": bound_s}
         with self._connection.request(target, deadline=self._deadline, body=body) as response:
-            invitation = Invitation.from_json(json.loads(response.read(min(response.length, _INVITATION_BYTES))))
+            invitation = Invitation.from_json(parse_json(response.read(min(response.length, _INVITATION_BYTES))))
             try:
                 self._channel = Channel(invitation, device, JOINER)
             except ChannelBroken:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlencode
@@ -23,12 +24,15 @@ from elastic_train.peer_ckpt.transfer import (
 
 __all__ = ["Allocate", "Destination", "Donor", "Fetched", "PeerClient", "TransferFailed", "Unwanted"]
 
+logger = logging.getLogger(__name__)
+
 Allocate = Callable[[tuple[int, ...], torch.dtype], torch.Tensor]
 """Returns a contiguous host tensor of that shape, with any content."""
 
 _STREAMS = 2
 """Connections to a donor: while the chunks of one are checked, those of the other arrive."""
 _IDLE_S = 10.0
+_INT64 = 2**63
 
 
 def _on_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -70,6 +74,20 @@ class PeerClient:
         except RequestFailed:
             return None
         return answer if isinstance(answer, dict) else None
+
+    def replica_status(
+        self, address: str, attempt: str = "", dead: Iterable[int] = (), timeout_s: float = 0.5
+    ) -> dict[str, Any] | None:
+        """As ``status``, but None also if the fields that describe a replica are missing or invalid."""
+        if (status := self.status(address, attempt, dead, timeout_s)) is None:
+            return None
+        numbers = ("incarnation", "outer_step", "state_hash")
+        wrong = [name for name in numbers if type(status.get(name)) is not int or not -_INT64 <= status[name] < _INT64]
+        wrong += [name for name in ("left", "at_sync") if not isinstance(status.get(name), bool)]
+        if wrong:
+            logger.warning("the status of the peer at %s has no valid %s", address, wrong[0])
+            return None
+        return status
 
     def fetch(
         self,

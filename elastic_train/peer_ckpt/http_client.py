@@ -1,8 +1,9 @@
-"""HTTP client for the run's servers, with a deadline for each whole request."""
+"""HTTP client for the run's servers, with a deadline for each whole request. It never uses a proxy."""
 
 from __future__ import annotations
 
 import json
+import re
 import socket
 import ssl
 import threading
@@ -13,6 +14,7 @@ from http import HTTPStatus
 from typing import Any, Self
 from urllib.parse import urlsplit
 
+from elastic_train.peer_ckpt.bounded_json import parse_json
 from elastic_train.peer_ckpt.http_connection import BadHead, Headers, HttpConnection
 from elastic_train.peer_ckpt.tls import Tls
 
@@ -20,6 +22,7 @@ _SILENCE_S = 10.0
 """Idle timeout, independent of the request's deadline."""
 _JSON_LIMIT = 16 << 20
 _REASON_LIMIT = 300
+_STATUS_LINE = re.compile(r"(HTTP/1\.[01]) ([0-9]{3})(?: .*)?")
 _CLOSED_MEANWHILE = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
@@ -39,14 +42,13 @@ class HttpResponse:
         Raises:
             BadHead: the status line is invalid.
         """
-        version, _, status = head.start.partition(" ")
-        if version not in ("HTTP/1.0", "HTTP/1.1") or not status[:3].isdecimal():
+        if (line := _STATUS_LINE.fullmatch(head.start)) is None:
             raise BadHead(f"{head.start[:80]!r} is not an HTTP status line")
         self._wire = wire
         self._deadline = deadline
         self._idle_s = idle_s
-        self.status = int(status[:3])
-        self._is_last = version == "HTTP/1.0" or head.is_last or "content-length" not in head.fields
+        self.status = int(line[2])
+        self._is_last = line[1] == "HTTP/1.0" or head.is_last or "content-length" not in head.fields
         self.kind = head.fields.get("content-type", "")
         """The content type."""
         self.length = head.length
@@ -237,5 +239,5 @@ def request_json(
     """Return the JSON response; arguments and errors as for ``request``."""
     with request(address, target, token, timeout_s=timeout_s, body=body, tls=tls) as response:
         if response.length > _JSON_LIMIT:
-            raise ValueError(f"an answer of {response.length} bytes")
-        return json.loads(response.read(response.length))
+            raise ValueError(f"an answer of {response.length} bytes, above the limit of {_JSON_LIMIT}")
+        return parse_json(response.read(response.length))

@@ -126,7 +126,7 @@ class HttpConnection:
             OSError: closed connection or timeout.
         """
         searched = 0
-        while (end := self._held.find(_END, max(0, searched - len(_END) + 1))) < 0:
+        while (end := self._held.find(_END, max(0, searched - len(_END) + 1), HEAD_LIMIT)) < 0:
             searched = len(self._held)
             if searched >= HEAD_LIMIT:
                 raise BadHead(f"a head of more than {HEAD_LIMIT} bytes")

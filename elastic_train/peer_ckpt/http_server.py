@@ -17,6 +17,7 @@ from http import HTTPStatus
 from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
+from elastic_train.peer_ckpt.bounded_json import parse_json
 from elastic_train.peer_ckpt.http_connection import BadHead, Headers, HttpConnection
 from elastic_train.peer_ckpt.tls import Tls
 
@@ -100,13 +101,13 @@ class HttpRequest:
     def read_json(self) -> Any:
         """Read the JSON body. Raises BadRequest."""
         if self._unread > _BODY_LIMIT:
-            raise BadRequest(f"a body of {self._unread} bytes")
+            raise BadRequest(f"a body of {self._unread} bytes, above the limit of {_BODY_LIMIT}")
         body = bytearray(self._unread)
         self._wire.read_into(memoryview(body), time.monotonic() + _SILENCE_S, _SILENCE_S)
         self._unread = 0
         try:
-            return json.loads(body)
-        except (ValueError, RecursionError) as error:
+            return parse_json(body)
+        except ValueError as error:
             raise BadRequest(f"the body is not JSON: {error}") from error
 
     def answer(self, value: object) -> None:

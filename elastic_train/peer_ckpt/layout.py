@@ -19,6 +19,7 @@ from typing import Any
 import torch
 import xxhash
 
+from elastic_train.peer_ckpt.bounded_json import parse_json
 from elastic_train.peer_ckpt.http_client import HttpResponse
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -32,6 +33,12 @@ _WANTED = 16
 LENGTH_BYTES = 8
 HEADER_LIMIT = 64 << 20
 """Bytes: far more than any model needs, and still safe to allocate."""
+STATE_LIMIT = 1 << 44
+"""Bytes of one rank's tensors."""
+SECTION_LIMIT = 64
+CHUNK_LIMIT = 1 << 20
+"""Chunks of one transfer. The joiner queues them all."""
+DIMENSION_LIMIT = 32
 
 _ALIGN = 8
 _METADATA = "__metadata__"
@@ -134,6 +141,23 @@ class TensorSpec:
         """Bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
 
+    @classmethod
+    def from_json(cls, section: str, name: str, entry: Any) -> TensorSpec:
+        """Parse a tensor's ``dtype`` and ``shape``. Raises LayoutError."""
+        match entry:
+            case {"dtype": str(dtype), "shape": list(shape)} if dtype in DTYPES and _is_shape(shape):
+                return cls(section=section, name=name, dtype=DTYPES[dtype], shape=tuple(shape))
+        raise LayoutError(f"{section}/{name} has an invalid type or shape")
+
+
+def _is_shape(shape: list[Any]) -> bool:
+    return (
+        len(shape) <= DIMENSION_LIMIT
+        and all(type(size) is int and 0 <= size <= STATE_LIMIT for size in shape)
+        # torch computes the strides of an empty tensor too.
+        and math.prod(size or 1 for size in shape) <= STATE_LIMIT
+    )
+
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
@@ -205,34 +229,42 @@ class Layout:
             LayoutError: it describes no snapshot.
         """
         try:
-            described = json.loads(text)
+            described = parse_json(text)
             metadata = described.pop(_METADATA)
-            header, sections = json.loads(metadata["header"]), tuple(json.loads(metadata["sections"]))
+            header, sections = parse_json(metadata["header"]), parse_json(metadata["sections"])
             if not isinstance(header, dict):
                 raise LayoutError("the snapshot's header is not an object")
-            if (part_bytes := int(metadata["part_bytes"])) < 1:
+            if not isinstance(sections, list) or not all(isinstance(section, str) for section in sections):
+                raise LayoutError("its sections are not a list of names")
+            if len(sections) > SECTION_LIMIT:
+                raise LayoutError(f"it has {len(sections)} sections, above the limit of {SECTION_LIMIT}")
+            if not 1 <= (part_bytes := int(metadata["part_bytes"])) <= STATE_LIMIT:
                 raise LayoutError(f"its chunks have {part_bytes} bytes")
             if len(set(sections)) < len(sections):
                 raise LayoutError("a section is listed twice")
             end, last, places = 0, 0, []
             for full_name, entry in described.items():
                 section, _, name = full_name.partition("/")
-                shape = tuple(entry["shape"])
-                if section not in sections or not all(type(size) is int and size >= 0 for size in shape):
-                    raise LayoutError(f"{full_name} has an invalid shape or position")
+                if section not in sections:
+                    raise LayoutError(f"{full_name} lies in no section")
                 if (at := sections.index(section)) < last:
                     raise LayoutError(f"{full_name} lies behind another section")
                 last = at
-                spec = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
+                spec = TensorSpec.from_json(section, name, entry)
                 if entry["data_offsets"] != [end, end + spec.size]:
                     raise LayoutError(f"{full_name} has wrong offsets")
                 end += spec.size
                 places.append(spec)
-            return cls(header=header, sections=sections, places=tuple(places), part_bytes=part_bytes)
+            layout = cls(header=header, sections=tuple(sections), places=tuple(places), part_bytes=part_bytes)
         except LayoutError:
             raise
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise LayoutError(f"the header cannot be parsed: {error!r}") from error
+        except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
+            raise LayoutError(f"the header cannot be parsed: {error!r:.200}") from error
+        if end > STATE_LIMIT:
+            raise LayoutError(f"it has {end} bytes, above the limit of {STATE_LIMIT}")
+        if layout.count > CHUNK_LIMIT:
+            raise LayoutError(f"it has {layout.count} chunks, above the limit of {CHUNK_LIMIT}")
+        return layout
 
 
 def encode_manifest(layout: Layout) -> bytes:

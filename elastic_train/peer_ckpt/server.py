@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import xxhash
 
-from elastic_train.peer_ckpt.channel import CHECKSUMS, Channel, ChannelBroken, Channels, pieces
+from elastic_train.peer_ckpt.channel import CHECKSUMS, SHORTEST_S, Channel, ChannelBroken, Channels, pieces
 from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.layout import (
     CHECKSUM_BYTES,
@@ -169,6 +169,8 @@ class PeerServer:
     def _send_manifest(self, request: HttpRequest) -> None:
         joiner = _joiner(request)
         sections = [section for section in request.arguments.get("sections", "").split(",") if section]
+        if len(set(sections)) < len(sections):
+            raise BadRequest("a section is listed twice")
         shown = self._await(request)
         if shown is None:
             return
@@ -240,10 +242,10 @@ class PeerServer:
 
     def _open_channel(self, request: HttpRequest) -> None:
         match request.read_json():
-            case {"library": str(library), "bound_s": int() | float() as bound_s} if bound_s > 0:
+            case {"library": str(library), "bound_s": int() | float() as bound_s} if bound_s >= SHORTEST_S:
                 pass
             case _:
-                raise BadRequest("a channel needs a library and a bound_s")
+                raise BadRequest(f"a channel needs a library and a bound_s of {SHORTEST_S} or more")
         if self._channels is None or library != self._channels.library:
             request.refuse(HTTPStatus.NOT_IMPLEMENTED, f"there are no channels of {library}")
             return

@@ -20,6 +20,8 @@ import torch
 import xxhash
 from torch.distributed.tensor import DTensor
 
+from elastic_train.process_setup import usable_cores
+
 Tensors = dict[str, torch.Tensor]
 
 
@@ -165,7 +167,7 @@ def host_blocks(tensor: torch.Tensor) -> list[int]:
     blocks = [content[start : start + BLOCK_BYTES] for start in range(0, len(content), BLOCK_BYTES)]
     threads = min(torch.get_num_threads(), len(blocks))
     if len(blocks) > threads:
-        threads = max(threads, min(len(os.sched_getaffinity(0)), len(blocks) // _WORTH_A_THREAD))
+        threads = max(threads, min(_cores(os.getpid()), len(blocks) // _WORTH_A_THREAD))
     if threads < 2:
         return _hash_each(blocks)
     share = -(-len(blocks) // threads)
@@ -204,9 +206,15 @@ def _hash_each(blocks: Sequence[memoryview]) -> list[int]:
 
 
 @cache
+def _cores(pid: int) -> int:
+    """Once for each process: reading the cgroups would take longer than hashing a tensor."""
+    return usable_cores()
+
+
+@cache
 def _pool(pid: int) -> ThreadPoolExecutor:
     """One for each process: a fork has none of its parent's threads."""
-    return ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="hash")
+    return ThreadPoolExecutor(_cores(pid), thread_name_prefix="hash")
 
 
 @cache

@@ -29,7 +29,8 @@ import torch
 import xxhash
 
 from elastic_train.device import host_memory, page_lock
-from elastic_train.peer_ckpt.layout import DTYPE_NAMES, DTYPES, TensorSpec
+from elastic_train.peer_ckpt.bounded_json import parse_json
+from elastic_train.peer_ckpt.layout import DTYPE_NAMES, TensorSpec
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -251,7 +252,7 @@ class Index:
             IndexDamaged: it describes no snapshot.
         """
         try:
-            described = json.loads(text)
+            described = parse_json(text)
             header = described["header"]
             if not isinstance(header, dict):
                 raise IndexDamaged("the snapshot's header is not an object")
@@ -261,8 +262,8 @@ class Index:
             }
         except IndexDamaged:
             raise
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise IndexDamaged(f"it cannot be parsed: {error!r}") from error
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise IndexDamaged(f"it cannot be parsed: {error!r:.200}") from error
         return cls(header=header, sections=sections)
 
 
@@ -312,10 +313,9 @@ def read_index(file: int) -> Index | None:
 
 
 def _tensor(section: str, name: str, entry: Mapping[str, Any], size: int) -> tuple[TensorSpec, int]:
-    shape, start = tuple(entry["shape"]), entry["offset"]
-    if not all(type(number) is int and number >= 0 for number in (*shape, start)):
-        raise IndexDamaged(f"{section}/{name} has an invalid shape or position")
-    spec = TensorSpec(section=section, name=name, dtype=DTYPES[entry["dtype"]], shape=shape)
+    spec, start = TensorSpec.from_json(section, name, entry), entry["offset"]
+    if type(start) is not int or start < 0:
+        raise IndexDamaged(f"{section}/{name} has an invalid position")
     if spec.size and (start < HEAD_BYTES or start % ALIGN or start + spec.size > size):
         raise IndexDamaged(f"{section}/{name} cannot lie at byte {start}")
     return spec, start

@@ -6,12 +6,14 @@ torchft pickles what it sends and neither authenticates nor encrypts: use it on 
 from __future__ import annotations
 
 import time
+import urllib.request
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 from torchft.checkpointing import HTTPTransport
+from torchft.checkpointing._serialization import _streaming_load
 
 from elastic_train.peer_ckpt.shards import tensor_bytes
 
@@ -50,3 +52,10 @@ class MeteredHTTPTransport(HTTPTransport):
         state = super().recv_checkpoint(src_rank, metadata, step, timeout)
         self.received = TorchftTransfer(bytes=tensor_bytes(state), duration_s=time.monotonic() - began)
         return state
+
+    @classmethod
+    def _load_from_address(cls, address: str, timeout: timedelta) -> Any:
+        """As torchft's, which would send a request for a peer to the proxy in ``http_proxy``."""
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(address, timeout=timeout.total_seconds()) as response:
+            return _streaming_load(response, weights_only=False)

@@ -1,0 +1,91 @@
+"""No request breaks the registry for its clients, and no answer breaks a client."""
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from elastic_train.events import REPLICA_LIMIT
+from elastic_train.lighthouse.liveness import is_responding
+from elastic_train.lighthouse.members import INT64, DonorList, Membership
+from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.peer_ckpt.http_client import RequestRefused, request_json
+from tests.support.canned_server import CannedServer
+from tests.support.mutations import changed, damaged, fuzz
+
+TOKEN = "0123456789abcdef"
+MEMBER = {"slot": 1, "incarnation": 2}
+PEER = MEMBER | {"addresses": ["http://127.0.0.1:1"]}
+REQUESTS = {
+    "/register": PEER,
+    "/ended": MEMBER,
+    "/retired": {"slot": 1},
+    "/taken": MEMBER,
+    "/held": MEMBER | {"outer_step": 3, "state_hash": -5, "host": "a", "load": 0},
+    "/heartbeat": MEMBER | {"id": "replica_1", "valid_ms": 100},
+    "/donors": MEMBER | {"host": "a", "at_least": 0, "at_most": 9, "count": 2, "among": [0], "avoid": [[0, 1]]},
+}
+
+
+@pytest.fixture(scope="module")
+def registry() -> Iterator[RegistryServer]:
+    server = RegistryServer("127.0.0.1", 0, TOKEN)
+    yield server
+    server.close()
+
+
+@fuzz()
+@given(sent=st.one_of(st.tuples(st.just(target), changed(body)) for target, body in REQUESTS.items()))
+@example(sent=("/heartbeat", REQUESTS["/heartbeat"] | {"valid_ms": 10**400}))
+@example(sent=("/register", PEER | {"addresses": []}))
+@example(sent=("/register", PEER | {"addresses": ["\ud800"]}))
+@example(sent=("/ended", MEMBER | {"incarnation": INT64}))
+@example(sent=("/retired", {"slot": REPLICA_LIMIT}))
+def test_a_request_is_refused_or_leaves_a_membership_that_clients_accept(
+    registry: RegistryServer, sent: tuple[str, Any]
+) -> None:
+    try:
+        request_json(registry.url, sent[0], TOKEN, timeout_s=60.0, body=sent[1])
+    except RequestRefused as error:
+        refusal = str(error)
+    else:
+        refusal = ""
+    assert "refused: 500" not in refusal
+    Membership.from_json(request_json(registry.url, "/roll", TOKEN, timeout_s=60.0))
+
+
+@fuzz()
+@given(changed({"peers": {"1": PEER}, "ended": {"0": 3}, "retired": [2]}))
+@example({"peers": {"1": PEER | {"addresses": []}}, "ended": {}, "retired": []})
+def test_a_membership_is_usable_or_refused(answer: Any) -> None:
+    try:
+        roll = Membership().merged(Membership.from_json(answer))
+    except ValueError:
+        return
+    assert all(0 <= slot < REPLICA_LIMIT for slot in (*roll.peers, *roll.ended, *roll.retired))
+    assert all(entry.addresses and 0 <= entry.incarnation < INT64 for entry in roll.peers.values())
+    assert Membership.from_json(json.loads(json.dumps(roll.to_json()))) == roll
+
+
+@fuzz()
+@given(changed({"outer_step": 3, "state_hash": -5, "donors": [PEER]}))
+@example({"outer_step": 3, "state_hash": INT64, "donors": [PEER]})
+def test_a_list_of_donors_fits_a_broadcast_or_is_refused(answer: Any) -> None:
+    try:
+        found = DonorList.from_json(answer)
+    except ValueError:
+        return
+    numbers = [found.outer_step, found.state_hash, *(n for each in found.donors for n in (each.slot, each.incarnation))]
+    assert all(-INT64 <= number < INT64 for number in numbers)
+
+
+@fuzz(20)
+@given(damaged(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"))
+@example(b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999999999999\r\n\r\n")
+def test_the_probe_of_the_lighthouse_takes_any_answer(answer: bytes) -> None:
+    with closing(CannedServer(answer)) as server:
+        assert is_responding(server.address, 60.0) in (True, False)
