@@ -16,6 +16,7 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``kubernetes``: Kubernetes' queue
 - ``kubernetes_objects``: the pods, Secret and MonarchMesh of a job
 - ``kubernetes_api``: requests to the API server
+- ``kubernetes_answers``: checks that server's answers
 - ``kubernetes_yaml``: objects as YAML
 - ``skypilot``: SkyPilot's queue
 - ``skypilot_sdk``: calls SkyPilot in its own interpreter

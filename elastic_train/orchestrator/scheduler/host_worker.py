@@ -27,6 +27,7 @@ from elastic_train.orchestrator.addresses import bracketed, family_of
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, trainer_environment
 from elastic_train.orchestrator.visible_devices import find
+from elastic_train.process_setup import usable_cores
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +47,7 @@ _CALL_S = 60.0
 """How long to retry connecting to the controller."""
 _CONNECT_S = 10.0
 _CALL_PAUSE_S = 1.0
+_LINE_BYTES = 1 << 10
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -136,7 +138,7 @@ def host_environment(address: str, replicas: int, procs: int) -> dict[str, str]:
     interface = interface_of(address)
     if not interface:
         logger.warning("no interface of this host has the address %s; gloo chooses one by itself", address)
-    cores = len(os.sched_getaffinity(0))
+    cores = usable_cores()
     return {
         **trainer_environment(replicas=replicas, procs=procs, cores=cores, interface=interface),
         **({"NCCL_SOCKET_IFNAME": f"={interface}"} if interface else {}),
@@ -174,6 +176,7 @@ def _wait(worker: int, isolation_s: float) -> bool:
     waiting = select.poll()
     waiting.register(0, select.POLLIN)
     waiting.register(ended, select.POLLIN)
+    begun = b""
     while True:
         found = waiting.poll(isolation_s * 1000)
         if not found:
@@ -183,17 +186,24 @@ def _wait(worker: int, isolation_s: float) -> bool:
             if descriptor == ended:
                 return False
             try:
-                received = os.read(0, 1 << 10)
+                received = os.read(0, _LINE_BYTES)
             except OSError as error:
                 logger.error("the input broke off: %s", error)
                 return True
             if not received:
                 return True
-            if STRIKE.encode() in received:
+            lines, begun = whole_lines(begun + received)
+            if STRIKE.encode() in lines:
                 _kill_all_below()
                 os.kill(os.getpid(), signal.SIGKILL)
                 # The first process of a container cannot kill itself.
                 os._exit(1)
+
+
+def whole_lines(received: bytes) -> tuple[list[bytes], bytes]:
+    """Split input into its whole lines and the start of the next, which is cut at ``_LINE_BYTES``."""
+    *lines, begun = received.split(b"\n")
+    return [line.removesuffix(b"\r") for line in lines], begun[:_LINE_BYTES]
 
 
 def _end_all_below() -> None:

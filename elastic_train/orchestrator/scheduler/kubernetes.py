@@ -200,7 +200,7 @@ class KubernetesQueue(BatchQueue):
         try:
             printed = self._api.log_of(pod)
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / f"{pod}.log").write_text(printed)
+            (folder / f"{pod}.log").write_text(printed, encoding="utf-8")
         except (ApiFailed, OSError) as error:
             # The pod has not started, its node is gone, or the disk is full. Delete it anyway.
             logger.info("cannot save the log of pod %s: %s", pod, error)
@@ -239,8 +239,14 @@ def look_at(pods: Sequence[Pod], parts: int, *, made_by: str = "") -> JobLook:
 
 
 def parts_of(pods: Sequence[Pod]) -> int:
-    """Return a job's number of pods, from their label; 0 if there are none."""
-    return int(pods[0]["metadata"]["labels"][PARTS_LABEL]) if pods else 0
+    """Return a job's number of pods, from their label; 0 if there are none. Raises QueueUnreachable."""
+    if not pods:
+        return 0
+    metadata = pods[0]["metadata"]
+    parts = metadata.get("labels", {}).get(PARTS_LABEL, "")
+    if not parts.isdecimal() or len(parts) > 9:
+        raise QueueUnreachable(f"pod {metadata['name']} has {parts[:80]!r} as its label {PARTS_LABEL}, not a count")
+    return int(parts)
 
 
 def _end_of(pod: Pod) -> str:

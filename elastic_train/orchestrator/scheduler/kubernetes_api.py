@@ -5,7 +5,6 @@ The client's global state is not touched. Objects are plain dictionaries in the 
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -14,7 +13,9 @@ from typing import Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.scheduler_schema import KubernetesConfig
+from elastic_train.orchestrator.scheduler.kubernetes_answers import checked_mesh, checked_object, checked_pods
 from elastic_train.orchestrator.scheduler.kubernetes_objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
+from elastic_train.peer_ckpt.bounded_json import parse_json
 
 MISSING = (
     'scheduler.kind = "kubernetes" needs the Kubernetes client, which is not installed: '
@@ -26,6 +27,8 @@ _TIMEOUT_S = (4.0, 10.0)
 _LOG_TIMEOUT_S = (4.0, 4.0)
 _LOG_LINES = 5000
 _LOG_BYTES = 8 << 20
+ANSWER_LIMIT = 64 << 20
+"""Bytes of an object, or of the list of a run's pods."""
 
 
 class ApiFailed(Exception):
@@ -70,12 +73,12 @@ class KubernetesApi:
         """List matching pods, uncached. A cached list could miss a new pod."""
         with _answers():
             answer = self._core.list_namespaced_pod(self._namespace, label_selector=selector, **_raw())
-            return list(_object(answer)["items"])
+            return checked_pods(_object(answer))
 
     def create_pod(self, pod: Object) -> Object:
         """Create a pod and return it."""
         with _answers():
-            return _object(self._core.create_namespaced_pod(self._namespace, pod, **_raw()))
+            return checked_object(_object(self._core.create_namespaced_pod(self._namespace, pod, **_raw())))
 
     def create_secret(self, secret: Object) -> Object:
         """Create a Secret and return it."""
@@ -115,21 +118,21 @@ class KubernetesApi:
     def mesh(self, name: str) -> Object:
         """Read a MonarchMesh."""
         with _answers():
-            return dict(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_timeout()))
+            return checked_mesh(_object(self._custom.get_namespaced_custom_object(*self._mesh_path, name, **_raw())))
 
     def create_mesh(self, mesh: Object) -> Object:
         """Create a MonarchMesh and return it."""
         with _answers():
             # Otherwise the server drops unknown fields, such as a podTemplate of another form.
             answer = self._custom.create_namespaced_custom_object(
-                *self._mesh_path, mesh, field_validation="Strict", **_timeout()
+                *self._mesh_path, mesh, field_validation="Strict", **_raw()
             )
-            return dict(answer)
+            return checked_object(_object(answer))
 
     def delete_mesh(self, name: str) -> None:
         """Delete a MonarchMesh and its pods."""
         with _answers():
-            self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **_timeout())
+            _object(self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **_raw()))
 
     @property
     def _mesh_path(self) -> tuple[str, str, str, str]:
@@ -167,15 +170,18 @@ def _configuration(settings: KubernetesConfig, environ: Mapping[str, str]) -> An
 
 
 def _raw(timeout_s: tuple[float, float] = _TIMEOUT_S) -> dict[str, Any]:
-    return {"_preload_content": False, **_timeout(timeout_s)}
-
-
-def _timeout(timeout_s: tuple[float, float] = _TIMEOUT_S) -> dict[str, Any]:
-    return {"_request_timeout": timeout_s}
+    return {"_preload_content": False, "_request_timeout": timeout_s}
 
 
 def _object(answer: Any) -> Object:
-    return dict(json.loads(answer.data))
+    """Read a response. Raises ValueError."""
+    with answer:
+        body = answer.read(ANSWER_LIMIT + 1)
+    if len(body) > ANSWER_LIMIT:
+        raise ValueError(f"it has more than {ANSWER_LIMIT} bytes")
+    if not isinstance(found := parse_json(body), dict):
+        raise ValueError("it is not a JSON object")
+    return found
 
 
 @contextmanager
@@ -204,7 +210,7 @@ def _answers() -> Iterator[None]:
 def _status_of(error: Any) -> tuple[str, str]:
     """Return the reason and message of a refusal, which may come from a proxy."""
     try:
-        status = json.loads(error.body)
+        status = parse_json(error.body)
         return str(status["reason"]), str(status["message"])
     except (ValueError, KeyError, TypeError):
         return str(error.reason or ""), " ".join(str(error.body or "").split())[:200]

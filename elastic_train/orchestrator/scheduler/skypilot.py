@@ -22,6 +22,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
+from elastic_train.peer_ckpt.bounded_json import parse_json
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ class SkypilotQueue(BatchQueue):
             answer = self._ask("check", timeout_s=_CHECK_TIMEOUT_S)
         except QueueUnreachable as error:
             raise EnvironmentProblem(f'scheduler.kind = "skypilot": {error}') from error
-        logger.info("SkyPilot %s answers", answer["version"])
+        logger.info("SkyPilot %s answers", _text(answer, "version"))
 
     def submit(self, request: JobRequest) -> str:
         try:
@@ -64,7 +65,7 @@ class SkypilotQueue(BatchQueue):
         except QueueUnreachable:
             self._undo(request.name)
             raise
-        self._launches[request.name] = answer["request"]
+        self._launches[request.name] = _text(answer, "request")
         return request.name
 
     def look(self, job: str) -> JobLook:
@@ -109,7 +110,8 @@ class SkypilotQueue(BatchQueue):
                 [python, "-c", _RUN, str(_PROGRAM)],
                 input=json.dumps({"question": question} | arguments),
                 capture_output=True,
-                text=True,
+                encoding="utf-8",
+                errors="replace",
                 timeout=timeout_s,
                 env=environment,
                 cwd="/",
@@ -120,41 +122,51 @@ class SkypilotQueue(BatchQueue):
         except OSError as error:
             raise QueueUnreachable(_missing(python, error.strerror or str(error))) from error
         try:
-            answer: dict[str, Any] = json.loads(done.stdout)
+            answer = parse_json(done.stdout)
         except ValueError as error:
             last = " ".join(done.stderr.split())[-300:]
             raise QueueUnreachable(f"SkyPilot's program ended with {done.returncode}: {last}") from error
         match answer:
-            case {"missing": reason}:
+            case {"missing": str(reason)}:
                 raise QueueUnreachable(_missing(python, reason))
-            case {"refused": reason}:
+            case {"refused": str(reason)}:
                 raise JobRefused(reason)
-            case {"failed": reason}:
+            case {"failed": str(reason)}:
                 raise QueueUnreachable(reason)
-            case _:
+            case dict():
                 return answer
+        raise QueueUnreachable(f"SkyPilot's program printed {done.stdout[:80]!r}, which is not an answer")
 
 
 def look_of(answer: dict[str, Any]) -> JobLook:
-    """Derive a job's status from those of its launch, its cluster and its command."""
-    launch, cluster, job = answer["launch"], answer["cluster"], answer["job"]
-    hosts = tuple(name.strip() for name in answer["nodes"].split(",") if name.strip())
+    """Derive a job's status from those of its launch, its cluster and its command. Raises QueueUnreachable."""
+    launch, cluster, job, said, why, nodes = (
+        _text(answer, name) for name in ("launch", "cluster", "job", "said", "reason", "nodes")
+    )
+    hosts = tuple(name.strip() for name in nodes.split(",") if name.strip())
     is_asking = launch in ("PENDING", "WAITING", "RUNNING")
     if launch in ("FAILED", "CANCELLED"):
-        return JobLook(phase=JobPhase.ENDED, reason=answer["said"] or f"the launch is {launch}", hosts=hosts)
+        return JobLook(phase=JobPhase.ENDED, reason=said or f"the launch is {launch}", hosts=hosts)
     if is_asking:
-        reason = answer["said"] or answer["reason"] or f"the launch is {launch}"
+        reason = said or why or f"the launch is {launch}"
         return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
-    if cluster is None:
+    if not cluster:
         return JobLook(phase=JobPhase.ENDED, reason="its machines are gone")
     if cluster != "UP":
         # After the launch, any other state means that the cluster has lost machines.
-        return JobLook(phase=JobPhase.ENDED, reason=answer["reason"] or f"the cluster is {cluster}", hosts=hosts)
+        return JobLook(phase=JobPhase.ENDED, reason=why or f"the cluster is {cluster}", hosts=hosts)
     if job in _OVER:
         return JobLook(phase=JobPhase.ENDED, reason=f"the command is {job}: see `sky logs`", hosts=hosts)
-    waits = job is not None and job != "RUNNING"
+    waits = job not in ("", "RUNNING")
     phase = JobPhase.PENDING if waits else JobPhase.RUNNING
     return JobLook(phase=phase, reason=f"the command is {job}" if waits else "", hosts=hosts)
+
+
+def _text(answer: dict[str, Any], name: str) -> str:
+    """Return a field of an answer; "" for null. Raises QueueUnreachable."""
+    if name not in answer or not isinstance(answer[name], str | None):
+        raise QueueUnreachable(f"SkyPilot's answer has no text for {name!r}: check the version of skypilot")
+    return answer[name] or ""
 
 
 def _missing(python: str, reason: str) -> str:

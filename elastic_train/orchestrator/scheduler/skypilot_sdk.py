@@ -91,7 +91,7 @@ QUESTIONS: dict[str, Callable[..., Answer]] = {"check": check, "launch": launch,
 
 def main() -> None:
     """Handle the request on stdin."""
-    answers = os.fdopen(os.dup(1), "w")
+    answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)
     question = json.load(sys.stdin)
     answers.write(json.dumps(_answer(question.pop("question"), question)))

@@ -62,7 +62,10 @@ _MEANINGS = {
 _NO_JOB = "0"
 _COMMANDS = ("sbatch", "squeue", "scancel", "scontrol", "sinfo")
 _ANSWER_S = 30.0
-_NUMBER = re.compile(r"^(\d+)(?:;\S+)?$", re.MULTILINE)
+_NUMBER = re.compile(r"^([0-9]{1,20})(?:;\S+)?$", re.MULTILINE)
+HOSTLIST_LIMIT = 100_000
+"""Characters of a list of nodes. It becomes one argument of scontrol."""
+_MESSAGE_LIMIT = 2000
 _STATE = re.compile(r"\bJobState=([A-Z_]+)")
 _COMMAND_PREFIX = re.compile(r"^(?:sbatch|squeue|scancel|scontrol|sinfo): (?:error: )?|^slurm_load_jobs error: ")
 _OUTAGES = (
@@ -262,7 +265,7 @@ def _run(
             words,
             input=given,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
             errors="replace",
             check=False,
             timeout=_ANSWER_S,
@@ -281,7 +284,7 @@ def _message(done: subprocess.CompletedProcess[str]) -> str:
     """Return a command's message as one line."""
     lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
     stripped = [_COMMAND_PREFIX.sub("", line.strip()) for line in lines if line.strip()]
-    return "; ".join(stripped) or f"{done.args[0]} ended with exit code {done.returncode}"
+    return "; ".join(stripped)[-_MESSAGE_LIMIT:] or f"{done.args[0]} ended with exit code {done.returncode}"
 
 
 def _is_outage(message: str) -> bool:
@@ -309,13 +312,15 @@ def find(text: str, job: str) -> SqueueReply | None:
         answer = json.loads(text)
         listed = answer["jobs"]
         found = next((entry for entry in listed if str(entry["job_id"]) == job), None)
+        if not isinstance(listed, list):
+            raise TypeError("jobs is not a list")
         # An outage of SLURM also arrives as valid JSON.
         troubles = [str(trouble.get("error") or trouble.get("description")) for trouble in answer.get("errors") or ()]
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        message = " ".join(text.split())[:80] or "nothing"
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        message = " ".join(text[:_MESSAGE_LIMIT].split())[:80] or "nothing"
         raise QueueUnreachable(f"squeue printed {message}, which is not a job list") from error
     if found is None and troubles:
-        raise QueueUnreachable(f"squeue says: {'; '.join(troubles)}")
+        raise QueueUnreachable(f"squeue says: {'; '.join(troubles)[:_MESSAGE_LIMIT]}")
     return None if found is None else _reply_of(found)
 
 
@@ -338,7 +343,10 @@ def _reply_of(entry: Mapping[str, Any]) -> SqueueReply:
     if states & _PENDING:
         return SqueueReply(phase=JobPhase.PENDING, reason=_waits_for(states, entry), nodes="")
     if states & _RUNNING:
-        return SqueueReply(phase=JobPhase.RUNNING, reason="", nodes=_nodes(entry))
+        nodes = _nodes(entry)
+        if len(nodes) > HOSTLIST_LIMIT or nodes.startswith("-") or not nodes.isprintable():
+            raise QueueUnreachable(f"squeue printed {nodes[:80]!r}, which is not a list of nodes")
+        return SqueueReply(phase=JobPhase.RUNNING, reason="", nodes=nodes)
     raise QueueUnreachable(f"the state {_joined(states) or 'that squeue does not name'} is not known")
 
 
@@ -355,24 +363,32 @@ def _waits_for(states: frozenset[str], entry: Mapping[str, Any]) -> str:
     reason = _reason(entry)
     # Some have a list of nodes behind them.
     meaning = _MEANINGS.get(reason.split(",")[0])
-    if description := entry.get("state_description"):
+    if description := _text(entry, "state_description"):
         meaning = description
     state = _joined(states - {"PENDING"})
     return " ".join(filter(None, (state, reason, f"({meaning})" if meaning else "")))
 
 
 def _reason(entry: Mapping[str, Any]) -> str:
-    reason = entry.get("state_reason") or ""
-    return "" if reason in ("None", "NoReason") else str(reason)
+    reason = _text(entry, "state_reason")
+    return "" if reason in ("None", "NoReason") else reason
+
+
+def _text(entry: Mapping[str, Any], name: str) -> str:
+    value = entry.get(name)
+    return value[:_MESSAGE_LIMIT] if isinstance(value, str) else ""
 
 
 def _exit(code: object) -> str:
     """Describe an exit code; "" for success."""
     match code:
-        case int() if code and os.WIFSIGNALED(code):
+        case int() if not 0 < code < 1 << 16:
+            # Not a wait(2) status: SLURM writes 2**32 - 2 for "no value".
+            return ""
+        case int() if os.WIFSIGNALED(code):
             return f"(signal {os.WTERMSIG(code)})"
-        case int() if code:
-            return f"(exit code {os.waitstatus_to_exitcode(code)})"
+        case int() if os.WIFEXITED(code):
+            return f"(exit code {os.WEXITSTATUS(code)})"
         case {"signal": {"id": {"set": True, "number": int(number)}}} if number:
             return f"(signal {number})"
         case {"signal": {"signal_id": int(number)}} if number:
@@ -389,5 +405,5 @@ def _nodes(entry: Mapping[str, Any]) -> str:
         case {"job_resources": {"nodes": str(nodes)}} | {"job_resources": {"nodes": {"list": str(nodes)}}} if nodes:
             return nodes
         case {"job_resources": {"nodes": {"allocation": list(allocation)}}}:
-            return ",".join(node["name"] for node in allocation if isinstance(node, dict) and node.get("name"))
+            return ",".join(name for node in allocation if isinstance(node, dict) and (name := _text(node, "name")))
     return ""

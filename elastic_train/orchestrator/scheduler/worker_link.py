@@ -102,7 +102,7 @@ class WorkerLink:
         try:
             async for line in reader:
                 match line.decode(errors="replace").split():
-                    case [word, port] if word == LISTENING and port.isdecimal() and not self._port.done():
+                    case [word, port] if word == LISTENING and _is_port(port) and not self._port.done():
                         self._port.set_result(int(port))
                     case [word] if word == ENDED:
                         self.has_ended = True
@@ -111,7 +111,7 @@ class WorkerLink:
         except OSError as error:
             logger.info("the connection to %s broke: %s", self._host, error)
         except ValueError:
-            logger.exception("%s sent an overlong line", self._host)
+            logger.error("%s sent an overlong line, so its connection ends", self._host)
         finally:
             self._over.set()
 
@@ -205,7 +205,8 @@ class WorkerRendezvous:
             logger.warning("a connection from %s sent no greeting: %s", peer, str(error) or type(error).__name__)
             writer.close()
             return
-        match hello.decode(errors="replace").split():
+        # Without its line end, the greeting was cut off.
+        match hello.decode(errors="replace").split() if hello.endswith(b"\n") else []:
             case [word, token, job, part, address, host] if word == CALL and part.isdecimal() and _is_address(address):
                 workers = self._jobs.get(job)
                 if hmac.compare_digest(token.encode(), self.token.encode()) and workers and workers.wants(int(part)):
@@ -221,6 +222,10 @@ class WorkerRendezvous:
 def reached_at(address: str, port: int) -> str:
     """Return the host:port that workers connect to."""
     return f"{bracketed(address)}:{port}"
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) <= 5 and 0 < int(text) < 1 << 16
 
 
 def _is_address(text: str) -> bool:

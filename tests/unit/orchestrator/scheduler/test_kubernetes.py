@@ -275,7 +275,6 @@ def test_a_failed_look_says_nothing_of_the_job(api, make, name):
 def test_a_server_that_never_answers_or_is_not_there_is_unreachable(api, make, monkeypatch):
     queue = make()
     job = queue.submit(asked())
-    monkeypatch.setattr(kubernetes_api._timeout, "__defaults__", ((1.0, 0.2),))
     monkeypatch.setattr(kubernetes_api._raw, "__defaults__", ((1.0, 0.2),))
     api.failures.append(Failure("GET", "/pods$"))
     with pytest.raises(QueueUnreachable, match="does not answer"):

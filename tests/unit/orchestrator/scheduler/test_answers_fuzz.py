@@ -1,0 +1,215 @@
+"""Whatever a batch system or a worker sends ends in a value, or in the error that the scheduler handles."""
+
+import asyncio
+import contextlib
+import io
+import json
+import subprocess
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from elastic_train.config.scheduler_schema import KubernetesConfig, SkypilotConfig
+from elastic_train.orchestrator.scheduler import kubernetes_api, slurm_commands
+from elastic_train.orchestrator.scheduler.host_worker import whole_lines
+from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
+from elastic_train.orchestrator.scheduler.kubernetes_objects import PARTS_LABEL
+from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, QueueUnreachable
+from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
+from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, WorkerRendezvous
+from tests.support.mutations import DEEP, damaged, fuzz, json_like
+
+
+def printing(stdout: bytes, code: int = 0, stderr: bytes = b"") -> contextlib.AbstractContextManager[Any]:
+    """Every command prints this."""
+
+    def run(words: list[str], *, encoding: str, errors: str, **options: Any) -> subprocess.CompletedProcess[str]:
+        return subprocess.CompletedProcess(
+            words, code, stdout.decode(encoding, errors), stderr.decode(encoding, errors)
+        )
+
+    return mock.patch("subprocess.run", run)
+
+
+def check_look(look: Callable[[], JobLook]) -> None:
+    with contextlib.suppress(QueueUnreachable):
+        found = look()
+        assert all(isinstance(text, str) for text in (found.reason, *found.hosts))
+
+
+# SLURM
+
+
+def listed(state: Any, **fields: Any) -> dict[str, Any]:
+    return {"errors": [], "jobs": [{"job_id": 3, "job_state": state, **fields}]}
+
+
+SQUEUES = [
+    listed("FAILED", exit_code=256, state_reason="NonZeroExitCode"),
+    listed(["FAILED"], exit_code={"signal": {"id": {"set": True, "number": 9}}, "return_code": 1}),
+    listed("PENDING", state_reason="Resources", state_description="x"),
+    listed("RUNNING", nodes="n[1-2]"),
+    listed(["RUNNING"], job_resources={"nodes": {"allocation": [{"name": "n1"}]}}),
+    {"errors": [{"error": "down"}], "jobs": []},
+]
+
+
+@fuzz(200)
+@given(st.one_of(map(json_like, SQUEUES)))
+@example(DEEP)
+@example(json.dumps(listed("RUNNING", nodes="n[1\0]")).encode())
+@example(json.dumps(listed("RUNNING", job_resources={"nodes": {"allocation": [{"name": 1}]}})).encode())
+def test_squeues_output_is_a_status_or_no_answer(output: bytes) -> None:
+    with contextlib.suppress(QueueUnreachable):
+        if reply := slurm_commands.find(output.decode(errors="replace"), "3"):
+            assert isinstance(reply.reason, str)
+            # It becomes an argument of scontrol.
+            assert b"\0" not in reply.nodes.encode()
+            assert not reply.nodes.startswith("-")
+
+
+@pytest.mark.parametrize("code", [2**32 - 2, 0x7F, -1])
+def test_an_exit_code_that_is_no_wait_status_is_left_out(code: int) -> None:
+    reply = slurm_commands.find(json.dumps(listed("NODE_FAIL", exit_code=code)), "3")
+    assert reply == slurm_commands.SqueueReply(phase=JobPhase.ENDED, reason="NODE_FAIL", nodes="")
+
+
+@fuzz()
+@given(
+    stdout=st.one_of(map(damaged, [b"17;cluster\n", b"JobId=3 JobState=RUNNING PreemptTime=None\n", b"n1\nn2\n"])),
+    code=st.sampled_from([0, 1, -9]),
+    stderr=damaged(b"sbatch: error: Socket timed out\n"),
+)
+@example(stdout="٣\n".encode(), code=0, stderr=b"")
+def test_the_output_of_slurms_other_commands_is_a_value_or_an_error(stdout: bytes, code: int, stderr: bytes) -> None:
+    with printing(stdout, code, stderr):
+        with contextlib.suppress(QueueUnreachable, JobRefused):
+            assert set(slurm_commands.sbatch("", {})) <= set("0123456789")
+        for call in (slurm_commands.state, slurm_commands.is_preempted, slurm_commands.scancel):
+            with contextlib.suppress(QueueUnreachable):
+                call("3")
+        with contextlib.suppress(QueueUnreachable):
+            assert all(slurm_commands.names("n[1-2]"))
+
+
+# SkyPilot
+
+LOOK = {"launch": "SUCCEEDED", "said": "", "cluster": "UP", "reason": "", "nodes": "a, b", "job": "RUNNING"}
+
+
+@fuzz()
+@given(json_like(LOOK) | json_like({"failed": "no cloud"}))
+@example(DEEP)
+@example(b"[]")
+@example(b"\xff")
+def test_skypilots_answer_is_a_status_or_no_answer(output: bytes) -> None:
+    with printing(output):
+        check_look(lambda: SkypilotQueue(SkypilotConfig()).look("job"))
+
+
+# Kubernetes
+
+
+def pods(phase: str, state: dict[str, Any], name: str = "job-0") -> dict[str, Any]:
+    status = {
+        "phase": phase,
+        "conditions": [{"type": "Ready", "status": "False", "reason": "a", "message": "b"}],
+        "containerStatuses": [{"state": state}],
+    }
+    metadata = {"name": name, "uid": "u", "labels": {PARTS_LABEL: "1"}}
+    return {"items": [{"metadata": metadata, "spec": {"nodeName": "n1"}, "status": status}]}
+
+
+RUNNING = pods("Running", {"running": {}})
+PODS = [RUNNING, pods("Pending", {"waiting": {"reason": "Pull"}}), pods("Failed", {"terminated": {"exitCode": 1}})]
+MESH = {"metadata": {"name": "mesh", "uid": "u"}, "spec": {"replicas": 1}}
+
+
+def look_in_cluster(listing: bytes, mesh: bytes | None = None) -> JobLook:
+    pytest.importorskip("kubernetes")
+    api = object.__new__(kubernetes_api.KubernetesApi)
+    api._namespace, api._core, api._custom = "default", mock.Mock(), mock.Mock()
+    api._core.list_namespaced_pod.return_value = io.BytesIO(listing)
+    api._custom.get_namespaced_custom_object.return_value = io.BytesIO(mesh or b"")
+    queue = KubernetesQueue(KubernetesConfig(provision="pods" if mesh is None else "monarchmesh"), run="run")
+    queue._api = api
+    return queue.look("job")
+
+
+@fuzz(200)
+@given(listing=st.one_of(map(json_like, PODS)))
+@example(listing=DEEP)
+def test_a_list_of_pods_is_a_status_or_no_answer(listing: bytes) -> None:
+    check_look(lambda: look_in_cluster(listing))
+
+
+@fuzz(50)
+@given(mesh=json_like(MESH))
+def test_a_mesh_is_a_status_or_no_answer(mesh: bytes) -> None:
+    check_look(lambda: look_in_cluster(json.dumps(RUNNING).encode(), mesh))
+
+
+def test_an_invalid_answer_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    valid = json.dumps(RUNNING).encode()
+    assert look_in_cluster(valid).hosts == look_in_cluster(valid, json.dumps(MESH).encode()).hosts == ("n1",)
+    with pytest.raises(QueueUnreachable, match=r"not from an API server: items\.0\.metadata\.name"):
+        look_in_cluster(json.dumps(pods("Running", {}, name="../x")).encode())
+    monkeypatch.setattr(kubernetes_api, "ANSWER_LIMIT", len(valid) - 1)
+    with pytest.raises(QueueUnreachable, match=f"more than {len(valid) - 1} bytes"):
+        look_in_cluster(valid)
+
+
+# Workers
+
+
+def reader_of(content: bytes) -> asyncio.StreamReader:
+    reader = asyncio.StreamReader(limit=1024)
+    reader.feed_data(content)
+    reader.feed_eof()
+    return reader
+
+
+@fuzz()
+@given(damaged(b"Welcome\nlistening 4000\nended\n"))
+@example(b"listening 65536\n")
+def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
+    async def scene() -> int | None:
+        link = WorkerLink("host", reader_of(content), mock.Mock())
+        await link._reading
+        return await link.port()
+
+    port = asyncio.run(scene())
+    assert port is None or 0 < port < 65536
+
+
+@fuzz()
+@given(damaged(b"call token job-1 0 127.0.0.1 node\n"))
+@example(b"call token job-1 0 127.0.0.1 no")
+def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None:
+    async def scene() -> None:
+        rendezvous, writer = WorkerRendezvous(), mock.Mock()
+        rendezvous.token = "token"
+        job = rendezvous.expect("job-1", 1)
+        await rendezvous._receive(reader_of(content), writer)
+        assert writer.close.called != bool(job.callers)
+        assert not job.callers or (b"token" in content and b"\n" in content)
+
+    asyncio.run(scene())
+
+
+@fuzz()
+@given(st.lists(st.sampled_from([b"\n", b"stri", b"ke", b"strike\r\n", b"x" * 1024]) | st.binary(max_size=3)))
+@example([b"\nstri", b"ke\n"])
+def test_a_worker_finds_a_strike_however_its_input_is_split(pieces: list[bytes]) -> None:
+    found, begun = list[bytes](), b""
+    for piece in pieces:
+        lines, begun = whole_lines(begun + piece)
+        found += lines
+        assert len(begun) <= 1024
+    assert found.count(b"strike") == sum(
+        line in (b"strike", b"strike\r") for line in b"".join(pieces).split(b"\n")[:-1]
+    )
