@@ -12,12 +12,15 @@
 - ``standbys``: when warm standbys start
 - ``run_attempt``: the common start of all replicas, and its barrier
 - ``restore``: restarts all replicas from a checkpoint
+- ``last_state``: writes the last state, with retries
 - ``resume``: finds a checkpoint that matches the config
 - ``run_end``: result, shutdown signals and planned tokens
 - ``lighthouse_supervisor``: restarts the Lighthouse and the registry
 - ``fork_supervisor``: restarts the fork server
 - ``control_socket``: carries ``inject`` and ``drain`` to a live run
 - ``random_faults``: the random faults of ``[faults]``
+- ``wandb_run``: one run at Weights & Biases for a training run
+- ``wandb_sender``: the process that talks to that service
 - ``scheduler``: allocates hosts
 - ``submit``: the controller as a SLURM job
 - ``manifests``: the controller as a Kubernetes job

@@ -15,10 +15,11 @@ from typing import Any, Protocol
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import T, cancel_all, first_of
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
-from elastic_train.replica.actor import ReplicaActor, SegmentPart
+from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
+from elastic_train.replica.segments import Offsets, SegmentPart
 
 logger = logging.getLogger(__name__)
 
@@ -129,21 +130,21 @@ class ReplicaActorGroup:
         """Request a drain at the next commit, within ``within_s`` at the latest."""
         await self._parts[0].ask_soon(self._parts[0].actor.leave, within_s)
 
-    async def save(self, whole: bool) -> ReplicaFailure | None:
-        """Write a checkpoint: the ``whole`` state, or the parameters only."""
+    async def save(self, whole: bool) -> ReplicaFailure | str | None:
+        """Write a checkpoint, as ``ReplicaActor.save`` does. Ranks fail together, and rank 0 has the reason."""
         saved = await self._together([part.ask(part.actor.save, whole) for part in self._parts])
-        return saved if isinstance(saved, ReplicaFailure) else None
+        return saved if isinstance(saved, ReplicaFailure) else saved[0]
 
     async def inject(self, spec: FaultSpec) -> bool:
         """Inject a fault into a rank, or into its ReplicaActor. Return False if that is not possible now."""
         part = self._parts[spec.rank * len(self._parts) // self._ranks]
         return await part.ask_soon(part.actor.inject, spec)
 
-    async def read_segment(self, part: int, offsets: tuple[int, int]) -> SegmentPart:
+    async def read_segment(self, part: int, offsets: Offsets) -> SegmentPart:
         """Return the events and metrics of one part after ``offsets``."""
         return await self._parts[part].ask_often(ReplicaActor.read_segment, offsets)
 
-    async def segment_grows(self, offsets: Sequence[tuple[int, int]], within_s: float) -> None:
+    async def segment_grows(self, offsets: Sequence[Offsets], within_s: float) -> None:
         """Wait until any segment grows beyond its offsets or the actors stop, at most ``within_s``."""
         for number, part in enumerate(self._parts):
             # Keep a pending request when another part returns first, so that requests do not pile up.

@@ -7,6 +7,7 @@ run.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -16,12 +17,15 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
+from elastic_train.orchestrator.last_state import write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
 from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.orchestrator.restore import Restorer
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, token_plan
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
+from elastic_train.orchestrator.wandb_run import WandbRun
+from elastic_train.replica.checkpoint.disk_space import free_bytes
 from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
@@ -31,6 +35,8 @@ _DRAIN_POLL_S = 0.1
 _MERGE_S = 0.2
 _EVENT_WAIT_S = 30.0
 _POLL_S = 0.5
+_DISK_POLL_S = 5.0
+_FULL_BYTES = 1 << 16
 
 _IN_THE_RUN = frozenset({ReplicaState.RUNNING, ReplicaState.DRAINING})
 """States in which a replica may yet train to the end."""
@@ -49,6 +55,7 @@ class OrchestrationManager:
         self._slots = [ReplicaSlot(slot, run, self._others_live) for slot in slots]
         self._lighthouse = LighthouseSupervisor(run)
         self._control = ControlServer(self._answer)
+        self._wandb = WandbRun(run)
         self._background: list[asyncio.Task[None]] = []
 
     async def run(self, signals: ShutdownSignals) -> RunResult:
@@ -69,6 +76,7 @@ class OrchestrationManager:
         )
         end = RunResult(status="failed", cause="exception", reason="the controller failed")
         try:
+            self._wandb.start()
             await self._control.start()
             self._run.folder.announce_controller(self._control.socket)
             end = await self._until(signals)
@@ -78,6 +86,7 @@ class OrchestrationManager:
         finally:
             try:
                 await self._shut_down(0.0 if signals.is_hurried else self._run.config.recovery.stop_timeout_s)
+                await self._wandb.close(end.exit_code, hurried=signals.is_hurried)
             finally:
                 log.emit(
                     "run_finished",
@@ -114,7 +123,9 @@ class OrchestrationManager:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         merging = [self._keep_merging(slot) for slot in self._slots]
-        self._background = [asyncio.ensure_future(work) for work in (*merging, self._random_faults())]
+        self._background = [
+            asyncio.ensure_future(work) for work in (*merging, self._random_faults(), self._watch_disk())
+        ]
         restorer = Restorer(self._run, self._slots, self._merge_all)
         ends = [
             asyncio.ensure_future(end)
@@ -153,18 +164,12 @@ class OrchestrationManager:
                         task.cancel()
                         running.discard(task)
                         slots[task].apply(Trigger.PEERS_FINISHED)
-        if await self._save_last_state():
+        finished = [slot for slot in self._slots if slot.finished]
+        if await write_last_state(self._run, finished, whole=not self._run.config.checkpoint.last_save_model_only):
             return RunResult(status="succeeded")
         if last is not None and last.cause is not None:
             return RunResult(status="failed", cause=last.cause, reason=f"no replica is left: {last.reason}")
         return RunResult(status="failed", cause="exception", reason="no replica could write the last state")
-
-    async def _save_last_state(self) -> bool:
-        """Write the final checkpoint from a finished replica. If that fails, try the next."""
-        for slot in self._slots:
-            if slot.finished and await slot.save(whole=not self._run.config.checkpoint.last_save_model_only):
-                return True
-        return False
 
     async def _shut_down(self, grace_s: float) -> None:
         await cancel_all(self._background)
@@ -197,6 +202,21 @@ class OrchestrationManager:
         for ended in await asyncio.gather(*(slot.merge_events() for slot in self._slots), return_exceptions=True):
             if isinstance(ended, Exception):
                 logger.error("merging the events of a replica failed", exc_info=ended)
+
+    async def _watch_disk(self) -> None:
+        """Log a note each time the run folder's disk fills up."""
+        folder, was_full = self._run.folder.path, False
+        while True:
+            free = await asyncio.to_thread(free_bytes, folder)
+            is_full = free is not None and free < _FULL_BYTES
+            if is_full and not was_full:
+                self._run.log.emit(
+                    "note",
+                    text=f"the disk of {folder} is full: free some room. Training goes on; events and metrics wait in "
+                    "memory, and the lines of logs/ are lost",
+                )
+            was_full = is_full
+            await asyncio.sleep(_DISK_POLL_S)
 
     async def _random_faults(self) -> None:
         """Inject random faults. The seed reproduces them, as far as the replicas' states allow."""
@@ -288,6 +308,10 @@ class Drain:
         holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
         if not run.run_attempt.barrier.released or not holders:
             return
+        if run.retries_last_state and any(slot.finished for slot in self._slots):
+            self._note("interrupted: the last state is not written yet; interrupt once more to give it up")
+            await self._await_end(training)
+            return
         within_s = run.config.orchestrator.drain_timeout_s
         run.log.emit(
             "note",
@@ -305,16 +329,21 @@ class Drain:
             logger.warning("not all replicas have left within %.0f s", timeout_s)
         if any(slot.finished for slot in self._slots):
             # The next sync was the run's last: its end is under way.
-            end_s = run.config.finish_s + run.config.recovery.save_hang_timeout_s
-            _, ending = await asyncio.wait({training}, timeout=end_s)
-            if ending:
-                logger.warning("the run has not come to its end within %.0f s", end_s)
+            await self._await_end(training)
             return
         await self._merge_all()
         await self._save([slot for slot in holders if slot.has_left])
 
+    async def _await_end(self, training: asyncio.Future[Any]) -> None:
+        """Wait for the end of a run that has trained its last step. No timeout ends the retries of its last state."""
+        end_s = self._run.config.finish_s + self._run.config.recovery.save_hang_timeout_s
+        while (await asyncio.wait({training}, timeout=end_s))[1]:
+            if not self._run.retries_last_state:
+                logger.warning("the run has not come to its end within %.0f s", end_s)
+                return
+
     async def _save(self, left: Sequence[ReplicaSlot]) -> None:
-        """Write a checkpoint from the replica with the newest state. If that fails, try the next."""
+        """Write the newest state. An older one is written only if all replicas with a newer one are lost."""
         newest = sorted(left, key=lambda slot: -slot.outer_step)
         if newest and newest[0].outer_step <= self._run.run_attempt.began_at:
             self._note("nothing was committed since the run began, so there is nothing to write")
@@ -322,11 +351,12 @@ class Drain:
         if self._run.config.diloco.engine != "elastic":
             self._note(f'with diloco.engine = "{self._run.config.diloco.engine}" there is no state to go on from')
             return
-        for slot in newest:
+        for outer_step, holders in itertools.groupby(newest, key=lambda slot: slot.outer_step):
             written = self._run_state.checkpoint
-            if written is not None and written.outer_step >= slot.outer_step:
-                return
-            await slot.save(whole=True)
+            if written is not None and written.outer_step >= outer_step:
+                break
+            if await write_last_state(self._run, holders, whole=True):
+                break
         written = self._run_state.checkpoint
         if not newest or written is None or written.outer_step < newest[0].outer_step:
             self._note("the last committed state could not be written; logs/ says why")

@@ -48,6 +48,8 @@ class RunContext:
     """Decides when a standby may start."""
     draining: bool = False
     """Whether the run is interrupted. No replica is restarted then."""
+    retries_last_state: bool = False
+    """Whether a write of the last state has failed, and is being retried."""
     fired: set[str] = field(default_factory=set)
     """Injected faults that have fired."""
     failures: list[Failure] = field(default_factory=list)

@@ -17,6 +17,7 @@ from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
+from elastic_train.orchestrator.last_state import write_last_state
 from elastic_train.orchestrator.restart_policy import (
     Failure,
     Reallocate,
@@ -31,6 +32,7 @@ from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, R
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
+from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
 from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 
@@ -169,7 +171,7 @@ class ReplicaSlot:
 
     async def drain(self, within_s: float) -> None:
         """Request that the replica leaves at its next commit, within ``within_s`` at the latest."""
-        self._run.log.emit("drain_started", replica=self.slot, incarnation=self._number, within_s=within_s)
+        self._run.log.emit("drain_started", replica=self.slot, incarnation=max(self._number, 0), within_s=within_s)
         self._asked_to_leave = self._number
         if self.state is not ReplicaState.DRAINING:
             self.apply(Trigger.DRAIN)
@@ -181,7 +183,13 @@ class ReplicaSlot:
             logger.warning("replica %d: the drain request failed: %s", self.slot, error)
 
     async def save(self, *, whole: bool) -> bool:
-        """Write a checkpoint after training has ended: the ``whole`` resumable state, or the parameters only."""
+        """Write a checkpoint after training has ended: the ``whole`` resumable state, or the parameters only.
+
+        Return False if the replica was lost.
+
+        Raises:
+            NotWritten: the write failed, and the replica still holds the state.
+        """
         assert self._hosts.actor_group is not None, "the ReplicaActors outlive training"
         try:
             failure = await self._hosts.actor_group.save(whole)
@@ -189,6 +197,8 @@ class ReplicaSlot:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
             return False
         await self.merge_events()
+        if isinstance(failure, str):
+            raise NotWritten(failure)
         return failure is None
 
     async def shut_down(self, grace_s: float | None = None, *, failed: bool = False, surely: bool = False) -> None:
@@ -291,12 +301,9 @@ class ReplicaSlot:
         if self.outer_step <= run_attempt.began_at:
             # Nothing was committed in this run attempt.
             return
-        timeout_s = run.config.recovery.save_hang_timeout_s
         try:
-            async with asyncio.timeout(timeout_s):
-                await run_attempt.unless_over(self.save(whole=True))
-        except TimeoutError:
-            logger.warning("replica %d did not write its state within %.0f s", self.slot, timeout_s)
+            # If the run is interrupted meanwhile, its drain takes over.
+            await run_attempt.unless_over(write_last_state(run, [self], whole=True, wanted=lambda: not run.draining))
         except RunAttemptEnded:
             logger.info("replica %d: checkpoint cancelled, because the run is being restored", self.slot)
 

@@ -10,6 +10,7 @@
 - ``engines``: builds the outer sync engine and adapts the trainer to it
 - ``torchft_manager``: quorum membership through torchft's Manager
 - ``sync_events``: logs quorums, syncs and heals
+- ``segments``: carries events and metrics to the controller, also on a full disk
 - ``evaluation``: the loss on held-out data
 - ``drain_request``: a request to leave the run, with its deadline
 - ``fault_injection``: injects faults into a rank

@@ -13,7 +13,6 @@ import os
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ import psutil
 from monarch.actor import Actor, MeshFailure, Port
 
 from elastic_train.config.fault_spec import FaultSpec
-from elastic_train.events import Record, read_records
 from elastic_train.futures import T
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.data.run_data import RunData
@@ -35,22 +33,16 @@ from elastic_train.replica.incarnation_spec import (
 )
 from elastic_train.replica.lease import Fence, kill_host_processes
 from elastic_train.replica.rank_supervisor import RankSupervisor
+from elastic_train.replica.segments import Offsets, SegmentPart
 from elastic_train.replica.trainer_actor import concurrent_endpoint
+
+__all__ = ["ReplicaActor", "SegmentPart"]
 
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 
 _REPLACED = ReplicaFailure(cause="start_timeout", rank=None, step=0, error="replaced before it was ready")
-
-
-@dataclass(frozen=True, kw_only=True)
-class SegmentPart:
-    """A replica's new events and metrics, and the offsets for the next read."""
-
-    events: list[Record]
-    metrics: list[Record]
-    offsets: tuple[int, int]
 
 
 class ReplicaActor(Actor):
@@ -64,8 +56,7 @@ class ReplicaActor(Actor):
                 with the controller.
         """
         redirect_output(supervisor_log_path(run_dir, slot))
-        self._segment = SegmentPaths.of(run_dir, slot, place)
-        self._ranks = RankSupervisor(slot, self._segment)
+        self._ranks = RankSupervisor(slot, SegmentPaths.of(run_dir, slot, place))
         self._fence = None if isolation_s is None else Fence(isolation_s, kill_host_processes)
         self._answers: Port[int] | None = None
         self._starting: asyncio.Task[Any] | None = None
@@ -167,10 +158,10 @@ class ReplicaActor(Actor):
         return True
 
     @concurrent_endpoint
-    async def save(self, whole: bool) -> ReplicaFailure | None:
-        """Write a checkpoint: the ``whole`` state, or the parameters only."""
+    async def save(self, whole: bool) -> ReplicaFailure | str | None:
+        """Write the ``whole`` state, or the parameters only. A text is the reason why living ranks could not."""
         answers = await self._ranks.on_all_ranks(lambda trainer: trainer.save.call_one(whole))
-        return answers if isinstance(answers, ReplicaFailure) else None
+        return answers if isinstance(answers, ReplicaFailure) else answers[0]
 
     @concurrent_endpoint
     async def report_training_error(self, slot: int, rank: int, incarnation: int, cause: str, traceback: str) -> None:
@@ -204,17 +195,15 @@ class ReplicaActor(Actor):
         except Exception as error:
             replies.send((number, error))
 
-    async def segment_grows(self, offsets: tuple[int, int], within_s: float) -> None:
+    async def segment_grows(self, offsets: Offsets, within_s: float) -> None:
         """Wait until the segment has grown beyond ``offsets``, at most ``within_s``."""
         deadline = time.monotonic() + within_s
-        while self._segment.sizes == offsets and time.monotonic() < deadline:
+        while self._ranks.segment_reader.end == offsets and time.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
 
-    async def read_segment(self, offsets: tuple[int, int]) -> SegmentPart:
+    async def read_segment(self, offsets: Offsets) -> SegmentPart:
         """Return the events and metrics that were written on this host after ``offsets``."""
-        events, events_offset = read_records(self._segment.events, offsets[0])
-        metrics, metrics_offset = read_records(self._segment.metrics, offsets[1])
-        return SegmentPart(events=events, metrics=metrics, offsets=(events_offset, metrics_offset))
+        return self._ranks.segment_reader.read(offsets)
 
     @concurrent_endpoint
     async def end_incarnation(self, number: int, failure: ReplicaFailure) -> None:

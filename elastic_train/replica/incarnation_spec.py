@@ -52,6 +52,10 @@ class Incarnation:
     """Process of the ReplicaActor."""
     memory: tuple[str, ...] = ()
     """Shared memory files that keep host copies beyond a rank's death, one per local rank; empty: none."""
+    heartbeats: tuple[str, ...] = ()
+    """Heartbeat files in memory, one per local rank; empty: they are in the run folder."""
+    overflow: str = ""
+    """The file in memory for the lines that the segment's disk refuses (``segments``); empty: none."""
     place: str = ""
     """Unique name of its allocation on a remote host; empty on the controller's host."""
 
@@ -70,6 +74,12 @@ class Incarnation:
         """The replica's ranks on this host."""
         count = self.config.orchestrator.procs_per_replica // len(self.hosts)
         return range(self.part * count, (self.part + 1) * count)
+
+    def heartbeat_file(self, rank: int) -> Path:
+        """Return the heartbeat file of a rank on this host."""
+        if self.heartbeats:
+            return Path(self.heartbeats[rank - self.ranks.start])
+        return heartbeat_path(self.run_dir, self.slot, self.number, rank)
 
     @property
     def is_whole(self) -> bool:
@@ -108,7 +118,7 @@ class SegmentPaths:
 
 
 def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
-    """Return the heartbeat file of one rank of one incarnation."""
+    """Return the heartbeat file of one rank of one incarnation, on a host that cannot share files in memory."""
     return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.beacon"
 
 

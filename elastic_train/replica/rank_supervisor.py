@@ -32,6 +32,7 @@ from elastic_train.replica.incarnation_spec import (
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
 from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.rank_proxy import is_importing
+from elastic_train.replica.segments import SegmentEvents, SegmentReader
 from elastic_train.replica.trainer_actor import TrainerActor
 
 logger = logging.getLogger(__name__)
@@ -56,7 +57,11 @@ class RankSupervisor:
     def __init__(self, slot: int, segment: SegmentPaths) -> None:
         self._slot = slot
         self._segment = segment
-        self._writer = EventWriter(self._segment.events, SystemClock(), replica=slot)
+        # Not on the run folder's disk, which may fill up.
+        self._heartbeats = MemoryFiles()
+        self._overflow = next(iter(_shared(MemoryFiles().paths(1))), "")
+        self.segment_reader = SegmentReader(segment, self._overflow)
+        self._writer = SegmentEvents(segment.events, self._overflow, replica=slot)
         self.incarnation: Incarnation | None = None
         self._replaced: Incarnation | None = None
         """An incarnation that is being replaced, although it has not failed."""
@@ -151,7 +156,9 @@ class RankSupervisor:
             self._memory.forget()
         if keeps_memory(incarnation.config):
             incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
-        self.incarnation = incarnation
+        self._heartbeats.forget()
+        heartbeats = _shared(self._heartbeats.paths(len(incarnation.ranks)))
+        self.incarnation = incarnation = replace(incarnation, heartbeats=heartbeats, overflow=self._overflow)
         self._warning = asyncio.Event()
         self.detector = FailureDetector(incarnation)
         # Remove files that an earlier run in this folder left on this host.
@@ -419,6 +426,14 @@ class RankSupervisor:
     def events(self, incarnation: Incarnation) -> EventWriter:
         """Return the writer for an incarnation's events."""
         return self._writer.bind(incarnation=incarnation.number)
+
+
+def _shared(paths: tuple[str, ...]) -> tuple[str, ...]:
+    """Return these paths below ``/proc`` if the ranks can open them. Those of a privileged program belong to root."""
+    try:
+        return paths if all(os.lstat(path).st_uid == os.geteuid() for path in paths) else ()
+    except OSError:
+        return ()
 
 
 def _pid_fields(procs: Procs) -> dict[str, Any]:

@@ -29,7 +29,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter, LineFile
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
-from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due
+from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
 from elastic_train.replica.data.loader import DataError
 from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data_gate import behind_gate
@@ -115,6 +115,7 @@ class ElasticTrainer(Trainer):
         self.rank = self.control.rank
         self.sync_events = SyncEvents(events, self.control)
         self.metrics_processor.note = lambda text: events.emit("note", text=text)
+        self.metrics_processor.gather_texts = self.control.gather_texts
         if self.rank == logging_rank(self.parallel_dims, self.config.parallelism.pipeline_parallel_schedule):
             self.metrics_processor.sink = lambda record: self._write_metrics(record, metrics)
 
@@ -155,6 +156,7 @@ class ElasticTrainer(Trainer):
             hint = outer_lr_hint(config.diloco.outer_lr, config.orchestrator.replicas)
             if hint is not None:
                 self.sync_events.note(hint)
+            warn_of_little_room(self)
         self._evaluation = Evaluation(self) if config.validation.enable else None
         self._writer = make_writer(self)
         self.restored: OuterContent | None = None

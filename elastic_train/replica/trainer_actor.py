@@ -24,10 +24,10 @@ from monarch.actor import Actor, current_rank
 from elastic_train.clock import SystemClock
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.load import VARIABLES
-from elastic_train.events import EventWriter, LineFile
 from elastic_train.futures import Endpoint, P, T
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
+from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.data import read_monitor
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId
@@ -37,11 +37,11 @@ from elastic_train.replica.incarnation_spec import (
     Incarnation,
     SegmentPaths,
     TrainResult,
-    heartbeat_path,
     rank_log_path,
     stack_answer_path,
 )
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
+from elastic_train.replica.segments import SegmentEvents, SegmentFile
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
@@ -99,11 +99,15 @@ class TrainerActor(Actor):
                 drain_request.current_request().accept_sigterm(False)
 
     @endpoint
-    def save(self, whole: bool) -> None:
-        """Write a checkpoint: the ``whole`` state, or the parameters only."""
+    def save(self, whole: bool) -> str | None:
+        """Write the ``whole`` state, or the parameters only. Return the reason if that fails; the rank lives on."""
         with self._reporting():
             assert self._trainer is not None, "build comes first"
-            self._trainer.save(whole=whole, wait=True)
+            try:
+                self._trainer.save(whole=whole, wait=True)
+            except NotWritten as error:
+                return str(error)
+            return None
 
     @endpoint
     def close(self) -> None:
@@ -133,12 +137,12 @@ class TrainerActor(Actor):
     def _build(self, port: int) -> None:
         incarnation, rank = self._incarnation, self._rank
         paths = SegmentPaths.of(incarnation.run_dir, incarnation.slot, incarnation.place)
-        events = EventWriter(
-            paths.events, SystemClock(), replica=incarnation.slot, incarnation=incarnation.number, rank=rank
+        events = SegmentEvents(
+            paths.events, incarnation.overflow, replica=incarnation.slot, incarnation=incarnation.number, rank=rank
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
-        heartbeat = Heartbeat(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+        heartbeat = Heartbeat(incarnation.heartbeat_file(rank))
         plan = fault_injection.FaultPlan(
             (spec for spec in map(FaultSpec.parse, incarnation.config.faults.at) if str(spec) not in incarnation.fired),
             replica=incarnation.slot,
@@ -155,7 +159,7 @@ class TrainerActor(Actor):
         self._trainer = ElasticTrainer(
             incarnation,
             events=events,
-            metrics=LineFile(paths.metrics),
+            metrics=SegmentFile(paths.metrics, incarnation.overflow),
             heartbeat=heartbeat,
             faults=plan,
             drain_request=drain_request.current_request(),

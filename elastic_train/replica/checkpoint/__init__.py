@@ -2,5 +2,6 @@
 
 - ``storage``: checkpoint folders, their checksums, and finding the newest valid one
 - ``content``: copies the trainer's state for a checkpoint, and loads it again
+- ``disk_space``: whether a checkpoint fits on its disk
 - ``writer``: when to save, and the background write
 """

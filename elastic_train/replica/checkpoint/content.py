@@ -68,10 +68,24 @@ def whole_state(trainer: RankTrainer) -> dict[str, Any]:
     if diloco.engine == "elastic":
         parts, engine = trainer.model_parts, trainer.engine
         state[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum())
-        if diloco.fragments > 1 or diloco.overlap_steps or _are_rounded(parts):
-            # Otherwise the parameters equal the anchor right after a commit.
+        if _has_own_anchor(trainer):
             state[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor())
     return state
+
+
+def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> int:
+    """Return the size of the whole state, or of the parameters in ``dtype``. All ranks must call this."""
+    held = [parameter for _, parameter in named_parameters(trainer.model_parts)]
+    count = sum(parameter.numel() for parameter in held)
+    if dtype is not None:
+        size = count * dtype.itemsize
+    else:
+        # Parameters and Adam's two moments, and the outer state in float32.
+        outer = 1 + _has_own_anchor(trainer) if trainer.run_config.diloco.engine == "elastic" else 0
+        size = 3 * sum(parameter.numel() * parameter.element_size() for parameter in held) + 4 * outer * count
+    # Each rank has counted the unsharded parameters of its pipeline stage.
+    sizes = [row[0] for row in trainer.control.gather([size])]
+    return sum(sizes) * trainer.run_config.parallelism.pipeline_parallel_degree // len(sizes)
 
 
 def parameters(trainer: RankTrainer, dtype: torch.dtype | None = None) -> dict[str, Any]:
@@ -192,9 +206,11 @@ def what_failed(error: BaseException) -> str:
     return f"{type(error).__name__}: {lines[0] if lines else ''}"
 
 
-def _are_rounded(model_parts: Sequence[nn.Module]) -> bool:
-    """Return whether parameters are less exact than the anchor."""
-    return any(parameter.dtype != torch.float32 for part in model_parts for parameter in part.parameters())
+def _has_own_anchor(trainer: RankTrainer) -> bool:
+    """Return whether the parameters differ from the anchor right after a commit."""
+    diloco = trainer.run_config.diloco
+    rounded = any(parameter.dtype != torch.float32 for part in trainer.model_parts for parameter in part.parameters())
+    return diloco.fragments > 1 or diloco.overlap_steps > 0 or rounded
 
 
 def holds(path: Path, section: str) -> bool:

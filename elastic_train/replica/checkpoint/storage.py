@@ -11,6 +11,7 @@ import json
 import os
 import re
 import shutil
+import stat
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -23,8 +24,14 @@ from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
 
 MANIFEST = "MANIFEST.json"
+MANIFEST_LIMIT = 8 << 20
+"""In bytes. A file takes under 100, and each rank writes one file."""
+WANDB_FILE = "wandb.json"
+"""Identifies the run at Weights & Biases. Checkpoints enclose it, so that a resumed run continues there."""
 
-_STEP_FOLDER = re.compile(r"step-(\d+)")
+_STEP_FOLDER = re.compile(r"step-([0-9]+)")
+_FILE_NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,255}")
+_FACTS = {"step": int, "outer_step": int, "state_hash": str, "whole": bool, "origin": dict}
 _PIECE = 1 << 24
 _READERS = 4
 
@@ -42,6 +49,10 @@ _KEYS = (
 
 class CorruptCheckpoint(ValueError):
     """A checkpoint has a missing or changed file, which the message names."""
+
+
+class NotWritten(RuntimeError):
+    """A checkpoint could not be written; the message has the reason. The replica still holds the state."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,7 +105,7 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
     """
     files = sorted(path.name for path in staging.iterdir())
     content = {"facts": dataclasses.asdict(facts), "files": _measured(staging, files)}
-    with (staging / MANIFEST).open("w") as file:
+    with (staging / MANIFEST).open("w", encoding="utf-8") as file:
         json.dump({**content, "checksum": _checksum_of(content)}, file, indent=1)
         file.flush()
         os.fsync(file.fileno())
@@ -127,11 +138,14 @@ def check(path: Path) -> Checkpoint:
     for name, wanted in files.items():
         try:
             # Compare sizes first: that is far faster than checksums.
-            size = (path / name).stat().st_size
+            status = (path / name).stat()
         except OSError as error:
             raise CorruptCheckpoint(f"{path / name} cannot be read: {error.strerror}") from error
-        if size != wanted["size"]:
-            raise CorruptCheckpoint(f"{path / name} has {size} bytes, not {wanted['size']}")
+        if not stat.S_ISREG(status.st_mode):
+            # Reading a pipe or a device might never end.
+            raise CorruptCheckpoint(f"{path / name} is not a regular file")
+        if status.st_size != wanted["size"]:
+            raise CorruptCheckpoint(f"{path / name} has {status.st_size} bytes, not {wanted['size']}")
     try:
         found = _measured(path, files)
     except OSError as error:
@@ -219,15 +233,39 @@ def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
     Raises:
         CorruptCheckpoint: the manifest is unreadable or has changed.
     """
+    manifest = path / MANIFEST
     try:
-        content = json.loads((path / MANIFEST).read_text())
-        if content.pop("checksum") != _checksum_of(content):
-            raise CorruptCheckpoint(f"{path / MANIFEST} has a wrong checksum")
-        return CheckpointInfo(**content["facts"]), content["files"]
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        if isinstance(error, CorruptCheckpoint):
-            raise
-        raise CorruptCheckpoint(f"{path / MANIFEST} cannot be read: {error}") from error
+        status = manifest.stat()
+        if not stat.S_ISREG(status.st_mode):
+            raise ValueError("it is not a regular file")
+        if status.st_size > MANIFEST_LIMIT:
+            raise ValueError(f"it has {status.st_size} bytes, and the limit is {MANIFEST_LIMIT}")
+        content = json.loads(manifest.read_bytes())
+        _require_fields("it", content, {"facts": dict, "files": dict, "checksum": str})
+        intact = content.pop("checksum") == _checksum_of(content)
+        if intact:
+            _require_fields('"facts"', content["facts"], _FACTS)
+            for name, entry in content["files"].items():
+                if not _FILE_NAME.fullmatch(name):
+                    raise ValueError(f"{name[:80]!r} is not the name of a file in this folder")
+                _require_fields(f"the entry of {name}", entry, {"size": int, "xxh3": str})
+    except (OSError, ValueError) as error:
+        raise CorruptCheckpoint(f"{manifest} cannot be read: {error}") from error
+    except RecursionError as error:
+        raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
+    if not intact:
+        raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
+    return CheckpointInfo(**{name: content["facts"][name] for name in _FACTS}), content["files"]
+
+
+def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> None:
+    """Raise ValueError unless ``content`` has these fields with these types. Integers must be counts."""
+    if not isinstance(content, dict):
+        raise ValueError(f"{what} is not a JSON object")
+    for name, kind in fields.items():
+        value = content.get(name)
+        if type(value) is not kind or (isinstance(value, int) and not 0 <= value < 2**63):
+            raise ValueError(f'{what} has no valid "{name}"')
 
 
 def _step_folders(folder: Path) -> list[Path]:

@@ -26,10 +26,13 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from elastic_train.device import side_stream
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.replica.checkpoint.content import parameters, what_failed, whole_state
+from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, what_failed, whole_state
+from elastic_train.replica.checkpoint.disk_space import lack_of_room, room_warning
 from elastic_train.replica.checkpoint.storage import (
+    WANDB_FILE,
     Checkpoint,
     CheckpointInfo,
+    NotWritten,
     clear_stagings,
     finish,
     staging_folder,
@@ -39,15 +42,13 @@ from elastic_train.replica.data.run_data import DATA_FILE
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer_state import RankTrainer, anchor_hash
 
+__all__ = ["CheckpointWriter", "NotWritten", "make_writer", "save_checkpoint", "save_if_due", "warn_of_little_room"]
+
 logger = logging.getLogger(__name__)
 
 _WRITE_S = 3600.0
 """Timeout for the other ranks' files. It is long, as the disk may be slow and training does not wait."""
 _CLOSE_S = 10.0
-
-
-class NotWritten(RuntimeError):
-    """A checkpoint could not be written; the message has the reason."""
 
 
 class CheckpointWriter:
@@ -86,7 +87,8 @@ class CheckpointWriter:
         self._enclosed = enclosed
         self._group = _new_group()
         self._thread: threading.Thread | None = None
-        self._error: BaseException | None = None
+        self._error: str | None = None
+        """Why the last write failed."""
         if control.rank == 0:
             # Clean up after earlier incarnations. If that fails, the first write reports it.
             with contextlib.suppress(OSError):
@@ -96,15 +98,22 @@ class CheckpointWriter:
         """Return whether any rank still writes the last checkpoint."""
         return self._control.any(self._thread is not None and self._thread.is_alive())
 
-    def start(self, state: Mapping[str, Any], facts: CheckpointInfo) -> None:
-        """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more."""
+    def start(self, state: Mapping[str, Any], facts: CheckpointInfo, *, size: int = 0, report: bool = True) -> None:
+        """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more.
+
+        Args:
+            size: estimated bytes of all ranks, for the message about a full disk.
+            report: whether a failure goes to ``on_failed``.
+        """
         self.join()
         if self._control.any(self._error is not None):
             # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
             self._group = _new_group()
         self._error = None
-        self._thread = threading.Thread(target=self._write, args=(state, facts), name="checkpoint", daemon=True)
+        self._thread = threading.Thread(
+            target=self._write, args=(state, facts, size, report), name="checkpoint", daemon=True
+        )
         self._thread.start()
 
     def join(self) -> None:
@@ -116,14 +125,14 @@ class CheckpointWriter:
         """Wait for the last write. Raise ``NotWritten`` if it failed."""
         self.join()
         if self._error is not None:
-            raise NotWritten(f"the checkpoint could not be written: {what_failed(self._error)}") from self._error
+            raise NotWritten(f"the checkpoint could not be written: {self._error}")
 
     def close(self) -> None:
         """Wait briefly for a running write."""
         if self._thread is not None:
             self._thread.join(_CLOSE_S)
 
-    def _write(self, state: Mapping[str, Any], facts: CheckpointInfo) -> None:
+    def _write(self, state: Mapping[str, Any], facts: CheckpointInfo, size: int, report: bool) -> None:
         began, leads = time.monotonic(), self._control.rank == 0
         try:
             with side_stream(self._device):
@@ -137,11 +146,14 @@ class CheckpointWriter:
             if checkpoint is not None:
                 self._on_saved(checkpoint, time.monotonic() - began)
         except BaseException as error:  # torch's CheckpointException is no Exception
-            self._error = error
+            # Keep only the text: the traceback would keep the copy of the state alive.
+            self._error = what_failed(error)
             logger.exception("the checkpoint of step %d could not be written", facts.step)
             if leads:
+                self._error = lack_of_room(error, self._staging, size) or self._error
                 shutil.rmtree(self._staging, ignore_errors=True)
-                self._on_failed(f"the checkpoint of step {facts.step} could not be written: {what_failed(error)}")
+                if report:
+                    self._on_failed(f"the checkpoint of step {facts.step} could not be written: {self._error}")
 
     def _finished(self, facts: CheckpointInfo) -> Checkpoint:
         for file in self._enclosed:
@@ -185,8 +197,21 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
         control=trainer.control,
         on_saved=saved,
         on_failed=trainer.sync_events.note,
-        enclosed=(incarnation.run_dir / DATA_FILE,),
+        enclosed=(incarnation.run_dir / DATA_FILE, incarnation.run_dir / WANDB_FILE),
     )
+
+
+def warn_of_little_room(trainer: RankTrainer) -> None:
+    """Log a note if the run's checkpoints will not fit on their disk. All ranks must call this."""
+    config, incarnation = trainer.run_config, trainer.incarnation
+    settings = config.checkpoint
+    whole = last = estimated_bytes(trainer)
+    if settings.last_save_model_only:
+        last = estimated_bytes(trainer, TORCH_DTYPE_MAP[settings.export_dtype])
+    first_step = incarnation.resume.facts.step if incarnation.resume else 0
+    folder = incarnation.run_dir / settings.folder
+    if warning := room_warning(config, folder, first_step=first_step, whole=whole, last=last):
+        trainer.sync_events.note(warning)
 
 
 def save_if_due(trainer: RankTrainer, writer: CheckpointWriter, sync: Sync) -> None:
@@ -214,14 +239,15 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
         )
         # Keep only one copy on the host at a time.
         writer.join()
-        state = _copy_state(trainer, None if whole else TORCH_DTYPE_MAP[settings.export_dtype])
+        model_as = None if whole else TORCH_DTYPE_MAP[settings.export_dtype]
+        state = _copy_state(trainer, model_as)
         if state is None:
             failure = f"no checkpoint of step {trainer.step}: a rank could not copy its state; see its log"
-            trainer.sync_events.note(failure)
             if wait:
                 raise NotWritten(failure)
+            trainer.sync_events.note(failure)
             return
-        writer.start(state, facts)
+        writer.start(state, facts, size=estimated_bytes(trainer, model_as), report=not wait)
         if wait:
             writer.wait()
 

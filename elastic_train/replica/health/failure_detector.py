@@ -19,7 +19,7 @@ from elastic_train.replica.health.failure import (
 )
 from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
-from elastic_train.replica.incarnation_spec import Incarnation, heartbeat_path
+from elastic_train.replica.incarnation_spec import Incarnation
 
 _POLL_S = 0.1
 _SETTLE_S = 1.5
@@ -33,10 +33,8 @@ class FailureDetector:
     def __init__(self, incarnation: Incarnation) -> None:
         self._ranks = incarnation.ranks
         self._timeouts = PhaseTimeouts.of(incarnation.config)
-        self._heartbeats = {
-            rank: HeartbeatReader(heartbeat_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
-            for rank in incarnation.ranks
-        }
+        self._heartbeats = {rank: HeartbeatReader(incarnation.heartbeat_file(rank)) for rank in incarnation.ranks}
+        self._on_disk = not incarnation.heartbeats
         self._processes: Sequence[ProcessWatch] = ()
         self._reports: list[ReplicaFailure] = []
         self._ends: dict[int, ProcessEnd] = {}
@@ -131,8 +129,9 @@ class FailureDetector:
 
     def forget(self) -> None:
         """Remove the heartbeat files of dead ranks, or of an earlier run in this folder."""
-        for heartbeat in self._heartbeats.values():
-            heartbeat.remove()
+        if self._on_disk:
+            for heartbeat in self._heartbeats.values():
+                heartbeat.remove()
 
     def _of_call(self, rank: int, error: BaseException) -> ReplicaFailure:
         return ReplicaFailure(

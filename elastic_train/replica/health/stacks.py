@@ -31,9 +31,13 @@ _STOPPED = ("T", "t")
 
 def register_stack_dump(path: Path) -> None:
     """Make this process dump its stacks to ``path`` on each ``STACK_SIGNAL``."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    # Keep the file open: the handler cannot open files.
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        # Keep the file open: the handler cannot open files.
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+    except OSError:
+        # A full disk must not keep a rank from starting. The dump then goes to its log.
+        file = 2
     faulthandler.register(STACK_SIGNAL, file=file, all_threads=True, chain=False)
 
 
@@ -71,7 +75,7 @@ def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patien
         time.sleep(_POLL_S)
     folder.mkdir(parents=True, exist_ok=True)
     for each in asked:
-        (folder / f"rank_{each.rank}.txt").write_text(f"{why}\n{each.text(patience_s)}")
+        (folder / f"rank_{each.rank}.txt").write_text(f"{why}\n{each.text(patience_s)}", encoding="utf-8")
 
 
 class _StackRequest:

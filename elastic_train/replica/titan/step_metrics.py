@@ -1,38 +1,37 @@
-"""Logs torchtitan's metrics under their own names, also to ``metrics.jsonl`` and Weights & Biases.
+"""Logs torchtitan's metrics under their own names, also to ``metrics.jsonl``.
 
-torchtitan's W&B logger connects while the trainer is built, which delays every start and recovery. ``WandbLog``
-connects and sends in the background instead.
+TensorBoard's files are written in the background, so that a full or slow disk neither delays nor ends a replica. The
+controller sends to Weights & Biases (``orchestrator.wandb_run``), from ``metrics.jsonl``.
 """
 
 from __future__ import annotations
 
 import copy
+import functools
+import json
 import logging
 import math
-import os
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
-import xxhash
-from torchtitan.components.metrics import BaseLogger, LoggerContainer, MetricsProcessor, _get_metrics_rank
+from torchtitan.components.metrics import BaseLogger, MetricsProcessor, _get_metrics_rank
 from torchtitan.distributed import ParallelDims
 
 from elastic_train.config.parallelism import SCHEDULES
+from elastic_train.events import plain
 
 logger = logging.getLogger(__name__)
 
 _QUEUE_SIZE = 10_000
-"""Maximum number of steps queued for the service."""
-_RETRY_S = 60.0
-_CLOSE_S = 10.0
-"""Timeout for sending the last metrics when a replica ends."""
+"""Maximum number of steps that wait for TensorBoard's disk."""
+_RETRY_S = 30.0
+_CLOSE_S = 5.0
+"""Timeout for writing the last steps when a replica ends."""
 
 StepSink = Callable[[dict[str, Any]], None]
 
@@ -46,7 +45,7 @@ def logging_rank(dims: ParallelDims, schedule: str) -> int:
 
 
 class StepMetrics(MetricsProcessor):
-    """Logs to console, TensorBoard and W&B as torchtitan does, below a folder of the replica."""
+    """Logs to console and TensorBoard as torchtitan does, below a folder of the replica."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(MetricsProcessor.Config):
@@ -59,31 +58,21 @@ class StepMetrics(MetricsProcessor):
     """Also receives each logged step. The trainer sets it on the rank that logs."""
     note: Callable[[str], None] = logger.warning
     """Writes a note to the event log; set by the trainer."""
+    gather_texts: Callable[[str], list[str]]
+    """Returns the text of each of the replica's ranks; set by the trainer."""
     validation_loss = math.nan
     """The loss of the last evaluation."""
 
     def _build_metric_logger(self, *, config: Config, **settings: Any) -> BaseLogger:
         settings |= {"ft_enable": True, "ft_replica_id": config.replica}
-        first = logging_rank(settings["parallel_dims"], settings["pp_schedule"])
-        if first == 0:
+        if logging_rank(settings["parallel_dims"], settings["pp_schedule"]) == 0:
             # This schedule makes torchtitan log on rank 0.
             settings["pp_schedule"] = "ZBVZeroBubble"
         without_wandb = copy.copy(config)
         without_wandb.enable_wandb = False
-        theirs = super()._build_metric_logger(config=without_wandb, **settings)
-        rank = dist.get_rank()
-        if not config.enable_wandb or not (config.save_for_all_ranks or rank == first):
-            return theirs
-        identity = run_settings(
-            Path(settings["dump_folder"]),
-            replica=config.replica,
-            rank=rank if config.save_for_all_ranks else None,
-            environ=os.environ,
-        )
-        loggers = LoggerContainer()
-        loggers.add_logger(theirs)
-        loggers.add_logger(WandbLog(identity | {"config": settings.get("config_dict")}, self._write_note))
-        return loggers
+        make = functools.partial(super()._build_metric_logger, config=without_wandb, **settings)
+        self._log = BackgroundLog(make if config.enable_tensorboard else None, self._write_note)
+        return self._log
 
     def _write_note(self, text: str) -> None:
         self.note(text)
@@ -99,6 +88,7 @@ class StepMetrics(MetricsProcessor):
         elapsed = time.perf_counter() - self.time_last_log
         tps = self.ntokens_since_last_log / (elapsed * self.parallel_dims.non_data_parallel_size)
         super().log(step, global_avg_loss, global_max_loss, grad_norm, extra_metrics)
+        figures = {"torchtitan": self._all_figures()} if self.config.enable_wandb else {}
         if self.sink is not None:
             rates = [value for name, value in (extra_metrics or {}).items() if name.startswith("lr/")]
             self.sink(
@@ -108,8 +98,17 @@ class StepMetrics(MetricsProcessor):
                     "grad_norm": grad_norm,
                     "lr": rates[0] if rates else None,
                     "tps": round(tps, 2),
+                    **figures,
                 }
             )
+
+    def _all_figures(self) -> dict[str, Any]:
+        """Return all that torchtitan has logged for this step. All ranks must call this."""
+        figures = dict(self._log.last)
+        if self.config.save_for_all_ranks:
+            for rank, text in enumerate(self.gather_texts(json.dumps(plain(figures)))):
+                figures |= {f"rank_{rank}/{name}": value for name, value in json.loads(text).items()}
+        return figures
 
     @contextmanager
     def apart(self) -> Iterator[None]:
@@ -126,85 +125,60 @@ class StepMetrics(MetricsProcessor):
         super().log_validation(loss, step, extra_metrics)
 
 
-class WandbLog(BaseLogger):
-    """Sends one rank's metrics from a thread, which connects at the first logged step."""
+class BackgroundLog(BaseLogger):
+    """Passes steps on to TensorBoard's logger in a thread, which makes that logger at the first step."""
 
-    def __init__(self, settings: Mapping[str, Any], note: Callable[[str], None]) -> None:
+    def __init__(self, make: Callable[[], BaseLogger] | None, note: Callable[[str], None]) -> None:
         """
         Args:
-            settings: arguments of ``wandb.init``.
-            note: writes a connection failure to the event log.
+            make: makes the logger, and a new one after each failure; None: there is none.
+            note: writes the first failure to the event log.
         """
-        self._settings = settings
+        self.last: dict[str, Any] = {}
+        """The metrics that were logged last."""
         self._note = note
-        self._records: queue.Queue[tuple[dict[str, Any], int] | None] = queue.Queue(_QUEUE_SIZE)
+        self._steps: queue.SimpleQueue[tuple[dict[str, Any], int] | None] = queue.SimpleQueue()
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._send, name="wandb", daemon=True)
+        self._thread = None if make is None else threading.Thread(target=self._write, args=(make,), daemon=True)
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
+        self.last = metrics
+        if self._thread is None:
+            return
         if self._thread.ident is None:
             self._thread.start()
-        try:
-            self._records.put_nowait((metrics, step))
-        except queue.Full:
-            logger.debug("step %d is not sent to Weights & Biases, which has been unreachable for too long", step)
+        if self._steps.qsize() < _QUEUE_SIZE:
+            self._steps.put((metrics, step))
 
     def close(self) -> None:
         self._closing.set()
-        if self._thread.ident is not None:
-            try:
-                self._records.put_nowait(None)
-            except queue.Full:
-                return
+        if self._thread is not None and self._thread.ident is not None:
+            self._steps.put(None)
             self._thread.join(_CLOSE_S)
 
-    def _send(self) -> None:
-        run = self._connect()
-        if run is None:
-            return
-        while (record := self._records.get()) is not None:
-            metrics, step = record
-            run.log(metrics, step=step)
-        run.finish()
-
-    def _connect(self) -> Any:
-        """Retry until connected, and return the W&B run; None if the replica ends first."""
-        noted = False
-        while True:
+    def _write(self, make: Callable[[], BaseLogger]) -> None:
+        target: BaseLogger | None = None
+        noted, entry = False, self._steps.get()
+        while entry is not None:
+            closing = self._closing.is_set()
             try:
-                import wandb
-
-                return wandb.init(**self._settings)
-            except Exception as error:  # a failure of an external service must not end the training
-                logger.warning("no connection to Weights & Biases: %s", error)
+                target = target or make()
+                target.log(*entry)
+                entry = self._steps.get()
+            except Exception as error:  # a viewer's failure must not end the training
+                logger.warning("TensorBoard's files cannot be written: %s", error)
                 if not noted:
-                    reason = next(iter(str(error).splitlines()), "")
-                    self._note(f"Weights & Biases gets no metrics yet: {type(error).__name__}: {reason}")
+                    self._note(f"TensorBoard's files cannot be written ({error}); training goes on, and it is retried")
                     noted = True
-                if self._closing.wait(_RETRY_S):
-                    return None
+                _close(target)
+                target = None
+                if closing:
+                    return
+                self._closing.wait(_RETRY_S)
+        _close(target)
 
 
-def run_settings(run_dir: Path, *, replica: int, rank: int | None, environ: Mapping[str, str]) -> dict[str, Any]:
-    """Return the arguments of ``wandb.init``. A replica's incarnations share one W&B run; the replicas form a group.
-
-    Args:
-        rank: None: one rank logs for its replica.
-        environ: may have torchtitan's variables. ``WANDB_RUN_ID`` is that of replica 0, and the others' begin with it.
-    """
-    own = "" if rank is None else f"-rank{rank}"
-    # The folder distinguishes runs with the same name and start second.
-    unique = f"{run_dir.name}-{xxhash.xxh3_64_hexdigest(str(run_dir).encode())[:8]}"
-    given = environ.get("WANDB_RUN_ID")
-    return {
-        "entity": environ.get("WANDB_TEAM"),
-        "project": environ.get("WANDB_PROJECT", "torchtitan"),
-        "name": f"{environ.get('WANDB_RUN_NAME', run_dir.name)}-replica{replica}{own}",
-        "id": f"{given}{f'-replica{replica}' if replica else ''}{own}" if given else f"{unique}-replica{replica}{own}",
-        "group": environ.get("WANDB_RUN_GROUP", unique),
-        "resume": "allow",
-        "notes": environ.get("WANDB_RUN_NOTES"),
-        "tags": environ["WANDB_RUN_TAGS"].split(",") if environ.get("WANDB_RUN_TAGS") else None,
-        "job_type": environ.get("WANDB_RUN_JOB_TYPE"),
-        "dir": str(run_dir),
-    }
+def _close(target: BaseLogger | None) -> None:
+    if target is not None:
+        with suppress(OSError):
+            target.close()

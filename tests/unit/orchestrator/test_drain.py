@@ -6,13 +6,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
+
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog, read_all
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.manager import Drain
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo
+from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, NotWritten
 from elastic_train.run_state import RunState
 from tests.support.contexts import context_in
 
@@ -32,6 +35,8 @@ class Replica:
     state: ReplicaState = ReplicaState.RUNNING
     asked: list[float] = field(default_factory=list)
     saves: int = 0
+    refusals: int = 0
+    """How many writes find the disk full."""
     finished: bool = False
 
     async def drain(self, within_s: float) -> None:
@@ -42,6 +47,8 @@ class Replica:
     async def save(self, *, whole: bool) -> bool:
         assert whole
         self.saves += 1
+        if self.saves <= self.refusals:
+            raise NotWritten("the disk of /runs is full")
         if self.writes:
             self.log.emit("checkpoint_saved", outer_step=self.outer_step, path="p", duration_s=0.0)
         return self.writes
@@ -107,6 +114,54 @@ def test_if_one_cannot_write_the_next_does(tmp_path: Path) -> None:
     scene.drain()
     assert scene.saves == [1, 1]
     assert "could not be written" not in scene.notes
+
+
+def test_a_full_disk_is_tried_again_in_turn_with_growing_pauses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scene, pauses = Scene(tmp_path, 3, 4, 4), []
+
+    async def pause(seconds: float) -> None:
+        pauses.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", pause)
+    scene.replicas[1].refusals, scene.replicas[2].refusals = 100, 3
+    scene.drain()
+
+    assert scene.saves == [0, 4, 4]
+    assert pauses == [1, 2, 4, 8, 16, 30, 30]
+    assert scene.notes.count("the disk of /runs is full. The state is safe in memory") == 1
+    assert scene.notes.endswith("To give the state up, interrupt once more")
+    assert not scene.run.retries_last_state
+
+
+def test_only_the_user_ends_the_retries_at_the_end_of_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(last_state, "_FIRST_PAUSE_S", 0.001)
+    config = dataclasses.replace(
+        CONFIG,
+        orchestrator=dataclasses.replace(CONFIG.orchestrator, finish_timeout_s=0.001),
+        recovery=dataclasses.replace(CONFIG.recovery, save_hang_timeout_s=0.001),
+    )
+    scene = Scene(tmp_path, 4, config=config)
+    (replica,) = scene.replicas
+    replica.finished, replica.refusals = True, 100
+
+    async def play() -> None:
+        await scene.run.run_attempt.barrier.release_when_ready(0.0, least=0)
+        scene.run.run_attempt.holders.add(0)
+        training = asyncio.ensure_future(last_state.write_last_state(scene.run, [replica], whole=True))
+        drain = Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.run_state, scene.hear)
+        draining = asyncio.ensure_future(drain.run(training))
+        while replica.saves < 6:
+            await asyncio.sleep(0)
+        assert not draining.done()
+        training.cancel()
+        await draining
+
+    asyncio.run(play())
+    assert replica.asked == []
+    for words in ("interrupt twice", "interrupt once more to give it up", "the last state was given up"):
+        assert words in scene.notes
 
 
 def test_if_no_replica_can_write_it_is_said(tmp_path: Path) -> None:

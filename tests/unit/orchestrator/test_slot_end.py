@@ -40,7 +40,7 @@ class Actor:
         self.has_data = asyncio.Event()
         self.deaf = False
         """Whether what the replica has written cannot be read."""
-        self.writes: Callable[[], Awaitable[ReplicaFailure | None]] | None = None
+        self.writes: Callable[[], Awaitable[ReplicaFailure | str | None]] | None = None
         self._endings: asyncio.Queue[TrainResult | ReplicaFailure] = asyncio.Queue()
 
     def ends(self, ending: TrainResult | ReplicaFailure) -> None:
@@ -61,7 +61,7 @@ class Actor:
         self.asked.append("train")
         return await self._endings.get()
 
-    async def save(self, whole: bool) -> ReplicaFailure | None:
+    async def save(self, whole: bool) -> ReplicaFailure | str | None:
         self.asked.append("save")
         return None if self.writes is None else await self.writes()
 
@@ -249,33 +249,32 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
     asyncio.run(play())
 
 
-@pytest.mark.parametrize("way", ["writes", "fails", "hangs", "is not wanted"])
+@pytest.mark.parametrize("way", ["writes", "fails", "needs room", "is not wanted"])
 def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path, way: str) -> None:
-    short = dataclasses.replace(CONFIG.recovery, save_hang_timeout_s=0.01)
-    config = dataclasses.replace(CONFIG, recovery=short) if way == "hangs" else CONFIG
-
     async def play() -> None:
-        scene = Scene(tmp_path, config)
+        scene = Scene(tmp_path)
         task = await scene.trains()
         run_attempt = scene.run.run_attempt
         run_attempt.holders.discard(1)
         held: list[bool] = []
 
-        async def write() -> ReplicaFailure | None:
+        async def write() -> ReplicaFailure | str | None:
             held.append(0 in run_attempt.holders)
             if way == "is not wanted":
                 run_attempt.end()
-            if way in ("hangs", "is not wanted"):
                 await asyncio.Event().wait()
-            return None if way == "writes" else KILLED
+            if way == "needs room" and len(held) == 1:
+                return "the disk is full"
+            return None if way in ("writes", "needs room") else KILLED
 
         scene.actor.writes = write
         scene.actor.says("sync_committed", outer_step=2)
         scene.actor.ends(TrainResult.LEFT)
         await scene.until(lambda: "close" in scene.actor.asked)
         # No replica goes back to an older one meanwhile.
-        assert held == [True]
-        assert scene.actor.asked[:4] == ["start", "train", "save", "close"]
+        attempts = 2 if way == "needs room" else 1
+        assert held == [True] * attempts
+        assert scene.actor.asked[: 3 + attempts] == ["start", "train", *["save"] * attempts, "close"]
         assert 0 not in run_attempt.holders
         assert scene.events("failure_detected")[-1]["cause"] == "preempted"
         task.cancel()

@@ -21,7 +21,7 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 from elastic_train.config import ConfigError, DilocoConfig, RunConfig
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint import writer as writing
-from elastic_train.replica.checkpoint.content import parameters, read, whole_state
+from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, read, whole_state
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_valid, staging_folder
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.data.position import PositionTable, ShardPosition
@@ -251,15 +251,29 @@ def test_a_full_disk_costs_the_snapshot_and_nothing_else(
     replica.train(1)
     with monkeypatch.context() as patched:
         patched.setattr(*where, no_space)
-        told.writer.start(whole_state(replica), replica.facts)
-        with pytest.raises(NotWritten, match="No space left on device"):
+        told.writer.start(whole_state(replica), replica.facts, size=70_000_000)
+        with pytest.raises(NotWritten, match="is full"):
             told.writer.wait()
 
-    assert len(told.failed) == 1
-    assert "the checkpoint of step 2 could not be written: OSError: [Errno 28] No space left" in told.failed[0]
+    assert told.failed == [
+        f"the checkpoint of step 2 could not be written: the disk of {tmp_path} is full, about 70 MB are missing"
+    ]
     assert names(tmp_path) == ["step-1"]
     told.write(replica)
     assert names(tmp_path) == ["step-1", "step-2"]
+
+
+@pytest.mark.parametrize("settings", [{}, {"overlap_steps": 1}, {"dtype": torch.bfloat16}])
+def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> None:
+    replica = make(**settings)
+    replica.control, replica.run_config.parallelism = ReplicaGroup(END_S), RunConfig().parallelism
+    replica.train(1)
+    state = whole_state(replica)
+    moments = [value for name, value in state["optimizer"].items() if "exp_avg" in name]
+    outer = [*state["outer_momentum"].values(), *state.get("outer_anchor", {}).values()]
+
+    assert estimated_bytes(replica) == sum(each.nbytes for each in (state["weight"], state["bias"], *moments, *outer))
+    assert estimated_bytes(replica, torch.bfloat16) == 2 * NUMEL
 
 
 def test_an_error_of_a_file_is_told_in_one_line(tmp_path: Path) -> None:
@@ -299,7 +313,7 @@ class Saving(SimpleNamespace):
             control=ReplicaGroup(END_S),
             sync_events=SimpleNamespace(note=self.notes.append),
             _writer=SimpleNamespace(
-                join=lambda: None, wait=lambda: None, start=lambda state, facts: self.started.append(facts)
+                join=lambda: None, wait=lambda: None, start=lambda state, facts, **_: self.started.append(facts)
             ),
             **fields,
         )
@@ -318,7 +332,7 @@ def test_without_memory_for_a_copy_the_replica_trains_on(monkeypatch: pytest.Mon
         with pytest.raises(NotWritten, match="could not copy its state"):
             ElasticTrainer.save(trainer, whole=False, wait=True)
 
-    assert (len(trainer.notes), trainer.started) == (2, [])
+    assert (len(trainer.notes), trainer.started) == (1, [])
     assert "no checkpoint of step 7: a rank could not copy its state" in trainer.notes[0]
 
 

@@ -1,0 +1,204 @@
+"""Shows a training run as one run at Weights & Biases, over all restarts and resumes.
+
+The controller sees the metrics of all replicas and hands them to ``wandb_sender``, a process of its own. So no replica
+depends on the service, and the controller never imports wandb.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import logging
+import os
+import secrets
+import signal
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from subprocess import PIPE
+from typing import Any
+
+from elastic_train.atomic_file import write_atomically
+from elastic_train.events import Record, plain
+from elastic_train.futures import cancel_all
+from elastic_train.orchestrator import wandb_sender
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.replica.checkpoint.storage import WANDB_FILE
+
+logger = logging.getLogger(__name__)
+
+_HURRIED_S = 1.0
+_BACKLOG_BYTES = 64 << 20
+"""Limit of the metrics that wait for the sender. Newer ones are dropped."""
+
+_IDENTITY = {
+    "id": ("WANDB_RUN_ID",),
+    "name": ("WANDB_RUN_NAME", "WANDB_NAME"),
+    "project": ("WANDB_PROJECT",),
+    "entity": ("WANDB_TEAM", "WANDB_ENTITY"),
+}
+"""The arguments of ``wandb.init`` that a resumed run inherits, with torchtitan's and wandb's variables for them."""
+
+
+class WandbRun:
+    """Sends a run's metrics, if ``metrics.enable_wandb`` is set. The sender starts with the first logged step."""
+
+    def __init__(self, run: RunContext) -> None:
+        self._run = run
+        self._rows: asyncio.Queue[bytes] = asyncio.Queue()
+        """Lines for the sender; an empty one ends them."""
+        self._backlog = 0
+        self._has_dropped = False
+        self._sending: asyncio.Task[None] | None = None
+        self._step = self._outer_step = 0
+        self._settings: dict[str, Any] = {}
+
+    def start(self) -> None:
+        """Settle the run's identity, and subscribe to its metrics and events."""
+        run = self._run
+        if not run.config.metrics.enable_wandb:
+            return
+        checkpoint = run.run_attempt.checkpoint
+        identity = run_identity(run.folder.path, checkpoint and checkpoint.path, os.environ)
+        try:
+            write_atomically(run.folder.path / WANDB_FILE, json.dumps(identity).encode())
+        except OSError as error:
+            self._note(f"{error.filename}: {error.strerror}; to resume at Weights & Biases, set WANDB_RUN_ID")
+        config = dataclasses.asdict(run.config)
+        # Its commands and variables may contain secrets.
+        del config["scheduler"]
+        self._settings = init_settings(identity, run.folder.path, os.environ) | {"config": config}
+        run.on_metrics.append(self._on_metrics)
+        run.log.subscribe(self._on_event)
+
+    async def close(self, exit_code: int, *, hurried: bool) -> None:
+        """Finish the run at the service, if that is done in time, and end the sender."""
+        if self._sending is None:
+            return
+        within_s = _HURRIED_S if hurried else wandb_sender.END_S
+        self._rows.put_nowait(_line({wandb_sender.EXIT_CODE: exit_code}))
+        self._rows.put_nowait(b"")
+        if (await asyncio.wait({self._sending}, timeout=within_s))[1]:
+            self._note(
+                f"Weights & Biases has not taken all metrics within {within_s:g} s of the end; "
+                f"{self._run.folder.metrics} has them"
+            )
+            await cancel_all([self._sending])
+
+    def _on_metrics(self, record: Record) -> None:
+        figures = record.get("torchtitan", {})
+        row = {f"replica_{record['replica']}/{name}": value for name, value in figures.items()}
+        if record["step"] > self._step:
+            # torchtitan's own names form one curve, whichever replicas are alive.
+            self._step = record["step"]
+            row |= figures
+        self._put(row | {wandb_sender.STEP: record["step"]})
+
+    def _on_event(self, event: Record) -> None:
+        row: Record
+        match event["event"]:
+            case "run_restored":
+                self._step, self._outer_step = event["inner_step"], event["outer_step"]
+                return
+            case "sync_committed" if event["outer_step"] > self._outer_step:
+                self._outer_step = event["outer_step"]
+                row = {"outer_step": self._outer_step, "replicas": len(event["participants"])}
+            case "validated":
+                row = {"validation_metrics/loss": event.get("loss")}
+            case _:
+                return
+        self._put(row | {wandb_sender.STEP: event["inner_step"]})
+
+    def _put(self, row: Record) -> None:
+        if self._sending is None:
+            self._sending = asyncio.ensure_future(self._send())
+        if self._sending.done():
+            return
+        if self._backlog < _BACKLOG_BYTES:
+            line = _line(row)
+            self._backlog += len(line)
+            self._rows.put_nowait(line)
+        elif not self._has_dropped:
+            self._has_dropped = True
+            self._note(f"Weights & Biases misses some steps, as {_BACKLOG_BYTES >> 20} MiB of metrics wait for it")
+
+    async def _send(self) -> None:
+        """Run the sender, and log its notes."""
+        log = self._run.folder.path / "logs" / "wandb.log"
+        try:
+            with log.open("ab") as output:
+                # Its own session keeps Ctrl-C away: it still has the steps of the drain to send.
+                sender = await asyncio.create_subprocess_exec(
+                    *(sys.executable, "-P", wandb_sender.__file__),
+                    stdin=PIPE,
+                    stdout=PIPE,
+                    stderr=output,
+                    start_new_session=True,
+                )
+        except OSError as error:
+            self._note(f"Weights & Biases gets no metrics: {error}")
+            return
+        assert sender.stdin is not None
+        assert sender.stdout is not None
+        feeding = asyncio.ensure_future(self._feed(sender.stdin))
+        try:
+            async for line in sender.stdout:
+                self._note(line.decode(errors="replace").strip())
+            if await sender.wait():
+                self._note(f"Weights & Biases gets no more metrics, as their sender has failed: see {log}")
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(sender.pid, signal.SIGKILL)
+            await cancel_all([feeding])
+            sender.stdin.close()
+            await sender.wait()
+
+    async def _feed(self, pipe: asyncio.StreamWriter) -> None:
+        pipe.write(_line(self._settings))
+        while line := await self._rows.get():
+            self._backlog -= len(line)
+            pipe.write(line)
+            await pipe.drain()
+        pipe.close()
+
+    def _note(self, text: str) -> None:
+        self._run.log.emit("note", text=text)
+
+
+def run_identity(run_dir: Path, checkpoint: Path | None, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return id, name and project: from the environment, else from the checkpoint that the run resumes, else new."""
+    identity = {"id": secrets.token_hex(8), "name": run_dir.name, "project": "torchtitan"}
+    if checkpoint is not None:
+        identity |= _stored_identity(checkpoint / WANDB_FILE)
+    for key, variables in _IDENTITY.items():
+        if given := next(filter(None, map(environ.get, variables)), None):
+            identity[key] = given
+    return identity
+
+
+def init_settings(identity: Mapping[str, str], run_dir: Path, environ: Mapping[str, str]) -> dict[str, Any]:
+    """Return the arguments of ``wandb.init``. They cover torchtitan's variables; wandb reads its own."""
+    rewinds = environ.get("WANDB_RESUME_FROM") or environ.get("WANDB_FORK_FROM")
+    return {
+        **identity,
+        "resume": None if rewinds else environ.get("WANDB_RESUME") or "allow",
+        "notes": environ.get("WANDB_RUN_NOTES"),
+        "tags": [tag for tag in environ.get("WANDB_RUN_TAGS", "").split(",") if tag] or None,
+        "job_type": environ.get("WANDB_RUN_JOB_TYPE"),
+        "dir": environ.get("WANDB_DIR") or str(run_dir),
+    }
+
+
+def _stored_identity(path: Path) -> dict[str, str]:
+    try:
+        stored = json.loads(path.read_bytes())
+        return {key: stored[key] for key in _IDENTITY if isinstance(stored.get(key), str)}
+    except (OSError, ValueError, AttributeError, RecursionError) as error:
+        logger.info("a new run begins at Weights & Biases: %s", error)
+        return {}
+
+
+def _line(record: Record) -> bytes:
+    return json.dumps(plain(record), separators=(",", ":")).encode() + b"\n"

@@ -1,0 +1,129 @@
+"""What Weights & Biases gets, and that a run does not wait for it. The sender is real, and imports a stand-in."""
+
+import asyncio
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import MetricsConfig, RunConfig
+from elastic_train.events import read_all
+from elastic_train.orchestrator import wandb_sender
+from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+from elastic_train.orchestrator.wandb_run import WandbRun, init_settings, run_identity
+from elastic_train.replica.checkpoint.storage import WANDB_FILE, Checkpoint, CheckpointInfo
+from tests.support.contexts import context_in
+
+STAND_IN = """
+import json, os, signal, types
+
+Settings = dict
+refusals = int(os.environ.get("REFUSALS", 0))
+
+def tell(call):
+    with open(os.environ["CALLS"], "a") as file:
+        print(json.dumps(call), file=file)
+
+def init(**settings):
+    global refusals
+    print("chatter")
+    if refusals < 0:
+        signal.pause()
+    if refusals:
+        refusals -= 1
+        raise OSError("503\\nand more")
+    tell(settings)
+    return types.SimpleNamespace(
+        define_metric=lambda *names, **how: None, log=tell, finish=lambda exit_code: tell(exit_code)
+    )
+"""
+
+
+@pytest.fixture(autouse=True)
+def stand_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "wandb.py").write_text(STAND_IN, encoding="utf-8")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    for name in [name for name in os.environ if name.startswith("WANDB_")]:
+        monkeypatch.delenv(name)
+
+
+def train(folder: Path, monkeypatch: pytest.MonkeyPatch, *, after_note: bool = False, **given: Any) -> list[Any]:
+    """Log a step of two replicas and their commit. Return the calls that wandb got."""
+    (folder / "logs").mkdir(parents=True)
+    monkeypatch.setenv("CALLS", str(calls := folder / "calls"))
+    calls.touch()
+
+    async def play() -> None:
+        run = context_in(folder, config=RunConfig(metrics=MetricsConfig(enable_wandb=True)), **given)
+        noted = asyncio.Event()
+        run.log.subscribe(lambda event: noted.set() if event["event"] == "note" else None)
+        wandb = WandbRun(run)
+        wandb.start()
+        for replica in (1, 0):
+            run.on_metrics[0]({"replica": replica, "step": 5, "torchtitan": {"loss": 2.0 + replica}})
+        for replica in (0, 1):
+            run.log.emit("sync_committed", replica=replica, outer_step=1, inner_step=5, participants=[0, 1])
+        if after_note:
+            await asyncio.wait_for(noted.wait(), 60)
+        await wandb.close(130, hurried=False)
+
+    asyncio.run(play())
+    return [json.loads(line) for line in calls.read_text(encoding="utf-8").splitlines()]
+
+
+def notes(folder: Path) -> list[str]:
+    return [event["text"] for event in read_all(folder / "events.jsonl") if event["event"] == "note"]
+
+
+def test_all_replicas_and_a_resumed_run_are_one_named_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings, *rows = train(tmp_path / "first", monkeypatch)
+    shutil.copy(tmp_path / "first" / WANDB_FILE, tmp_path)
+    facts = CheckpointInfo(step=0, outer_step=0, state_hash="", whole=True, origin={})
+    resumed = RunAttempt(barrier=StartBarrier(2), checkpoint=Checkpoint(path=tmp_path, facts=facts))
+    again, *_ = train(tmp_path / "second", monkeypatch, run_attempt=resumed)
+
+    assert rows == [
+        {"step": 5, "replica_1/loss": 3.0, "loss": 3.0},
+        {"step": 5, "replica_0/loss": 2.0},
+        {"step": 5, "outer_step": 1, "replicas": 2},
+        130,
+    ]
+    assert (again["id"], again["name"], again["resume"]) == (settings["id"], "first", "allow")
+    assert run_identity(tmp_path / "first", None, {})["id"] != settings["id"]
+    assert notes(tmp_path / "first") == []
+
+
+def test_rows_wait_until_the_service_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REFUSALS", "1")
+
+    assert len(train(tmp_path / "run", monkeypatch, after_note=True)) == 5
+    (note,) = notes(tmp_path / "run")
+    assert note.startswith("Weights & Biases gets no metrics yet (OSError: 503). Training goes on")
+
+
+def test_the_end_does_not_wait_for_a_service_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REFUSALS", "-1")
+    monkeypatch.setattr(wandb_sender, "END_S", 0.2)
+
+    assert train(tmp_path / "run", monkeypatch) == []
+    assert "has not taken all metrics within 0.2 s" in notes(tmp_path / "run")[0]
+
+
+def test_a_missing_library_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "wandb.py").write_text("raise ModuleNotFoundError('no wandb')", encoding="utf-8")
+
+    assert train(tmp_path / "run", monkeypatch) == []
+    assert "pip install wandb" in notes(tmp_path / "run")[0]
+
+
+def test_the_environment_outranks_the_checkpoint(tmp_path: Path) -> None:
+    (tmp_path / WANDB_FILE).write_text('{"id": "old", "name": "old", "project": "kept"}', encoding="utf-8")
+    environ = {"WANDB_RUN_ID": "abc", "WANDB_NAME": "mine", "WANDB_TEAM": "us", "WANDB_RUN_TAGS": "a,b"}
+
+    settings = init_settings(run_identity(Path("/runs/one"), tmp_path, environ), Path("/runs/one"), environ)
+
+    wanted = {"id": "abc", "name": "mine", "project": "kept", "entity": "us", "tags": ["a", "b"]}
+    assert wanted.items() <= settings.items()

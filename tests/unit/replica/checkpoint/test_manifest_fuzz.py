@@ -1,0 +1,107 @@
+"""Any manifest gives a valid checkpoint, or a CorruptCheckpoint with one line."""
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from elastic_train.replica.checkpoint.storage import (
+    MANIFEST,
+    MANIFEST_LIMIT,
+    CheckpointInfo,
+    CorruptCheckpoint,
+    _checksum_of,
+    check,
+    finish,
+    has_resumable,
+)
+
+FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", whole=True, origin={})
+QUICK = settings(max_examples=150, derandomize=True, database=None)
+NAMES = st.sampled_from(["", ".", "..", "/dev/zero", "../x", "a\0", "a\nb", "\ud83d", "x" * 300, "pipe", "tensors"])
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | NAMES,
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES | st.just("size"), inner, max_size=2),
+    max_leaves=4,
+)
+PLACES = [
+    ("facts",),
+    ("files",),
+    *(("facts", name) for name in (*vars(FACTS), "more")),
+    ("files", "tensors", "size"),
+    ("files", "tensors", "xxh3"),
+]
+
+
+@pytest.fixture(scope="module")
+def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
+    """A checkpoint, and its intact manifest."""
+    staging = tmp_path_factory.mktemp("fuzz") / "staging"
+    staging.mkdir()
+    (staging / "tensors").write_bytes(b"")
+    path = finish(staging, FACTS, keep=0).path
+    os.mkfifo(path / "pipe")
+    return path, (path / MANIFEST).read_text(encoding="utf-8")
+
+
+def refusal(path: Path, manifest: bytes) -> str | None:
+    (path / MANIFEST).write_bytes(manifest)
+    has_resumable(path.parent)
+    try:
+        facts = check(path).facts
+    except CorruptCheckpoint as error:
+        text = str(error)
+    else:
+        assert [type(value) for value in vars(facts).values()] == [int, int, str, bool, dict]
+        assert min(facts.step, facts.outer_step) >= 0
+        return None
+    assert text.startswith(str(path.parent))
+    assert text.isprintable()
+    return text
+
+
+def sealed(content: dict[str, Any]) -> bytes:
+    del content["checksum"]
+    return json.dumps({**content, "checksum": _checksum_of(content)}).encode()
+
+
+@QUICK
+@given(start=st.integers(0, 300), cut=st.integers(0, 300), inserted=st.binary(max_size=8))
+@example(start=0, cut=0, inserted=b"[" * 100_000)
+@example(start=0, cut=1000, inserted=b"9" * 100_000)
+def test_any_bytes(written: tuple[Path, str], start: int, cut: int, inserted: bytes) -> None:
+    path, intact = written
+
+    refusal(path, intact[:start].encode() + inserted + intact[start + cut :].encode())
+
+
+@QUICK
+@given(place=st.sampled_from(PLACES) | st.tuples(st.just("files"), NAMES), value=VALUES)
+def test_any_value_under_a_right_checksum(written: tuple[Path, str], place: tuple[str, ...], value: Any) -> None:
+    path, intact = written
+    content = parent = json.loads(intact)
+    for key in place[:-1]:
+        parent = parent[key]
+    parent[place[-1]] = value
+
+    refusal(path, sealed(content))
+
+
+@pytest.mark.parametrize("name", ["pipe", "/dev/zero", "../step-1/tensors", ".."])
+def test_only_regular_files_of_the_folder_are_read(written: tuple[Path, str], name: str) -> None:
+    path, intact = written
+    content = json.loads(intact)
+    content["files"][name] = content["files"]["tensors"]
+
+    assert refusal(path, sealed(content))
+
+
+def test_the_size_limit(written: tuple[Path, str]) -> None:
+    path, intact = written
+
+    assert refusal(path, intact.encode().ljust(MANIFEST_LIMIT)) is None
+    assert f"the limit is {MANIFEST_LIMIT}" in str(refusal(path, intact.encode().ljust(MANIFEST_LIMIT + 1)))
