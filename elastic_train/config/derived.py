@@ -9,6 +9,7 @@ from typing import Any
 
 from elastic_train.config.keys import value_of
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.training_schema import TrainingConfig
 
 # Keys that change the training result or the data that replicas exchange. The others may differ between replicas:
 # hosts, folders, timeouts, memory use, faults.
@@ -41,11 +42,16 @@ _AGREED: tuple[str, ...] = (
     "peer_ckpt.transport",
 )
 _HEX_DIGITS = 16
+# Later keys count only when they are set, so that a config of the first release keeps its digest.
+_LATER = ("dataset_column", "dataset_split", "dataset_subset", "dataset_files")
 
 
 def digest(config: RunConfig) -> str:
     """A hexadecimal hash that is equal for configs whose replicas can train together."""
     agreed = {path: _plain(value_of(config, path)) for path in _AGREED}
+    for key in _LATER:
+        if agreed["training"][key] == getattr(TrainingConfig(), key):
+            del agreed["training"][key]
     text = json.dumps(agreed, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:_HEX_DIGITS]
 

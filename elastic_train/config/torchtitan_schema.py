@@ -1,7 +1,8 @@
 """torchtitan's sections, with the names, types and defaults of its last TOML release (v0.2.2).
 
 Existing torchtitan files load unchanged. Where a default differs, its docstring gives the reason. Features that
-torchtitan dropped are accepted while switched off: see `key_conditions`. More sections are in `legacy_schema`.
+torchtitan dropped are accepted while switched off: see `key_conditions`. More sections are in `training_schema`
+and `legacy_schema`.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from elastic_train.config.section import (
     Fraction,
     Name,
     NonNegative,
-    Positive,
     PositiveInt,
     StringLists,
     Strings,
     section,
 )
+from elastic_train.config.training_schema import DataLoaderConfig as DataLoaderConfig  # noqa: PLC0414
+from elastic_train.config.training_schema import TrainingConfig as TrainingConfig  # noqa: PLC0414
+from elastic_train.config.training_schema import ValidationConfig as ValidationConfig  # noqa: PLC0414
 
 
 @section
@@ -169,81 +172,6 @@ class LRSchedulerConfig:
 
     min_lr_factor: Fraction = 0.0
     """Final learning rate, as a fraction of optimizer.lr."""
-
-
-@section
-class DataLoaderConfig:
-    """How a replica reads its part of the data."""
-
-    num_workers: Count = 0
-    """Processes that prepare data."""
-
-    persistent_workers: bool = False
-    """Keep those processes from one epoch to the next."""
-
-    pin_memory: bool = False
-    """Put batches into page-locked memory, from which an accelerator copies faster."""
-
-    prefetch_factor: PositiveInt | None = None
-    """Batches that each of those processes prepares ahead."""
-
-    virtual_shards: PositiveInt = 64
-    """Number of data shards, independent of the number of replicas. Each shard has its own position, so do not change
-    this while training on a dataset."""
-
-    log_samples: bool = False
-    """Log every drawn sample in the run's folder. scripts/check_samples.py can then check that each was trained on
-    exactly once."""
-
-
-@section
-class TrainingConfig:
-    """Dataset, batch size, precision and number of inner steps."""
-
-    dataset: Name = "stdlib"
-    """Training data: stdlib, the embedded corpus of the Python standard library's sources, which needs no
-    download; a file or a folder of text (.txt, .md, .py), JSON (.jsonl, .json) or Parquet (.parquet); the name
-    of a dataset with a text column on the Hugging Face hub, as org/name; or torchtitan's c4, c4_test,
-    c4_validation. torchtitan's default is c4_test."""
-
-    dataset_path: str = ""
-    """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""
-
-    local_batch_size: PositiveInt = 8
-    """Sequences in one forward pass of one data-parallel rank."""
-
-    global_batch_size: int = -1
-    """Sequences in one inner step of one replica, with gradient accumulation if needed; -1: one pass per rank."""
-
-    seq_len: PositiveInt = 2048
-    """Tokens in a sequence."""
-
-    max_norm: Positive = 1.0
-    """Gradient clipping: the maximum gradient norm."""
-
-    steps: PositiveInt = 10000
-    """Inner steps of the whole run, counted once for all replicas."""
-
-    enable_cpu_offload: bool = False
-    """Keep parameters, gradients and optimizer state in host memory."""
-
-    dtype: Literal["bfloat16", "float32"] = "float32"
-    """Type of parameters, gradients and optimizer state."""
-
-    mixed_precision_param: Literal["bfloat16", "float32"] = "bfloat16"
-    """Type that parameters are cast to for forward and backward; on a CPU always float32."""
-
-    mixed_precision_reduce: Literal["float32"] = "float32"
-    """Type in which gradients are reduced inside the replica."""
-
-    gc_freq: PositiveInt = 50
-    """Inner steps between Python's garbage collections."""
-
-    gc_debug: bool = False
-    """Collect garbage in every step and report reference cycles."""
-
-    dataloader: DataLoaderConfig = DataLoaderConfig()
-    """How a replica reads its part of the data."""
 
 
 @section
@@ -444,38 +372,6 @@ class CommConfig:
 
     mode: Literal["default", "fake_backend", "local_tensor"] = "default"
     """Real communication, or one of torchtitan's dry runs."""
-
-
-@section
-class ValidationConfig:
-    """Evaluation of the averaged model on held-out data during training. One replica evaluates for all."""
-
-    enable: bool = False
-    """Evaluate during training."""
-
-    dataset: Name = "c4_validation"
-    """Held-out data, in the same forms as training.dataset."""
-
-    dataset_path: str = ""
-    """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""
-
-    local_batch_size: PositiveInt | None = None
-    """Sequences in one pass of one data-parallel rank; torchtitan evaluates with training.local_batch_size,
-    so it is that or not set."""
-
-    seq_len: PositiveInt | None = None
-    """Tokens in a sequence; torchtitan evaluates with training.seq_len, so it is that or not set."""
-
-    freq: PositiveInt = 10
-    """Inner steps between evaluations. Each runs right after the first outer sync at which it is due, and the last at
-    the end of the run."""
-
-    steps: int = -1
-    """Batches per rank in one evaluation, always the same ones; -1: all. If they take longer than an interval, the
-    other replicas wait. The evaluation is aborted at 0.8 of recovery.evaluate_hang_timeout_s."""
-
-    dataloader: DataLoaderConfig = DataLoaderConfig()
-    """How that data is read."""
 
 
 @section

@@ -6,10 +6,16 @@
 - ``virtual_shards``: splits a dataset into shards
 - ``documents``: opens any kind of dataset
 - ``sources``: finds and checks the dataset that a config names
+- ``selection``: the keys that select a column, split, subset and files
+- ``folder_listing``: lists a folder's files once each
+- ``folder_layout``: chooses a folder's subset, split and format
 - ``run_data``: pins a run's files and tokenizer
 - ``preparation``: fills a host's cache with the run's data
 - ``conversion``: converts files to Arrow, in worker processes
+- ``file_formats``: suffixes, compression and encodings
 - ``text_files``: reads text and JSON files
+- ``csv_files``: reads CSV and TSV files
+- ``table_files``: reads Parquet and Arrow files
 - ``corpus``: the embedded corpus and its tokenizer
 - ``hub``: retries reads from data hubs
 - ``held_out``: the batches of an evaluation

@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.parquet as pq
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import flush
-from elastic_train.replica.data.text_files import TEXT_COLUMN, read_json, read_json_lines, read_text
+from elastic_train.replica.data.file_formats import TABLES
+from elastic_train.replica.data.selection import TEXT_COLUMN, Selection
+from elastic_train.replica.data.sources import read_records
+from elastic_train.replica.data.table_files import read_table
+from elastic_train.replica.data.text_files import read_json_lines
 
 SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record", pa.int64())])
 """A document, the number of its file in the dataset's list, and its record there, counted from 1."""
@@ -46,6 +48,13 @@ class ConversionPart:
     stop: int | None = None
     """Where its lines begin and end, if it is JSON Lines of one file; None: at the end of the file."""
     lines_before: int = 0
+    column: str = TEXT_COLUMN
+    section: str = "training"
+
+    @property
+    def selection(self) -> Selection:
+        """Return the column to read, and the section that errors name."""
+        return Selection(section=self.section, column=self.column)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +63,7 @@ class Converted:
 
     documents: int
     mended: int
-    """Characters, or in Parquet texts, that no UTF-8 can hold and that were replaced."""
+    """Characters, or in tables texts, that no UTF-8 can hold and that were replaced."""
 
 
 def convert(part: ConversionPart, target: Path) -> Converted:
@@ -66,7 +75,7 @@ def convert(part: ConversionPart, target: Path) -> Converted:
     """
     documents = mended = 0
     with pa.OSFile(str(target), "wb") as file, pa.ipc.new_stream(file, SCHEMA) as stream:
-        for batch, replaced in _parquet_batches(part) if part.kind == "parquet" else _text_batches(part):
+        for batch, replaced in _table_batches(part) if part.kind in TABLES else _text_batches(part):
             stream.write_batch(batch)
             documents += batch.num_rows
             mended += replaced
@@ -98,12 +107,10 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
 def _documents(part: ConversionPart) -> Iterator[tuple[int, int, str]]:
     """Yield file, record and text of each document."""
     for file, path in enumerate(map(Path, part.paths), start=part.first):
-        if part.kind == "text":
-            records = read_text(path)
-        elif part.start or part.stop is not None:
-            records = read_json_lines(path, part.start, part.stop, part.lines_before)
+        if part.start or part.stop is not None:
+            records = read_json_lines(path, part.selection, part.start, part.stop, part.lines_before)
         else:
-            records = read_json(path)
+            records = read_records(path, part.kind, part.selection)
         for number, text in records:
             yield file, number, text
 
@@ -122,10 +129,10 @@ def _grouped(documents: Iterable[tuple[int, int, str]]) -> Iterator[list[tuple[i
         yield held
 
 
-def _parquet_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
+def _table_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
     for file, path in enumerate(map(Path, part.paths), start=part.first):
         record = 1
-        for texts, mended in _parquet_texts(path):
+        for texts, mended in read_table(path, part.kind, part.selection, _BATCH_ROWS):
             for place, piece in enumerate(_within_limit(texts)):
                 if not len(piece):
                     raise _too_long(path, record)
@@ -133,32 +140,6 @@ def _parquet_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int
                 records = pa.array(range(record, record + len(piece)), pa.int64())
                 yield pa.record_batch([piece.cast(pa.string()), files, records], schema=SCHEMA), 0 if place else mended
                 record += len(piece)
-
-
-def _parquet_texts(path: Path) -> Iterator[tuple[pa.Array, int]]:
-    try:
-        with pq.ParquetFile(path) as file:
-            names = file.schema_arrow.names
-            if TEXT_COLUMN not in names:
-                raise EnvironmentProblem(
-                    f'{path} has no "{TEXT_COLUMN}" column but {", ".join(names)}: rename the one with the text'
-                )
-            for batch in file.iter_batches(batch_size=_BATCH_ROWS, columns=[TEXT_COLUMN]):
-                yield _valid(pc.fill_null(batch.column(0).cast(pa.large_string()), ""))
-    except pa.ArrowException as error:
-        raise EnvironmentProblem(f"{path} cannot be read as Parquet ({_first_line(error)}): replace it") from error
-
-
-def _valid(texts: pa.Array) -> tuple[pa.Array, int]:
-    """Return the texts as valid UTF-8, and how many were repaired. Some writers store invalid bytes."""
-    try:
-        texts.validate(full=True)
-        return texts, 0
-    except pa.ArrowInvalid:
-        contents = texts.cast(pa.large_binary()).to_pylist()
-        mended = [content.decode("utf-8", "replace") for content in contents]
-        count = sum(text.encode() != content for text, content in zip(mended, contents, strict=True))
-        return pa.array(mended, pa.large_string()), count
 
 
 def _within_limit(texts: pa.Array) -> Iterator[pa.Array]:
@@ -175,10 +156,6 @@ def _within_limit(texts: pa.Array) -> Iterator[pa.Array]:
 
 def _too_long(path: Path, record: int) -> EnvironmentProblem:
     return EnvironmentProblem(f"{path}, record {record} has a text of 2 GiB or more: divide it")
-
-
-def _first_line(error: BaseException) -> str:
-    return (str(error).strip() or type(error).__name__).splitlines()[0]
 
 
 def answer(line: str) -> dict[str, Any]:

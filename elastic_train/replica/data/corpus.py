@@ -22,7 +22,8 @@ import filelock
 import platformdirs
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.replica.data.text_files import TEXT_COLUMN, cut
+from elastic_train.replica.data.selection import TEXT_COLUMN
+from elastic_train.replica.data.text_files import cut
 
 logger = logging.getLogger(__name__)
 

@@ -65,7 +65,7 @@ def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first
             pause = min(2 * pause, _LONGEST_PAUSE_S)
 
 
-def revision_of(dataset: str) -> str:
+def revision_of(dataset: str, key: str = "training.dataset") -> str:
     """Return the current commit of a hub dataset; empty if the hub does not respond, or in offline mode.
 
     Raises:
@@ -77,15 +77,15 @@ def revision_of(dataset: str) -> str:
         return huggingface_hub.HfApi().dataset_info(dataset, timeout=_REQUEST_TIMEOUT_S).sha or ""
     except RepositoryNotFoundError as error:
         # This includes gated datasets.
-        raise EnvironmentProblem(missing(dataset)) from error
+        raise EnvironmentProblem(missing(dataset, key)) from error
     except (HfHubHTTPError, *_TRANSIENT_ERRORS):
         return ""
 
 
-def missing(dataset: str) -> str:
+def missing(dataset: str, key: str) -> str:
     """Return the error message for a dataset that the hub does not have for this user."""
     return (
-        f'training.dataset "{dataset}" is neither a path nor a dataset that the hub has for you: '
+        f'{key} "{dataset}" is neither a path nor a dataset that the hub has for you: '
         "check the name, and log in (hf auth login) if it is gated"
     )
 

@@ -23,6 +23,7 @@ from elastic_train.replica.data.documents import open_documents
 from elastic_train.replica.data.position import PositionTable, ShardPosition, owners
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sample_log import SampleLog
+from elastic_train.replica.data.selection import EVERYTHING, Selection
 from elastic_train.replica.data.sources import DataError, Source, find_source
 from elastic_train.replica.data.stream import Sample, ShardStream, empty_sample
 
@@ -38,6 +39,9 @@ class ElasticDataLoader(BaseDataLoader):
     class Config(BaseDataLoader.Config):
         dataset: str = "stdlib"
         """Name of the dataset: see ``training.dataset``."""
+
+        selection: Selection = EVERYTHING
+        """Which part of that dataset is read."""
 
         source: Source | None = None
         """The dataset as the run found it; None: find it by its name."""
@@ -81,7 +85,7 @@ class ElasticDataLoader(BaseDataLoader):
                 f"training.dataloader.virtual_shards is {config.virtual_shards}, and {readers} readers "
                 f"(replicas x data-parallel ranks) need at least one each: set it to {readers} or more"
             )
-        self._source = config.source or find_source(config.dataset, config.dataset_path or "")
+        self._source = config.source or find_source(config.dataset, config.dataset_path or "", config.selection)
         # An evaluation can be skipped, so do not wait for its data.
         self._documents = open_documents(self._source, config.virtual_shards, patient=config.infinite)
         self._tokenizer = tokenizer
@@ -259,6 +263,7 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
     return ElasticDataLoader.Config(
         dataset=training.dataset,
         dataset_path=training.dataset_path or None,
+        selection=Selection.of(training),
         source=data.training.brief() if data is not None else None,
         virtual_shards=training.dataloader.virtual_shards,
         pin_memory=training.dataloader.pin_memory,
@@ -274,6 +279,7 @@ def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoade
     return ElasticDataLoader.Config(
         dataset=validation.dataset,
         dataset_path=validation.dataset_path or None,
+        selection=Selection.of(validation),
         source=data.validation.brief() if data is not None and data.validation is not None else None,
         pin_memory=validation.dataloader.pin_memory,
         infinite=False,

@@ -26,16 +26,18 @@ import filelock
 from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus, flush, tokenizer_folder
+from elastic_train.replica.data.file_formats import is_plain
+from elastic_train.replica.data.folder_listing import sampled, size_text
 from elastic_train.replica.data.run_data import RunData, settled
-from elastic_train.replica.data.sources import Source, find_source, sampled, size_text
-from elastic_train.replica.data.text_files import opens_like_array
+from elastic_train.replica.data.sources import Source, find_source, name_bad_encodings
+from elastic_train.replica.data.text_files import spans_lines
 from elastic_train.replica.weights.tokenizer import Tokenizer, copy_tokenizer
 
 if TYPE_CHECKING:
     from elastic_train.replica.data.conversion import ConversionPart
 
 # Part of the folders' names. Raise it when the written files change.
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
 _PART_BYTES = 1 << 28
 """Most source bytes per part. An interruption loses one part per core. Opening a part takes half a millisecond."""
@@ -122,7 +124,7 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
             if not home.is_dir():
                 staging = home.with_name(f".{home.name}")
                 shutil.rmtree(staging, ignore_errors=True)
-                copy_tokenizer(folder, staging)
+                copy_tokenizer(folder, staging, chat_template=False)
                 staging.rename(home)
     return home
 
@@ -158,7 +160,7 @@ class _Preparation:
         open_parts = [number for number, result in enumerate(results) if result is None]
         done = self._total - sum(parts[number].size for number in open_parts)
         conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts})
-        with contextlib.closing(conversion):
+        with name_bad_encodings(self._source), contextlib.closing(conversion):
             for number, result in conversion:
                 write_atomically(self._target(number).with_suffix(".json"), json.dumps(result).encode())
                 results[number] = result
@@ -196,7 +198,11 @@ class _Preparation:
         # The data may have moved since, with its times.
         paths = [file.place(self._source.path) for file in self._source.files]
         plan = [ConversionPart(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
-        return [replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)])) for part in plan]
+        column, section = self._source.selection.column, self._source.selection.section
+        return [
+            replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)]), column=column, section=section)
+            for part in plan
+        ]
 
     def _parts(self) -> Iterator[ConversionPart]:
         from elastic_train.replica.data.conversion import ConversionPart
@@ -204,7 +210,7 @@ class _Preparation:
         kind, small, first, size = self._source.kind, list[str](), 0, 0
         for number, file in enumerate(self._source.files):
             path = file.place(self._source.path)
-            is_divided = kind == "json" and file.size > self._part_size and not opens_like_array(Path(path))
+            is_divided = kind == "json" and file.size > self._part_size and _has_lines(Path(path))
             if small and (is_divided or size + file.size > self._part_size):
                 yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
                 small, size = [], 0
@@ -252,7 +258,7 @@ class _Preparation:
     def _result_of(self, number: int) -> dict[str, int] | None:
         """Return the stored result of a finished part, or None."""
         try:
-            return dict(json.loads(self._target(number).with_suffix(".json").read_text()))
+            return dict(json.loads(self._target(number).with_suffix(".json").read_text(encoding="utf-8")))
         except (FileNotFoundError, ValueError):
             # A machine that lost power may have left it empty.
             return None
@@ -399,6 +405,11 @@ def _cache_problems(folder: Path) -> Iterator[None]:
         ) from error
 
 
+def _has_lines(path: Path) -> bool:
+    """Return whether a JSON file can be divided at any line."""
+    return is_plain(path) and not spans_lines(path)
+
+
 def _home(source: Source) -> Path:
     return cache_folder() / "data" / f"{source.key}-{FORMAT_VERSION}"
 
@@ -407,7 +418,7 @@ def _with_its_files(source: Source) -> Source:
     """Return a dataset with its file list. Ranks do not get the list, so rebuild it and check that it matches."""
     if source.files:
         return source
-    again = replace(settled(find_source(source.path, "")), name=source.name)
+    again = replace(settled(find_source(source.path, "", source.selection)), name=source.name)
     if again.key.partition("-")[0] != source.key.partition("-")[0]:
         raise EnvironmentProblem(
             f"the files in {source.path} are not those that the run began with: put them back, or begin a new run"

@@ -13,9 +13,11 @@ from typing import Any
 
 import xxhash
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.replica.data.corpus import corpus_name, tokenizer_folder
-from elastic_train.replica.data.sources import DataFile, Source, describe_left_out, find_source, sampled, size_text
+from elastic_train.replica.data.folder_listing import DataFile, sampled, size_text
+from elastic_train.replica.data.selection import TEXT_COLUMN, Selection
+from elastic_train.replica.data.sources import Source, find_source, source_of
 from elastic_train.replica.weights.tokenizer import Tokenizer
 
 DATA_FILE = "data.json"
@@ -49,11 +51,10 @@ def settle(config: RunConfig) -> RunData:
     Raises:
         EnvironmentProblem: there is none that can be read.
     """
-    training, validation = config.training, config.validation
     tokenizer = Tokenizer.read(tokenizer_folder(config.model.hf_assets_path))
     return RunData(
-        training=settled(find_source(training.dataset, training.dataset_path)),
-        validation=settled(find_source(validation.dataset, validation.dataset_path)) if validation.enable else None,
+        training=settled(source_of(config.training)),
+        validation=settled(source_of(config.validation)) if config.validation.enable else None,
         tokenizer=tokenizer if config.model.hf_assets_path else replace(tokenizer, folder=""),
     )
 
@@ -70,7 +71,7 @@ def settled(source: Source) -> Source:
         # The import takes a second, so do it only for hub datasets.
         from elastic_train.replica.data.hub import revision_of
 
-        return replace(source, key=revision_of(source.name))
+        return replace(source, key=revision_of(source.name, source.selection.key))
     if not source.is_local:
         return source
     try:
@@ -85,11 +86,40 @@ def with_files(source: Source, files: Sequence[DataFile]) -> Source:
     The first half of its key stands for their content, the second half for the times at which they were written. So
     a file that was edited is converted anew even where its sample is the same.
     """
-    content = xxhash.xxh3_128(
-        json.dumps([source.kind, [(file.name, file.size, file.sample) for file in files]]).encode()
-    )
+    column = [] if source.selection.column == TEXT_COLUMN else [source.selection.column]
+    listing = [(file.name, file.size, file.sample) for file in files]
+    content = xxhash.xxh3_128(json.dumps([source.kind, listing, *column]).encode())
     times = xxhash.xxh3_64(json.dumps([file.modified_ns for file in files]).encode())
     return replace(source, files=tuple(files), key=f"{content.hexdigest()}-{times.hexdigest()}")
+
+
+def selection_changes(before: Source, now: Source) -> list[str]:
+    """Return the keys that select other documents than before, each with both values.
+
+    Of local data only the column counts. The list of files shows the effect of the other keys.
+    """
+    old, new = before.selection.settings(), now.selection.settings()
+    if now.kind == "hub":
+        split = f"{now.selection.key}_split"
+        old[split], new[split] = old[split] or "train", new[split] or "train"
+    keys = [f"{now.selection.key}_column"] if now.is_local else list(new)
+    return [f"{key} was {old[key]!r} and is {new[key]!r}" for key in keys if old[key] != new[key]]
+
+
+def as_first_release(data: RunData) -> RunData:
+    """Return the training data as the first release read it: every split, and only the formats that it knew.
+
+    Raises:
+        ConfigError: the config selects part of the data, which that release could not do.
+        EnvironmentProblem: a file cannot be read.
+    """
+    now = data.training
+    if changes := selection_changes(replace(now, selection=Selection()), now):
+        raise ConfigError(f"the checkpoint is of a run with other data: {', '.join(changes)}; remove that setting")
+    if not now.is_local:
+        return data
+    found = find_source(now.path, "", Selection(as_first_release=True))
+    return replace(data, training=settled(replace(found, name=now.name)))
 
 
 def remarks(data: RunData) -> list[str]:
@@ -103,10 +133,12 @@ def remarks(data: RunData) -> list[str]:
 def extent(source: Source) -> str:
     """Describe a dataset: size and ignored files if it is local, the revision if it is on the hub."""
     if source.kind == "hub":
-        return f"{source.name} at {f'revision {source.key}' if source.key else 'whatever revision the hub then has'}"
+        revision = f"revision {source.key}" if source.key else "whatever revision the hub then has"
+        return f"{source.name} at {revision}, split {source.selection.split or 'train'}"
     count, size = len(source.files), sum(file.size for file in source.files)
-    left_out = f"; {describe_left_out(source.left_out)}" if source.left_out else ""
-    return f"{count} file{'s' * (count > 1)}, {size_text(size)}{left_out}"
+    split = f" of the split {source.split}" if source.split else ""
+    left_out = f"; not read: {source.left_out}" if source.left_out else ""
+    return f"{count} file{'s' * (count > 1)}{split}, {size_text(size)}{left_out}"
 
 
 def to_json(data: RunData) -> str:
@@ -146,10 +178,12 @@ def from_json(content: str) -> RunData:
     try:
         stored: dict[str, Any] = json.loads(content)
         tokenizer = None if stored["tokenizer"] is None else Tokenizer(**stored["tokenizer"])
-        training, *rest = [
-            Source(**{**source, "files": tuple(DataFile(*file) for file in source["files"])})
-            for source in stored["datasets"]
-        ]
+        training, *rest = map(_stored_source, stored["datasets"])
         return RunData(training=training, validation=next(iter(rest), None), tokenizer=tokenizer)
     except (KeyError, TypeError) as error:
         raise ValueError(f"no list of data: {error}") from error
+
+
+def _stored_source(stored: dict[str, Any]) -> Source:
+    files = tuple(DataFile(*file) for file in stored["files"])
+    return Source(**{**stored, "files": files, "selection": Selection(**stored.get("selection", {}))})

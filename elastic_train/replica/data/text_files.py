@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-
-TEXT_COLUMN = "text"
+from elastic_train.replica.data.file_formats import UTF8, open_bytes, open_text, undecodable, without_nul
+from elastic_train.replica.data.selection import EVERYTHING, Selection
 
 # Long texts are cut, so that one large file reaches every virtual shard and a restart re-tokenizes little.
 DOCUMENT_CHARS = 32_768
@@ -27,6 +28,8 @@ _ARRAY_CHARS = 1 << 20
 """Characters read at a time from a JSON array."""
 _TOKEN_CHARS = 16
 """Longer than any keyword, start of a number or escape sequence that the end of the buffer may cut."""
+_OPENS = re.compile(r"\[|\{[ \t]*(?:\n|\"[^\n]*[,\[{][ \t]*\n)")
+"""Begins an array, or an object that goes on in the next line."""
 _LIST_FORMS = "write one object a line, or one array of objects"
 
 
@@ -53,82 +56,95 @@ def cut(lines: Iterable[str], limit: int = DOCUMENT_CHARS) -> Iterator[str]:
 
 
 def read_text(path: Path, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
-    """Yield the documents of a UTF-8 text file: the whole file, cut if it is long."""
-    try:
-        with path.open(encoding="utf-8") as file:
-            # A line is read in pieces as well. Multiples of the limit are cut where the whole line would be.
-            yield from enumerate(cut(iter(partial(file.readline, 32 * limit), ""), limit), start=1)
-    except UnicodeDecodeError as error:
-        raise EnvironmentProblem(f"{path} is not UTF-8 ({error.reason}): convert or remove it") from error
+    """Yield the documents of a text file: the whole file, cut if it is long."""
+    with open_text(path) as file:
+        # A line is read in pieces as well. Multiples of the limit are cut where the whole line would be.
+        for number, text in enumerate(cut(iter(partial(file.readline, 32 * limit), ""), limit), start=1):
+            yield number, without_nul(path, text)
 
 
-def read_json(path: Path) -> Iterator[Record]:
-    """Yield the texts of a JSON file, one object a line or one array of objects; a text that is null is empty.
+def read_json(path: Path, selection: Selection = EVERYTHING) -> Iterator[Record]:
+    """Yield the texts of a JSON file: one object a line, one array of objects, or indented objects in a row.
 
-    A record's number is that of its line, or its place in the array. Memory is bounded by the longest record.
+    A record's number is that of its line, or else its place in the file. A text that is null is empty. Memory is
+    bounded by the longest record.
     """
-    return _read_array(path) if opens_like_array(path) else read_json_lines(path)
+    return _read_values(path, selection) if spans_lines(path) else read_json_lines(path, selection)
 
 
-def read_json_lines(path: Path, start: int = 0, stop: int | None = None, lines_before: int = 0) -> Iterator[Record]:
-    """Yield the texts of the lines that lie between two offsets, which are beginnings of lines."""
-    with path.open("rb") as file:
-        file.seek(start)
+def read_json_lines(
+    path: Path, selection: Selection, start: int = 0, stop: int | None = None, lines_before: int = 0
+) -> Iterator[Record]:
+    """Yield the texts of the lines between two offsets. These are beginnings of lines in a plain file."""
+    for number, line in _lines(path, start, stop, lines_before):
+        # Old line ends (a carriage return alone) are no ends of lines to the file, but separate records too.
+        for part in io.StringIO(line, newline=None) if "\r" in line else (line,):
+            # Files that were concatenated have a byte-order mark each.
+            content = part.lstrip("\ufeff")
+            if content and not content.isspace():
+                try:
+                    record = json.loads(content)
+                except (ValueError, RecursionError) as error:
+                    without_nul(path, content)
+                    raise _no_json(f"{path}, line {number}", _reason(error)) from error
+                yield number, _text_of(path, "line", number, record, selection)
+
+
+def spans_lines(path: Path) -> bool:
+    """Return whether the first value of a JSON file is an array, or an object of several lines."""
+    # The reader reports bad bytes, with their line.
+    with open_bytes(path) as (file, encoding), io.TextIOWrapper(file, encoding, errors="replace") as text:
+        while start := text.read(4096):
+            if filled := start.lstrip():
+                return _OPENS.match(filled + text.read(64)) is not None
+    return False
+
+
+def _lines(path: Path, start: int, stop: int | None, lines_before: int) -> Iterator[tuple[int, str]]:
+    with open_bytes(path) as (file, encoding):
+        if encoding != UTF8:
+            with io.TextIOWrapper(file, encoding, errors="surrogatepass") as text:
+                yield from enumerate(text, start=1)
+            return
+        if start:
+            file.seek(start)
         position = start
         for number, content in enumerate(file, start=lines_before + 1):
             try:
-                line = content.decode("utf-8")
+                yield number, content.decode("utf-8", "surrogatepass")
             except UnicodeDecodeError as error:
-                raise EnvironmentProblem(
-                    f"{path}, line {number} is not UTF-8 ({error.reason}): convert or remove it"
-                ) from error
-            # Old line ends (a carriage return alone) are no ends of lines to the file, but separate records too.
-            for part in io.StringIO(line, newline=None) if "\r" in line else (line,):
-                if not part.isspace():
-                    try:
-                        record = json.loads(part)
-                    except json.JSONDecodeError as error:
-                        raise _no_json(f"{path}, line {number}", error.msg) from error
-                    yield number, _text_of(path, "line", number, record)
+                raise undecodable(f"{path}, line {number}", error) from error
             position += len(content)
             if stop is not None and position >= stop:
                 return
 
 
-def opens_like_array(path: Path) -> bool:
-    """Return whether the first character of a file that is not blank is a bracket."""
-    with path.open("rb") as file:
-        while start := file.read(4096):
-            if filled := start.lstrip():
-                return filled.startswith(b"[")
-    return False
-
-
-def _read_array(path: Path) -> Iterator[Record]:
-    try:
-        with path.open(encoding="utf-8") as file:
-            text = _ArrayText(file)
+def _read_values(path: Path, selection: Selection) -> Iterator[Record]:
+    with open_text(path) as file:
+        text = _ArrayText(file)
+        is_array = text.following() == "["
+        if is_array:
             text.take()
-            number, following = 0, text.following()
-            while following != "]":
-                number += 1
-                try:
-                    record = text.value()
-                except json.JSONDecodeError as error:
-                    raise _no_json(f"{path}, record {number}", error.msg) from error
-                yield number, _text_of(path, "record", number, record)
-                following = text.following()
-                if following == ",":
-                    text.take()
-                elif following != "]":
-                    raise _no_json(
-                        f"{path}, record {number}", "neither a comma nor the end of the array comes after it"
-                    )
-            text.take()
-            if text.following():
-                raise _no_json(str(path), "there is more after the array")
-    except UnicodeDecodeError as error:
-        raise EnvironmentProblem(f"{path} is not UTF-8 ({error.reason}): convert or remove it") from error
+        end = "]" if is_array else ""
+        number, following = 0, text.following()
+        while following != end:
+            number += 1
+            try:
+                record = text.value()
+            except UnicodeDecodeError:
+                raise
+            except (ValueError, RecursionError) as error:
+                without_nul(path, getattr(error, "doc", ""))
+                raise _no_json(f"{path}, record {number}", _reason(error)) from error
+            yield number, _text_of(path, "record", number, record, selection)
+            following = text.following()
+            if following == ",":
+                text.take()
+            elif is_array and following != end:
+                raise _no_json(f"{path}, record {number}", "neither a comma nor the end of the array comes after it")
+        text.take()
+        if text.following():
+            raise _no_json(str(path), "there is more after the array")
 
 
 class _ArrayText:
@@ -180,14 +196,20 @@ def _no_json(place: str, reason: str) -> EnvironmentProblem:
     return EnvironmentProblem(f"{place}: not JSON ({reason}); {_LIST_FORMS}")
 
 
-def _text_of(path: Path, unit: str, number: int, record: Any) -> str:
-    if isinstance(record, dict) and TEXT_COLUMN in record:
-        text = record[TEXT_COLUMN]
-        if isinstance(text, str):
-            return text
-        if text is None:
-            return ""
-        fault = f'"{TEXT_COLUMN}" is not a string but {type(text).__name__}'
+def _reason(error: Exception) -> str:
+    return error.msg if isinstance(error, json.JSONDecodeError) else "a value is too long or nested too deeply"
+
+
+def _text_of(path: Path, unit: str, number: int, record: Any, selection: Selection) -> str:
+    column = selection.column
+    if not isinstance(record, dict):
+        fault = f'no "{column}" field, since it is no object; {_LIST_FORMS}'
+    elif column not in record:
+        fault = selection.lacks_column("field", record)
+    elif isinstance(text := record[column], str):
+        return text
+    elif text is None:
+        return ""
     else:
-        fault = f'no "{TEXT_COLUMN}" field; every record needs one'
+        fault = f'"{column}" is not a string but {type(text).__name__}: set {selection.key}_column to a field with text'
     raise EnvironmentProblem(f"{path}, {unit} {number}: {fault}")

@@ -15,8 +15,8 @@ import pyarrow as pa
 from elastic_train.replica.data import read_monitor
 from elastic_train.replica.data.hub import FIRST_PAUSE_S, patiently, reason_of
 from elastic_train.replica.data.position import ShardPosition
+from elastic_train.replica.data.selection import EVERYTHING, Selection
 from elastic_train.replica.data.sources import DataError
-from elastic_train.replica.data.text_files import TEXT_COLUMN
 
 logger = logging.getLogger(__name__)
 
@@ -165,19 +165,21 @@ class Documents:
         files: Sequence[str] = (),
         *,
         name: str = "dataset",
+        selection: Selection = EVERYTHING,
         patient: bool = True,
         first_pause_s: float = FIRST_PAUSE_S,
     ) -> None:
         """
         Args:
-            text: gives a record's text; by default its "text" field. Null is an empty text.
+            text: gives a record's text; by default the column of ``selection``. Null is an empty text.
             files: names that the records' "file" indexes, if they have this field and "record", the number in the file.
             name: of the dataset; stands for the files if there are none.
             patient, first_pause_s: retry settings for a streamed dataset (``hub.patiently``).
         """
         self.virtual_shards = virtual_shards
         self._data = data
-        self._text = text or (lambda record: record.get(TEXT_COLUMN, record))
+        self._text = text or (lambda record: record.get(selection.column, record))
+        self._selection = selection
         self._files = files
         self._name = name
         self._retry = {"patient": patient, "first_pause_s": first_pause_s}
@@ -228,5 +230,8 @@ class Documents:
         reports.reading(name)
         text = self._text(record)
         if text is not None and not isinstance(text, str):
-            raise DataError(f'{name} has no text in its "{TEXT_COLUMN}" field: {str(record)[:200]}')
+            raise DataError(
+                f'{name} has no text in its "{self._selection.column}" field: {str(record)[:200]}; '
+                f"set {self._selection.key}_column to a field with text"
+            )
         return Document(at, name, text or "")

@@ -34,6 +34,17 @@ from elastic_train.replica.titan.step_metrics import StepMetrics
 
 logger = logging.getLogger(__name__)
 
+_DATA_KEYS = (
+    "dataset",
+    "dataset_path",
+    "dataset_column",
+    "dataset_split",
+    "dataset_subset",
+    "dataset_files",
+    "dataloader",
+)
+"""The keys of [training] that go to the data loader."""
+
 
 def translate(
     config: RunConfig, *, slot: int, run_dir: Path, data: RunData | None = None, new_weights: bool = True
@@ -78,10 +89,7 @@ def translate(
         optimizer=_optimizer(config.optimizer),
         lr_scheduler=LRSchedulersContainer.Config(**_fields(config.lr_scheduler)),
         training=TrainingConfig(
-            **_fields(
-                training,
-                without=("dataset", "dataset_path", "dataloader", "mixed_precision_param", "enable_cpu_offload"),
-            ),
+            **_fields(training, without=(*_DATA_KEYS, "mixed_precision_param", "enable_cpu_offload")),
             # A CPU has nothing to offload, and torchtitan would create its group twice.
             enable_cpu_offload=training.enable_cpu_offload and not on_cpu,
             mixed_precision_param="float32" if on_cpu else training.mixed_precision_param,
@@ -149,7 +157,7 @@ def check_schedule_file(config: RunConfig) -> None:
     path = Path(config.parallelism.pipeline_parallel_schedule_csv)
     ranks, stages, count = config.parallelism.pipeline_parallel_degree, stage_count(config), microbatches(config)
     try:
-        with path.open(newline="") as file:
+        with path.open(newline="", encoding="utf-8-sig") as file:
             actions = {rank: [_Action.from_str(cell) for cell in row] for rank, row in enumerate(csv.reader(file))}
         places = _validate_schedule(actions, ranks, stages, count)
         strays = [stage for stage, rank in places.items() if rank != stage % ranks]

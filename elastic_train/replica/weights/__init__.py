@@ -2,6 +2,7 @@
 
 - ``llama``: a flavor's ``config.json`` and weight names in Hugging Face's format
 - ``tokenizer``: reads, identifies and copies a tokenizer's files
+- ``tokenizer_trial``: loads a tokenizer, and measures how much of a text it loses
 - ``initial``: finds and checks the initial weights before a run starts
 - ``loading``: loads them into a rank's model
 - ``export``: converts a checkpoint to a Hugging Face folder

@@ -25,7 +25,6 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
-from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.config import EnvironmentProblem
@@ -42,6 +41,7 @@ from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX
 from elastic_train.replica.weights.llama import config_of
 from elastic_train.replica.weights.tokenizer import FOLDER, copy_tokenizer
+from elastic_train.replica.weights.tokenizer_trial import token_ids
 
 Tensors = Mapping[str, torch.Tensor]
 
@@ -77,8 +77,7 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
     with _staged(out) as folder:
         size = _write_weights(model, folder)
         copy_tokenizer(tokenizer_files, folder)
-        tokenizer = HuggingFaceTokenizer(tokenizer_path=str(folder))
-        tokens = {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
+        tokens = token_ids(tokenizer_files)
         name = str(model.dtype).removeprefix("torch.")
         shape = SHAPES[checkpoint.facts.origin["model.flavor"]]
         # transformers renamed torch_dtype in version 5, but still reads it.

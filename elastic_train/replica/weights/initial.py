@@ -17,6 +17,7 @@ from elastic_train.config.flavors import SHAPES
 from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.weights.llama import contradictions, minor_differences, tensors_of
+from elastic_train.replica.weights.tokenizer import cleaned
 
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"
@@ -67,7 +68,7 @@ def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
     if not theirs.is_file():
         return False
     ours = tokenizer_folder(config.model.hf_assets_path) / _TOKENIZER
-    return not ours.is_file() or ours.read_bytes() != theirs.read_bytes()
+    return not ours.is_file() or cleaned(ours) != cleaned(theirs)
 
 
 def _check(folder: Path, flavor: str, *, in_hf: bool) -> list[str]:
@@ -142,7 +143,7 @@ def _read_json(path: Path) -> dict[str, Any]:
         IncompatibleWeights: it cannot be read.
     """
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        content = json.loads(path.read_bytes())
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:

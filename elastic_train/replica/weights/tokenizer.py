@@ -1,13 +1,16 @@
 """A tokenizer's files: their digest, the tokens that begin and end a document, and a run's own copy.
 
 torchtitan looks for these tokens in ``tokenizer_config.json`` alone, but Hugging Face ships many tokenizers that name
-them only in other files. A copy therefore adds them to that file.
+them only in other files. A copy therefore adds them to that file. It also drops byte-order marks, and the settings
+that would cut, pad or randomize documents.
 """
 
 from __future__ import annotations
 
 import json
-import shutil
+import operator
+import re
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +24,8 @@ FOLDER = "tokenizer"
 """The copy's folder in the run folder."""
 
 _CONFIG = "tokenizer_config.json"
+_FAST = "tokenizer.json"
+_TEMPLATE = "chat_template.jinja"
 _VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt")
 """torchtitan reads the first that exists."""
 _FILES = (
@@ -29,9 +34,12 @@ _FILES = (
     "special_tokens_map.json",
     "added_tokens.json",
     "merges.txt",
-    "chat_template.jinja",
+    _TEMPLATE,
 )
 _SPECIAL = ("bos_token", "eos_token", "pad_token", "unk_token", "sep_token", "cls_token", "mask_token")
+_UNWANTED = re.compile(r'"(?:truncation|padding)"\s*:\s*\{|"dropout"\s*:\s*0?\.\d')
+"""Finds those settings without parsing a large file."""
+_HUB_MODEL = re.compile(r"\w[\w.-]*/[\w.-]+")
 _USUAL_ENDS = ("<|end_of_text|>", "<|endoftext|>", "</s>", "<eos>", "<|im_end|>", "[SEP]")
 
 
@@ -44,7 +52,7 @@ class Tokenizer:
     digest: str
     """xxh3 of everything that affects tokenization."""
     size: int
-    """How many tokens it has."""
+    """How many embeddings its tokens need."""
     bos: str | None
     eos: str
 
@@ -58,15 +66,17 @@ class Tokenizer:
         folder = Path(hf_assets_path).expanduser().absolute()
         vocabulary_file = next((folder / name for name in _VOCABULARIES if (folder / name).is_file()), None)
         if vocabulary_file is None:
-            model = folder.name if "llama" in folder.name.lower() else "Llama-3.1-8B"
-            raise EnvironmentProblem(
-                f'model.hf_assets_path "{hf_assets_path}" is no folder with a tokenizer.json: get one with "hf '
-                f"download meta-llama/{model} tokenizer.json tokenizer_config.json --local-dir {hf_assets_path}"
-                '", or set model.hf_assets_path = "" for the embedded tokenizer'
-            )
-        vocabulary, config = _vocabulary(vocabulary_file), _completed_config(folder)
+            raise EnvironmentProblem(_missing(str(hf_assets_path), folder))
+        vocabulary, config = _vocabulary(vocabulary_file), completed_config(folder)
         eos = _content(config.get("eos_token"))
-        added = {_content(token): int(number) for number, token in config.get("added_tokens_decoder", {}).items()}
+        try:
+            added = {_content(token): int(number) for number, token in config.get("added_tokens_decoder", {}).items()}
+        except (AttributeError, ValueError) as error:
+            raise EnvironmentProblem(
+                f'"added_tokens_decoder" in {folder / _CONFIG} does not map ids to tokens: repair or remove it'
+            ) from error
+        if not vocabulary:
+            raise EnvironmentProblem(f"{vocabulary_file} has an empty vocabulary: train the tokenizer, or replace it")
         tokens = vocabulary.keys() | added.keys()
         if eos is None or eos not in tokens:
             usual = next((token for token in _USUAL_ENDS if token in vocabulary), "a token of its vocabulary")
@@ -78,26 +88,81 @@ class Tokenizer:
         settings = {key: _content(config.get(key)) for key in _SPECIAL}
         # Special tokens that the vocabulary lacks are added to it.
         size = len(tokens | {token for token in settings.values() if token is not None})
+        # Ids may have gaps.
+        size = max(size, max(vocabulary.values()) + 1)
         digest = xxhash.xxh3_128()
         for name in (vocabulary_file.name, "merges.txt"):
             if (folder / name).is_file():
-                digest.update((folder / name).read_bytes())
+                digest.update(cleaned(folder / name).encode())
         digest.update(json.dumps([settings, sorted(map(str, added.items()))]).encode())
         return cls(folder=str(folder), digest=digest.hexdigest(), size=size, bos=settings["bos_token"], eos=eos)
 
 
-def copy_tokenizer(source: Path, target: Path) -> None:
-    """Copy the files that torchtitan and transformers read, if they exist."""
+def copy_tokenizer(source: Path, target: Path, *, chat_template: bool = True) -> None:
+    """Copy the files that torchtitan and transformers read, if they exist.
+
+    Args:
+        chat_template: False leaves it out. Training needs none, and torchtitan fails to compile some.
+    """
     target.mkdir(exist_ok=True)
     for name in _FILES:
-        if (source / name).is_file():
-            shutil.copyfile(source / name, target / name)
-    config = _completed_config(source)
-    if config != _json(source / _CONFIG):
-        (target / _CONFIG).write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
+        if (source / name).is_file() and (chat_template or name != _TEMPLATE):
+            (target / name).write_bytes(cleaned(source / name).encode())
+    config = {key: value for key, value in completed_config(source).items() if chat_template or key != "chat_template"}
+    # In ASCII, since torchtitan reads it in the locale's encoding.
+    (target / _CONFIG).write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
 
 
-def _completed_config(folder: Path) -> dict[str, Any]:
+def cleaned(file: Path) -> str:
+    """Return the content of a tokenizer's file as a run uses it."""
+    text = _text(file)
+    if file.name != _FAST or not _UNWANTED.search(text):
+        return text
+    content = _json(file)
+    model = content.get("model")
+    if not (content.get("truncation") or content.get("padding") or (isinstance(model, dict) and model.get("dropout"))):
+        return text
+    if isinstance(model, dict) and model.get("dropout"):
+        # A position in the data is exact only if a text always gives the same tokens.
+        model["dropout"] = None
+    return json.dumps({**content, "truncation": None, "padding": None})
+
+
+def special_tokens(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the special tokens that a ``tokenizer_config.json`` names, by their keys."""
+    return {key: token for key in _SPECIAL if (token := _content(config.get(key))) is not None}
+
+
+def _missing(name: str, folder: Path) -> str:
+    """Return the error text for a path without a vocabulary."""
+    subject = f'model.hf_assets_path "{name}" is no folder with a tokenizer.json'
+    if folder.is_file():
+        return f'{subject}, but a file: set it to the folder, "{folder.parent}", and name the file tokenizer.json'
+    if (folder / "tokenizer.model").is_file() or (folder / "spiece.model").is_file():
+        return f"{subject}, and a .model file is not read: {conversion_advice(folder)}"
+    if _HUB_MODEL.fullmatch(name) and not folder.parent.exists() and not name.startswith("assets/"):
+        model = name
+    else:
+        model = f"meta-llama/{folder.name if 'llama' in folder.name.lower() else 'Llama-3.1-8B'}"
+    gated = ' (accept the licence on the model\'s page, and run "hf auth login" first)' * model.startswith(
+        "meta-llama/"
+    )
+    return (
+        f'{subject}: get one with "hf download {model} tokenizer.json tokenizer_config.json --local-dir '
+        f'{shlex.quote(name)}"{gated}, or set model.hf_assets_path = "" for the embedded tokenizer'
+    )
+
+
+def conversion_advice(folder: Path) -> str:
+    """Return how to get a ``tokenizer.json`` for a tokenizer in another format."""
+    place = repr(str(folder))
+    return (
+        "download the model's tokenizer.json, or write one in Python with "
+        f"transformers.AutoTokenizer.from_pretrained({place}).save_pretrained({place})"
+    )
+
+
+def completed_config(folder: Path) -> dict[str, Any]:
     """Return ``tokenizer_config.json``, completed with the tokens that only other files name."""
     config = _json(folder / _CONFIG)
     for key in ("bos_token", "eos_token"):
@@ -141,18 +206,19 @@ def _put_around(processor: Any, key: str) -> Iterator[str]:
 def _vocabulary(file: Path) -> Mapping[str, int]:
     """Return the tokens of a vocabulary with their numbers."""
     if file.suffix == ".txt":
-        lines = file.read_text(encoding="utf-8").splitlines()
+        lines = _text(file).split("\n")
         return {line.strip(): number for number, line in enumerate(lines) if line.strip()}
     content = _json(file)
-    if file.name == "vocab.json":
-        return content
-    model = content.get("model")
-    vocabulary = model.get("vocab") if isinstance(model, dict) else None
-    if isinstance(vocabulary, list):
-        # Unigram models have pairs of token and score.
-        vocabulary = {entry[0]: number for number, entry in enumerate(vocabulary)}
-    added = {token["content"]: token["id"] for token in content.get("added_tokens") or ()}
-    return {**(vocabulary or {}), **added}
+    try:
+        if file.name == _FAST:
+            vocabulary = content["model"]["vocab"]
+            if isinstance(vocabulary, list):
+                # Unigram models have pairs of token and score.
+                vocabulary = {entry[0]: number for number, entry in enumerate(vocabulary)}
+            content = {**vocabulary, **{token["content"]: token["id"] for token in content.get("added_tokens") or ()}}
+        return {token: operator.index(number) for token, number in content.items()}
+    except (LookupError, TypeError) as error:
+        raise EnvironmentProblem(f"{file} has no vocabulary of tokens and ids: replace it") from error
 
 
 def _content(token: Any) -> str | None:
@@ -163,13 +229,24 @@ def _content(token: Any) -> str | None:
 
 def _json(file: Path) -> dict[str, Any]:
     """Return the object in a file; an empty one if there is no file."""
-    try:
-        content = json.loads(file.read_text(encoding="utf-8"))
-    except FileNotFoundError:
+    if not file.is_file():
         return {}
-    except (OSError, ValueError) as error:
-        raise EnvironmentProblem(
-            f"{file} cannot be read as JSON (perhaps only a Git LFS pointer): download the file itself, "
-            'or set model.hf_assets_path = "" for the embedded tokenizer'
-        ) from error
+    try:
+        content = json.loads(_text(file))
+    except (ValueError, RecursionError) as error:
+        raise EnvironmentProblem(f"{file} is not JSON ({error}): repair it, or download it again") from error
     return content if isinstance(content, dict) else {}
+
+
+def _text(file: Path) -> str:
+    """Return a file's text. It is UTF-8, or what its byte-order mark says."""
+    try:
+        content = file.read_bytes()
+        text = content.decode(json.detect_encoding(content))
+    except (OSError, UnicodeDecodeError) as error:
+        raise EnvironmentProblem(f"{file} cannot be read as UTF-8 text ({error}): download it again") from error
+    if text.startswith("version https://git-lfs"):
+        raise EnvironmentProblem(
+            f'{file} is only a Git LFS pointer: fetch its content with "git lfs pull" or "hf download"'
+        )
+    return text

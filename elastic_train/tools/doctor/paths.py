@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.observe import messages
 from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
 from elastic_train.replica.data.run_data import extent
-from elastic_train.replica.data.sources import check_dataset, check_tokenizer, find_source
+from elastic_train.replica.data.sources import check_all_encodings, check_source, check_tokenizer, source_of, trial_text
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
@@ -53,7 +53,7 @@ def folder_facts(wanted: Path, mounts: Path = _MOUNTS) -> FolderFacts:
 def filesystem_of(path: Path, mounts: Path = _MOUNTS) -> str:
     """Return the type of the path's file system, or "" if unknown."""
     best, kind = Path(), ""
-    for line in mounts.read_text().splitlines():
+    for line in mounts.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
         before, _, after = line.partition(" - ")
         # The kernel writes blanks as their octal codes.
         point = Path(before.split()[4].replace("\\040", " "))
@@ -66,17 +66,18 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the data sets exist, without contacting a hub."""
     if config is None:
         return
-    sections = [("training", config.training.dataset, config.training.dataset_path)]
+    sections: list[TrainingConfig | ValidationConfig] = [config.training]
     if config.validation.enable:
-        sections.append(("validation", config.validation.dataset, config.validation.dataset_path))
-    for section, dataset, path in sections:
+        sections.append(config.validation)
+    for settings in sections:
         try:
-            check_dataset(dataset, path)
+            source = source_of(settings)
+            check_source(source)
+            check_all_encodings(source)
         except EnvironmentProblem as refusal:
-            # Both sections use the same key names.
-            yield problem(EnvironmentProblem(str(refusal).replace("training.dataset", f"{section}.dataset")))
+            yield problem(refusal)
             continue
-        source = find_source(dataset, path)
+        section, dataset = source.selection.section, settings.dataset
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
             yield ok(
                 f"{section}: {dataset} is on a hub, which was not contacted; hosts must reach it, or have it cached"
@@ -87,16 +88,23 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
 
 
 def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
-    """Check that the tokenizer's files exist."""
+    """Check that the tokenizer fits the model and the training data."""
     if config is None:
         return
     try:
-        check_tokenizer(config.model.hf_assets_path, config.model.flavor)
+        text = trial_text(source_of(config.training))
+    except EnvironmentProblem:
+        # judge_data reports it.
+        text = ""
+    try:
+        notes = check_tokenizer(config.model.hf_assets_path, config.model.flavor, text)
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return
     place = config.model.hf_assets_path
     yield ok(f"{place}{_everywhere(config)}" if place else "the embedded one")
+    for note in notes:
+        yield warning(note, "use a tokenizer that was trained on such text")
 
 
 def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:

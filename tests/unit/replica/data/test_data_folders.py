@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.replica.data.sources import list_folder, sampled, size_text
+from elastic_train.replica.data.folder_listing import list_folder, sampled, size_text
 
 
 def make(folder: Path, *names: str) -> Path:
@@ -16,7 +16,7 @@ def make(folder: Path, *names: str) -> Path:
 
 
 def names(folder: Path) -> list[str]:
-    return [file.name for file in list_folder(folder, [".txt"]).files]
+    return [file.name for file in list_folder(folder)]
 
 
 def test_a_linked_folder_counts_under_its_own_name(tmp_path: Path) -> None:
@@ -58,17 +58,19 @@ def test_a_link_to_nothing_is_no_silent_gap(tmp_path: Path) -> None:
         names(tmp_path)
 
 
-def test_what_is_left_out_is_counted_by_suffix(tmp_path: Path) -> None:
-    make(tmp_path, "a.txt", "b.txt.gz", "c/d.gz", "c/e", "README", "_SUCCESS", ".hidden")
+def test_a_name_that_is_not_read_hides_no_file(tmp_path: Path) -> None:
+    make(tmp_path, "a.bin", "README", "_SUCCESS", ".hidden")
+    (tmp_path / "b.txt").symlink_to("a.bin")
+    (tmp_path / "c.png").symlink_to("gone.png")
 
-    assert list_folder(tmp_path, [".txt"]).left_out == {".gz": 2, "": 1}
+    assert names(tmp_path) == ["a.bin", "b.txt"]
 
 
 @pytest.mark.parametrize("place", [0, 50_000, 99_999])
 def test_a_sample_shows_a_change_of_the_same_size(tmp_path: Path, place: int) -> None:
     content = bytearray(100_000)
     (tmp_path / "a.txt").write_bytes(content)
-    (before,) = sampled(tmp_path, list_folder(tmp_path, [".txt"]).files)
+    (before,) = sampled(tmp_path, list_folder(tmp_path))
     (again,) = sampled(tmp_path, [before])
     content[place] ^= 1
     (tmp_path / "a.txt").write_bytes(content)

@@ -89,7 +89,7 @@ def test_folder_is_read_in_order_without_what_is_no_data(tmp_path: Path) -> None
 
     assert source.kind == "text"
     assert [file.name for file in source.files] == ["a.txt", "b/1.py", "b/2.md"]
-    assert source.left_out == {".png": 1}
+    assert source.left_out == "1 file of another format (picture.png)"
     check_dataset(str(tmp_path), "")
 
 
@@ -98,16 +98,16 @@ def test_folder_without_documents(tmp_path: Path) -> None:
 
 
 def test_folder_with_two_kinds(tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_text("a")
+    (tmp_path / "a.txt").write_text("some text")
     (tmp_path / "b.jsonl").write_text('{"text": "a"}')
 
     assert "holds text, json files" in problem_of(str(tmp_path))
 
 
 def test_unsupported_suffix(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text("text\na\n")
+    (tmp_path / "a.xlsx").write_text("text\na\n")
 
-    assert ".jsonl" in problem_of(str(tmp_path / "a.csv"))
+    assert ".jsonl" in problem_of(str(tmp_path / "a.xlsx"))
 
 
 def test_empty_files(tmp_path: Path) -> None:
@@ -136,10 +136,10 @@ def test_parquet_schema_is_looked_at(tmp_path: Path) -> None:
     number = write_parquet(tmp_path / "number.parquet", {"text": [1]})
     assert "is not a string but int64" in problem_of(str(number))
     empty = write_parquet(tmp_path / "empty.parquet", {"text": pa.array([], pa.string())})
-    assert "holds no rows" in problem_of(str(empty))
+    assert "holds nothing" in problem_of(str(empty))
     broken = tmp_path / "broken.parquet"
     broken.write_bytes(b"PAR1 but not really")
-    assert "not a parquet file that can be read" in problem_of(str(broken))
+    assert "cannot be read as Parquet" in problem_of(str(broken))
 
 
 def test_folder_without_a_tokenizer(tmp_path: Path) -> None:
@@ -147,12 +147,14 @@ def test_folder_without_a_tokenizer(tmp_path: Path) -> None:
         check_tokenizer(str(tmp_path / "Llama-3.1-8B"))
 
     assert "hf download meta-llama/Llama-3.1-8B tokenizer.json" in str(caught.value)
+    assert 'accept the licence on the model\'s page, and run "hf auth login"' in str(caught.value)
     assert 'model.hf_assets_path = ""' in str(caught.value)
 
 
 def test_tokenizer_that_the_model_has_no_room_for(tmp_path: Path) -> None:
     tokens = {"</s>": 0, **{f"t{number}": number for number in range(1, 2049)}}
     (tmp_path / "vocab.json").write_text(json.dumps(tokens))
+    (tmp_path / "merges.txt").touch()
     (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
 
     check_tokenizer(str(tmp_path), "1B")

@@ -1,6 +1,7 @@
 """A run goes on with the data that its checkpoint lists, wherever it lies now, and refuses any other."""
 
 import dataclasses
+import gzip
 import json
 import os
 import re
@@ -19,7 +20,18 @@ from elastic_train.replica.checkpoint.storage import (
     staging_folder,
     training_identity,
 )
-from elastic_train.replica.data.run_data import DATA_FILE, RunData, data_of, from_json, remarks, settle, to_json
+from elastic_train.replica.data.run_data import (
+    DATA_FILE,
+    RunData,
+    as_first_release,
+    data_of,
+    from_json,
+    remarks,
+    selection_changes,
+    settle,
+    to_json,
+)
+from elastic_train.replica.data.selection import Selection
 from elastic_train.replica.data.sources import Source
 
 
@@ -165,4 +177,36 @@ def test_what_is_read_and_what_is_not_is_told(old: Path) -> None:
         (old / "data" / name).write_text("")
     os.truncate(old / "data" / "a.txt", 1_200_000)
 
-    assert remarks(settle(config(old))) == ["training.dataset reads 2 files, 1.2 MB; not read: 3 files (.gz, .ndjson)"]
+    assert remarks(settle(config(old))) == [
+        "training.dataset reads 2 files, 1.2 MB; not read: 3 files of another format (x.gz, y.gz, z.ndjson)"
+    ]
+
+
+def test_another_column_is_other_data(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text('{"text": "a", "title": "b"}')
+    before, now = (
+        settle(RunConfig(training=TrainingConfig(dataset=str(tmp_path), dataset_column=column)))
+        for column in ("text", "title")
+    )
+
+    assert before.training.key != now.training.key
+    assert from_json(to_json(now)) == now
+    assert selection_changes(before.training, now.training) == ["training.dataset_column was 'text' and is 'title'"]
+    with pytest.raises(ConfigError, match="dataset_column was 'text'"):
+        as_first_release(now)
+
+
+def test_another_subset_on_the_hub_is_other_data() -> None:
+    before = Source(kind="hub", name="org/name")
+    now = dataclasses.replace(before, selection=Selection(split="train", subset="de"))
+
+    assert selection_changes(before, now) == ["training.dataset_subset was '' and is 'de'"]
+
+
+def test_positions_of_the_first_release_count_the_files_that_it_read(old: Path) -> None:
+    (old / "data" / "test.txt").write_text("held out")
+    (old / "data" / "z.txt.gz").write_bytes(gzip.compress(b"z"))
+    data = settle(config(old))
+
+    assert names(data) == ["a.txt", "z.txt.gz", "b/c.txt"]
+    assert names(as_first_release(data)) == ["a.txt", "test.txt", "b/c.txt"]

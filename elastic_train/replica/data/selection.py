@@ -1,0 +1,63 @@
+"""The config keys that select part of a dataset: its column, split, subset and files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from elastic_train.config import TrainingConfig, ValidationConfig
+
+TEXT_COLUMN = "text"
+
+_NAMED = 12
+_NAME_CHARS = 60
+
+
+@dataclass(frozen=True, kw_only=True)
+class Selection:
+    """The ``dataset_*`` keys of a section."""
+
+    section: str = "training"
+    column: str = TEXT_COLUMN
+    split: str = ""
+    subset: str = ""
+    files: str = ""
+    as_first_release: bool = False
+    """Read a folder as the first release did. The positions in its checkpoints count those files."""
+
+    @classmethod
+    def of(cls, settings: TrainingConfig | ValidationConfig) -> Selection:
+        """Return the selection that a section of the config makes."""
+        return cls(
+            section="training" if isinstance(settings, TrainingConfig) else "validation",
+            column=settings.dataset_column,
+            split=settings.dataset_split,
+            subset=settings.dataset_subset,
+            files=settings.dataset_files,
+        )
+
+    @property
+    def key(self) -> str:
+        """Return the key that names the dataset. The other keys begin with it."""
+        return f"{self.section}.dataset"
+
+    def settings(self) -> dict[str, str]:
+        """Return the value of each key."""
+        values = {"column": self.column, "split": self.split, "subset": self.subset, "files": self.files}
+        return {f"{self.key}_{name}": value for name, value in values.items()}
+
+    def lacks_column(self, noun: str, present: Iterable[str]) -> str:
+        """Return the error text for a record or table that has other fields than the selected one."""
+        others = f" but {names}" if (names := listed(present)) else ""
+        return f'no "{self.column}" {noun}{others}: set {self.key}_column to the one with the text'
+
+
+EVERYTHING = Selection()
+"""The defaults of the training data."""
+
+
+def listed(names: Iterable[str], most: int = _NAMED) -> str:
+    """Return the first names in one line. Control characters from a user's files are escaped."""
+    every = list(names)
+    shown = [(name if name.isprintable() else repr(name))[:_NAME_CHARS] for name in every[:most]]
+    return ", ".join(shown) + (f" and {len(every) - most} more" if len(every) > most else "")

@@ -1,0 +1,43 @@
+"""Check a config's data and tokenizer for a dry run, and describe what the run would read."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.replica.data.run_data import extent
+from elastic_train.replica.data.sources import check_source, check_tokenizer, source_of, trial_text
+
+
+def input_notes(config: RunConfig) -> list[str]:
+    """Return notes about data and tokenizer. A missing path is only a note: a plan often precedes the download.
+
+    Raises:
+        EnvironmentProblem: data or a tokenizer is there, and cannot be used.
+    """
+    notes, text = list[str](), ""
+    sections: list[TrainingConfig | ValidationConfig] = [config.training]
+    if config.validation.enable:
+        sections.append(config.validation)
+    for settings in sections:
+        try:
+            source = source_of(settings)
+        except EnvironmentProblem as problem:
+            notes.append(_unless_present(settings.dataset, problem))
+            continue
+        check_source(source)
+        if source.is_local:
+            notes.append(f"{source.selection.key} reads {extent(source)}")
+        if settings is config.training:
+            text = trial_text(source)
+    try:
+        notes += check_tokenizer(config.model.hf_assets_path, config.model.flavor, text)
+    except EnvironmentProblem as problem:
+        notes.append(_unless_present(config.model.hf_assets_path, problem))
+    return notes
+
+
+def _unless_present(path: str, problem: EnvironmentProblem) -> str:
+    if Path(path).expanduser().exists():
+        raise problem
+    return f"a run would not start: {problem}"
