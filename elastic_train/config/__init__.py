@@ -9,6 +9,10 @@ This package does not import torch, so that config errors appear at once.
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text
 - ``load``: from file, flags and environment to a checked config
+- ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
+- ``defaults``: defaults that give way to the user's values
+- ``path_keys``: settles the keys that are paths
+- ``host_list``: parses and expands ``scheduler.hosts``
 - ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``errors``: the exceptions that become exit code 2; "did you mean"
 - ``checks``: runs all checks between keys

@@ -5,6 +5,7 @@ The range of a single key is part of its type in the schema.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
@@ -155,7 +156,7 @@ def _training(config: RunConfig) -> Iterator[Problem]:
             f"{setting('training.local_batch_size')} times {config.data_parallel_degree} data-parallel ranks",
         )
     option = config.activation_checkpoint.selective_ac_option
-    if option != "op" and not (option.isdecimal() and int(option) > 0):
+    if option != "op" and not re.fullmatch(r"0*[1-9][0-9]*", option):
         yield Problem(
             ("activation_checkpoint.selective_ac_option",),
             f'{setting("activation_checkpoint.selective_ac_option")} must be "op" or a number in quotes',

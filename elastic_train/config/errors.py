@@ -1,4 +1,4 @@
-"""The exceptions that become one line and exit code 2, and suggestions for misspelled names."""
+"""The exceptions that become a message and exit code 2, and suggestions for misspelled names."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from collections.abc import Iterable
 
 # Below this similarity a suggestion confuses more than it helps.
 _MIN_SIMILARITY = 0.6
+_MAX_LENGTH = 200
 _OPPOSITES = ("disable", "no_")
 
 
 class ConfigError(Exception):
-    """The config is wrong. The message is one line that says what to do."""
+    """The config is wrong. The message has a line for each problem, which says what to do."""
 
 
 class EnvironmentProblem(Exception):
@@ -24,9 +25,11 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
     For a dotted name, prefer the only name with the same last part in any section. Otherwise take a similar last part
     in the same section. Similarity across sections is chance, and suggesting an opposite would mislead.
     """
+    word = word[:_MAX_LENGTH]
     names = [name for name in known if _is_off(name) == _is_off(word)]
     section, _, last = word.rpartition(".")
-    same = [name for name in names if _last(name) == last]
+    plain = last.lower().replace("-", "_")
+    same = [name for name in names if _last(name) in (last, plain)]
     if len(same) == 1:
         return same[0]
     siblings = {_last(name): name for name in reversed(names) if name.rpartition(".")[0] == section}

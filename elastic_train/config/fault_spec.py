@@ -25,7 +25,10 @@ KINDS: tuple[str, ...] = (
     "host",
 )
 
-_FORM = re.compile(r"(?P<replica>\d+)\.(?P<rank>\d+)@(?P<step>\d+)(?:/(?P<point>\w+))?:(?P<kind>\w+)", re.ASCII)
+_NUMBER = r"\d{1,18}"
+_FORM = re.compile(
+    rf"(?P<replica>{_NUMBER})\.(?P<rank>{_NUMBER})@(?P<step>{_NUMBER})(?:/(?P<point>\w+))?:(?P<kind>\w+)", re.ASCII
+)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -31,6 +31,7 @@ class Key:
     """Its type and bounds in words."""
     is_string: bool
     """Whether it accepts only strings."""
+    is_boolean: bool
     default: Any
     doc: str
 
@@ -93,6 +94,7 @@ def _walk(schema: type, defaults: Any, prefix: str) -> Iterator[Section]:
                     field=name,
                     wanted=_wanted(hints[name]),
                     is_string=_is_string(hints[name]),
+                    is_boolean=_members(hints[name]) == [bool],
                     default=getattr(defaults, name),
                     doc=_one_line(documented[name].description),
                 )

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 
 _NAME = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
-_QUALIFIED = rf"(?:[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?/)?{_NAME}"
-_QUANTITY = r"\d+(?:\.\d+)?(?:[kMGTPE]i?|Ki|m)?"
+_QUALIFIED = rf"(?:[a-z0-9](?:[a-z0-9.-]{{0,251}}[a-z0-9])?/)?{_NAME}"
+_QUANTITY = r"[0-9]{1,19}(?:\.[0-9]{1,9})?(?:[MGTPE]i?|Ki|k|m)?"
 _OBJECT = r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?"
 _EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
 

@@ -1,4 +1,4 @@
-"""Loads a checked config from a file, flags and the environment, or raises one line with all problems.
+"""Loads a checked config from a file, flags and the environment, or raises an error with a line for each problem.
 
 Each source is read whole into a ``Layer``, which maps dotted keys to values and their origins. Then aliases are
 replaced by their keys, the layers are merged, and the values are validated.
@@ -6,23 +6,26 @@ replaced by their keys, the layers are merged, and the values are validated.
 
 from __future__ import annotations
 
-import codecs
+import math
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from pydantic import ValidationError
 
+from elastic_train.config import host_list, toml_text
 from elastic_train.config.checks import check
+from elastic_train.config.defaults import adapted
 from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
-from elastic_train.config.keys import Problem, keys, sections, value_text
+from elastic_train.config.keys import Key, Problem, keys, sections, value_text
+from elastic_train.config.path_keys import settled_paths
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.timeouts import Adapted, adapted
+from elastic_train.config.timeouts import Adapted
 from elastic_train.config.torchtitan_names import (
     ANY,
     FAULT_TOLERANCE_MODULE,
@@ -33,18 +36,10 @@ from elastic_train.config.torchtitan_names import (
     answer,
 )
 
-_NAME = r"(?:[A-Za-z0-9_-]+|\"[^\"]*\"|'[^']*')"
-_DOTTED = rf"{_NAME}(?:\s*\.\s*{_NAME})*"
-_TABLE = re.compile(rf"\s*\[\[?\s*({_DOTTED})\s*\]")
-_KEY = re.compile(rf"\s*({_DOTTED})\s*=\s*(.*)")
-_LONG_STRING = re.compile(r'"""|\'\'\'')
-_STRING_OR_COMMENT = re.compile(r"\"(?:\\.|[^\"\\])*\"|'[^']*'|#.*")
-
-_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
-"""Byte-order marks, with which editors on Windows begin a file."""
-_PYTHON = ".py"
-_AT = re.compile(r" \(at line (\d+), column (\d+)\)$")
-
+MAX_PROBLEMS = 30
+"""Problems that one error lists."""
+MAX_STRING = 65_536
+_MAX_LINE = 1000
 
 VARIABLES: dict[str, str] = {
     "TORCHFT_LIGHTHOUSE": "lighthouse.address",
@@ -59,6 +54,8 @@ _TEXT = frozenset({"TORCHFT_LIGHTHOUSE"})
 SWITCH = "fault_tolerance.enable"
 
 _SYNC_EVERY = "diloco.sync_every"
+_HOSTS = "scheduler.hosts"
+_OF_CHECKPOINTS = ("checkpoint.interval", "checkpoint.keep_latest_k", "checkpoint.folder", "checkpoint.async_mode")
 
 
 @dataclass(frozen=True)
@@ -95,7 +92,8 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     """Load and check a config.
 
     The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
-    torchft. Raise a ConfigError that lists all problems in one line.
+    torchft. Paths are settled against the current folder: see `path_keys`. Raise a ConfigError with a line for each
+    problem.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
@@ -104,15 +102,8 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
     configured = file.given | flags.given
     given = configured | environment.given
-    config, problems = _build(given)
-    adjusted = adapted(config, given) if config is not None else []
-    if adjusted:
-        config, _ = _build(given | {change.key: Setting(change.value, change.key) for change in adjusted})
-    problems = [*file.problems, *flags.problems, *environment.problems, *_too_large(given), *problems]
-    if config is not None:
-        problems += [_placed(problem, given) for problem in check(config)]
-    if config is None or problems:
-        raise ConfigError("; ".join(" ".join(problem.split()) for problem in problems))
+    problems = [*file.problems, *flags.problems, *environment.problems]
+    config, adjusted = _checked(given, problems)
     if fault_tolerance and _SYNC_EVERY not in given:
         notes.append(
             f"fault_tolerance.sync_steps is not set, so {_SYNC_EVERY} = {config.diloco.sync_every} holds "
@@ -122,42 +113,66 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
         *flag_notes,
         *_environment_notes(environment, configured),
         *map(_adjustment_note, adjusted),
+        *_checkpoint_notes(given),
         *notes_on_keys(config),
     ]
     return Loaded(config, tuple(notes))
 
 
+def _checked(given: Mapping[str, Setting], earlier: list[str]) -> tuple[RunConfig, list[Adapted]]:
+    """Return the final config, and the defaults that gave way. Raise a ConfigError with these and earlier problems."""
+    beyond = list(_beyond_limits(given))
+    config, wrong = _build(given)
+    if config is None or beyond:
+        raise _refusal([*earlier, *beyond, *wrong])
+    adjusted = adapted(config, given)
+    paths, problems = settled_paths(config)
+    values: dict[str, Any] = paths | {change.key: change.value for change in adjusted}
+    try:
+        values[_HOSTS] = host_list.expand(config.scheduler.hosts)
+    except ConfigError as error:
+        problems.append(Problem((_HOSTS,), str(error)))
+    final = {key: Setting(value, key) for key, value in values.items()}
+    config, wrong = _build({**given, **final})
+    wrong += _beyond_limits(final)
+    if config is not None:
+        problems += check(config)
+    if config is None or earlier or wrong or problems:
+        raise _refusal([*earlier, *wrong, *(_placed(problem, given) for problem in problems)])
+    return config, adjusted
+
+
+def _refusal(problems: list[str]) -> ConfigError:
+    lines = [_visible(problem) for problem in problems[:MAX_PROBLEMS]]
+    if len(problems) > MAX_PROBLEMS:
+        lines.append(f"and {len(problems) - MAX_PROBLEMS} more problems")
+    return ConfigError("\n".join(lines))
+
+
+def _visible(problem: str) -> str:
+    """Return a problem as one line of limited length, with control characters and invisible ones as escapes."""
+    if len(problem) > _MAX_LINE:
+        problem = f"{problem[: _MAX_LINE // 2]} ... {problem[-_MAX_LINE // 2 :]}"
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in problem)
+
+
 def read_file(path: Path) -> Layer:
     """Read the settings of a TOML file. Raise ConfigError if it is unreadable or not TOML."""
-    if path.suffix == _PYTHON:
-        raise ConfigError(
-            f"{path}: this is a Python file, as torchtitan 0.3 and later have for a config: write what it sets into a "
-            "TOML file, with the names of docs/configuration.md; configs/llama3_8b.toml is one to begin from"
-        )
     try:
-        content = path.read_bytes()
-        text = content.decode(next((name for mark, name in _MARKS.items() if content.startswith(mark)), "utf-8"))
-        tables = tomllib.loads(text)
-    except FileNotFoundError:
-        raise ConfigError(
-            f"{path}: there is no such file; name a TOML config, such as configs/llama3_debug.toml"
-        ) from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path}: this is not UTF-8 text; name a TOML config") from None
-    except OSError as error:
-        raise ConfigError(f"{path}: it cannot be read: {error.strerror}") from None
-    except tomllib.TOMLDecodeError as error:
-        at = _AT.search(str(error))
-        place = f"{path}:{at[1]}:{at[2]}" if at else str(path)
-        raise ConfigError(f"{place}: this is not valid TOML: {_AT.sub('', str(error))}") from None
-    layer, lines = Layer(), lines_of_keys(text)
+        tables, lines = toml_text.read_toml(path)
+    except ConfigError as error:
+        raise _refusal([str(error)]) from None
+    layer = Layer()
     for key, value in _flatten(tables, ""):
         line = lines.get(key)
         where = f"{path}:{line}" if line else str(path)
         if key in keys() or key in RENAMED or key in REMOVED:
-            layer.given[key] = Setting(value, key, where)
+            layer.given[key] = Setting(_listed(key, value), key, where)
         elif key in sections():
             layer.problems.append(f"{where}: {key} is a section, so write [{key}]")
+        elif len(layer.problems) >= MAX_PROBLEMS:
+            # It is only counted, so spare the search for a similar name.
+            layer.problems.append(f"{where}: {key} is not known")
         else:
             layer.problems.append(f"{where}: {unknown(key, is_section=isinstance(value, dict))}")
     return layer
@@ -169,7 +184,7 @@ def read_flags(flags: Mapping[str, str]) -> Layer:
     for flag, text in flags.items():
         key = flag.replace("-", "_")
         if key in keys():
-            layer.given[key] = Setting(_flag_value(text, keys()[key].is_string), f"--{key}")
+            layer.given[key] = Setting(_listed(key, _flag_value(text, keys()[key])), f"--{key}")
         else:
             layer.problems.append(f"--{flag}: {unknown(key)}")
     return layer
@@ -197,21 +212,33 @@ def _flatten(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]
             yield path, value
 
 
-def _flag_value(text: str, is_string: bool) -> Any:
+def _flag_value(text: str, key: Key) -> Any:
+    if key.is_boolean and (meant := toml_text.boolean(text)) is not None:
+        return meant
     try:
-        read = tomllib.loads(f"value = {text}")
-    except tomllib.TOMLDecodeError:
-        return text
+        read = toml_text.parse(f"value = {text}")
+    except (tomllib.TOMLDecodeError, ConfigError):
+        # Other command lines take .5 and 5., which TOML does not.
+        is_number = not key.is_string and re.fullmatch(r"(?:\.[0-9]+|[0-9]+\.)(?:e-?[0-9]+)?", text)
+        return float(text) if is_number else text
     value = read["value"]
     # Text that breaks the line can add keys of its own. A flag like 2 means "2" where only a string will do.
-    return text if len(read) > 1 or (is_string and not isinstance(value, str)) else value
+    return text if len(read) > 1 or (key.is_string and not isinstance(value, str)) else value
+
+
+def _listed(key: str, value: Any) -> Any:
+    """Return the value, with a host list in one string as an array of it."""
+    return [value] if key == _HOSTS and isinstance(value, str) else value
 
 
 def described(value: Any) -> str:
     """Format a value for a message: short, on one line, with its type."""
     text = value_text(value)
     kinds = {bool: "boolean", int: "integer", float: "float", str: "string", list: "array", dict: "table"}
-    return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kinds.get(type(value), type(value).__name__)})"
+    kind = kinds.get(type(value), type(value).__name__)
+    if any(quote in text for quote in toml_text.CURLY_QUOTES):
+        kind += ", with curly quotes in place of straight ones"
+    return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kind})"
 
 
 def read_environment(environ: Mapping[str, str]) -> Layer:
@@ -227,7 +254,7 @@ def read_environment(environ: Mapping[str, str]) -> Layer:
             continue
         if variable in _TEXT:
             layer.given[key] = Setting(text, variable)
-        elif text.strip().isdecimal():
+        elif text.strip().isdecimal() and len(text) <= toml_text.MAX_WORD:
             layer.given[key] = Setting(int(text), variable)
         else:
             layer.problems.append(f"{variable} in the environment wants a whole number, got {described(text)}")
@@ -242,6 +269,14 @@ def _compression(value: Any) -> Any:
     return {True: "int8", False: "none"}[value] if isinstance(value, bool) else value
 
 
+def _tokenizer_folder(value: Any) -> Any:
+    """torchtitan 0.1 named tiktoken's file. Meta ships it in original/, below the folder with tokenizer.json."""
+    if not (isinstance(value, str) and value.endswith(".model")):
+        return value
+    folder = PurePosixPath(value).parent
+    return str(folder.parent if folder.name == "original" else folder)
+
+
 # Aliases of our keys while fault_tolerance.enable is true.
 _FAULT_TOLERANCE: dict[str, Renamed] = {
     "fault_tolerance.process_group": Renamed("diloco.backend"),
@@ -254,7 +289,7 @@ _FAULT_TOLERANCE: dict[str, Renamed] = {
     "fault_tolerance.fragment_update_alpha": Renamed("diloco.merge_alpha"),
     "fault_tolerance.should_quantize": Renamed("diloco.compression", _compression),
 }
-_ALWAYS: dict[str, Renamed] = {"model.tokenizer_path": Renamed("model.hf_assets_path"), **RENAMED}
+_ALWAYS: dict[str, Renamed] = {"model.tokenizer_path": Renamed("model.hf_assets_path", _tokenizer_folder), **RENAMED}
 _GROUP_SIZE = "fault_tolerance.group_size"
 _SHOULD_QUANTIZE = "fault_tolerance.should_quantize"
 _MODULE = "job.custom_config_module"
@@ -336,11 +371,20 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
     return RunConfig(**built), []
 
 
-def _too_large(given: Mapping[str, Setting]) -> Iterator[str]:
-    """Yield a problem for each integer beyond TOML's 64 bits. It would overflow later."""
-    for one in given.values():
+def _beyond_limits(given: Mapping[str, Setting]) -> Iterator[str]:
+    """Yield a problem for each value that would overflow later, or that the stored config could not hold."""
+    for key, one in given.items():
         if isinstance(one.value, int) and not -(2**63) <= one.value < 2**63:
-            yield f"{one} wants an integer of at most 64 bits, got {described(one.value)}"
+            wanted = "an integer of at most 64 bits"
+        elif key.endswith("_s") and isinstance(one.value, int | float) and 2**63 <= float(one.value) < math.inf:
+            wanted = "fewer than 2^63 seconds"
+        elif isinstance(one.value, str) and len(one.value) > MAX_STRING:
+            wanted = f"at most {MAX_STRING:,} characters"
+        elif toml_text.NOT_UTF8.search(value_text(one.value)):
+            wanted = "UTF-8 text"
+        else:
+            continue
+        yield f"{one} wants {wanted}, got {described(one.value)}"
 
 
 def _inside(path: str, built: Mapping[str, Any]) -> list[str]:
@@ -367,40 +411,6 @@ def _environment_notes(environment: Layer, configured: Mapping[str, Setting]) ->
         )
 
 
-def lines_of_keys(text: str) -> dict[str, int]:
-    """Return the first line number of each key and table, by dotted name.
-
-    tomllib gives no line numbers, and an error that names the line saves a search. This parses only as much TOML as it
-    needs. A key that it misses is reported without a line.
-    """
-    lines: dict[str, int] = {}
-    table, quotes, brackets = "", "", 0
-    for number, line in enumerate(text.split("\n"), start=1):
-        if quotes:
-            quotes = "" if quotes in line else quotes
-        elif brackets:
-            brackets += _opened(line)
-        elif header := _TABLE.match(line):
-            table = f"{_plain(header[1])}."
-            lines.setdefault(table[:-1], number)
-        elif entry := _KEY.match(line):
-            path = table + _plain(entry[1])
-            while path:
-                lines.setdefault(path, number)
-                path = path.rpartition(".")[0]
-            long = _LONG_STRING.match(entry[2])
-            if long and entry[2].count(long[0]) == 1:
-                quotes = long[0]
-            elif not long:
-                brackets = _opened(entry[2])
-    return lines
-
-
-def _opened(line: str) -> int:
-    """Return how many arrays a line opens, minus those that it closes."""
-    bare = _STRING_OR_COMMENT.sub("", line)
-    return bare.count("[") - bare.count("]")
-
-
-def _plain(dotted: str) -> str:
-    return ".".join(part.strip().strip("\"'") for part in dotted.split("."))
+def _checkpoint_notes(given: Mapping[str, Setting]) -> Iterator[str]:
+    if "checkpoint.enable" not in given and (key := next((key for key in _OF_CHECKPOINTS if key in given), None)):
+        yield f"{key} is set, but checkpoint.enable is not: set it to true, or only the final state is written"

@@ -12,9 +12,11 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
+from elastic_train.config import host_list, toml_text
 from elastic_train.config.key_conditions import remark
 from elastic_train.config.keys import Key, Section, sections, value_text
-from elastic_train.config.load import VARIABLES
+from elastic_train.config.load import MAX_PROBLEMS, MAX_STRING, VARIABLES
+from elastic_train.config.path_keys import MAX_PATH
 from elastic_train.config.torchtitan_names import REMOVED, RENAMED
 from elastic_train.event_types import GROUPS, table
 
@@ -26,23 +28,81 @@ Every key of the config with its meaning and its default, written by
 "python -m elastic_train.config.reference". A key without a default is commented out.
 """
 
-_PAGE_HEAD = """\
+_PAGE_HEAD = f"""\
 # Configuration
 
 Written by `python -m elastic_train.config.reference`; do not edit.
 
 One TOML file configures a run: `elastic-train run CONFIG`. Each key below is also a flag,
 `--section.key VALUE`, which overrides the file; a value is a TOML value, a bare word is a string, and `-` is
-the same as `_` in a flag's name. An unknown key, a value of the wrong type, or keys that contradict each other
-end `elastic-train` with exit code 2 and one line that says what to do.
+the same as `_` in a flag's name. A boolean flag also takes `True`, `yes`, `on`, `1` and their opposites, in any case.
+An unknown key, a value of the wrong type, or keys that contradict each other end `elastic-train` with exit code 2
+and a line for each problem.
 
 The first sections are torchtitan's, with the names of its last TOML release (v0.2.2), so that its Llama files
 load unchanged; [names of other releases](#names-of-other-torchtitan-releases) are accepted too. A key marked *must
 stay* is known, but unsupported: any other value is an error while it is in force. A key marked *only with*
 has no effect without that setting. A run begins with a note that lists the keys that are set and not in force.
 
-Some timeouts must be shorter than others. If you set one that conflicts with another's default, that default
-is adjusted, with a note. If you set both, the config is refused.
+A default gives way to what you set, with a note. This holds for timeouts that must be shorter than others, for
+`orchestrator.procs_per_replica` (at least the product of the degrees in `[parallelism]`), and for keys that
+`diloco.engine = "torchft"` fixes. If you set both keys of a conflict, the config is refused.
+
+## Paths
+
+Paths are settled when the config is loaded, and the run's `config.toml` has the result. A relative path starts at the
+current folder, not at the config file. Variables such as `$HOME` and backslashes are refused.
+
+| `scheduler.kind` | `job.dump_folder`, data, tokenizer, initial weights, schedule file, TLS files |
+|---|---|
+| `local`, `process` | `~` is expanded, the path becomes absolute, and links are resolved, except to TLS files |
+| `ssh`, `slurm` | the same, but links stay, as they may lead elsewhere on other hosts |
+| `kubernetes`, `skypilot` | stay as written, as they are places on other machines |
+
+- A relative input that does not exist here stays as written. So `org/name` is a folder if there is one, and else a
+  dataset on the hub. `stdlib` and torchtitan's `c4` names are never folders: write `./c4` for one.
+- The default `./outputs` stays too: it is below the folder in which each run is started.
+- Keys that are "under the run's folder" stay relative to it.
+- `kubeconfig`, `sdk_python` and, with `skypilot`, `job.dump_folder` are on this machine and become absolute. So does
+  `scheduler.python` with `process` and `slurm`. Links to them stay.
+
+## Files and limits
+
+A config is TOML in UTF-8, UTF-16 or UTF-32, with any line ends. For another encoding, curly quotes, no-break spaces,
+`True`, YAML or JSON, the error names the cause.
+
+| what | at most |
+|---|---|
+| size of the file | {toml_text.MAX_BYTES >> 20} MiB |
+| nested arrays and tables; parts of a dotted name | {toml_text.MAX_DEPTH} |
+| characters of a number, or of a name without quotes | {toml_text.MAX_WORD} |
+| characters of a key that is a string; of a path | {MAX_STRING:,}; {MAX_PATH:,} |
+| an integer, or a number of seconds | 64 bits |
+| hosts in `scheduler.hosts`, with ranges expanded | {host_list.MAX_HOSTS:,} |
+| characters of one host; of all together | {host_list.MAX_NAME}; {host_list.MAX_TEXT:,} |
+| digits of a number in `faults.at` | 18 |
+| digits of a field in a SLURM time | 9 |
+| digits of a Kubernetes quantity | 19, and 9 after the point |
+| problems that one error lists | {MAX_PROBLEMS} |
+
+## Configs of torchtitan 0.3
+
+torchtitan 0.3 has Python functions in place of TOML files. They are not run here. Write their settings as keys:
+
+| field of `Trainer.Config` | key |
+|---|---|
+| `model_spec=model_registry("8B")` | `model.flavor = "8B"` |
+| `hf_assets_path`, `dump_folder` | `model.hf_assets_path`, `job.dump_folder` |
+| `optimizer=default_adamw(lr=3e-4)` | `optimizer.lr = 3e-4` |
+| `dataloader.dataset`, `dataloader.dataset_path` | `training.dataset`, `training.dataset_path` |
+| `SelectiveAC.Config()`, `FullAC.Config()`, `None` | `activation_checkpoint.mode = "selective"`, `"full"`, `"none"` |
+| `profiler.*`, `validator.*` | `profiling.*`, `validation.*` |
+| `training.*`, `lr_scheduler.*`, `parallelism.*`, `checkpoint.*` | the same names, if they are listed below |
+| `metrics.*`, `compile.*`, `comm.*`, `debug.*` | the same names, if they are listed below |
+| `loss`, `tokenizer`, `override`, converters | none: leave them out |
+| torchrun's `--nproc_per_node` | `orchestrator.procs_per_replica` |
+
+## Environment
 
 torchft's environment variables override file and flags:
 
@@ -124,13 +184,13 @@ def main(arguments: list[str]) -> str | None:
     written = {
         ROOT / "configs" / "reference.toml": toml_reference(),
         ROOT / "docs" / "configuration.md": page(),
-        events: with_event_tables(events.read_text()),
+        events: with_event_tables(events.read_text(encoding="utf-8")),
     }
     if arguments == ["--check"]:
         stale = [
             str(path.relative_to(ROOT))
             for path, text in written.items()
-            if not path.is_file() or path.read_text() != text
+            if not path.is_file() or path.read_text(encoding="utf-8") != text
         ]
         remedy = "run python -m elastic_train.config.reference"
         return f"out of date: {', '.join(stale)}; {remedy}" if stale else None
@@ -138,7 +198,7 @@ def main(arguments: list[str]) -> str | None:
         return f"unknown arguments {arguments}: there is only --check"
     for path, text in written.items():
         path.parent.mkdir(exist_ok=True)
-        path.write_text(text)
+        path.write_text(text, encoding="utf-8")
     return None
 
 

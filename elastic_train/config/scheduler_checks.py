@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import shlex
+from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -17,7 +18,8 @@ _FORBIDDEN = re.compile(r"[\"'\\\x00-\x1f\x7f]")
 _WITH_SPACES = ("constraint", "comment")
 _TIMES = ("time_limit", "controller_time_limit")
 _MEMORIES = ("mem", "controller_mem")
-_MEMORY = re.compile(r"\d+[KMGT]?", re.IGNORECASE)
+_MEMORY = re.compile(r"\d+[KMGT]?", re.IGNORECASE | re.ASCII)
+_TIME_FIELD = re.compile(r"[0-9]{1,9}")
 _CLOCK = (3600, 60, 1)
 _DAY_S = 24 * 3600
 _ENDLESS = ("INFINITE", "UNLIMITED")
@@ -65,7 +67,7 @@ _OBJECTS = tuple(
 )
 
 _SKYPILOT = "scheduler.skypilot"
-_AT_LEAST = r"\d+(?:\.\d+)?\+?"
+_AT_LEAST = r"[0-9]+(?:\.[0-9]+)?\+?"
 
 _ON_THIS_MACHINE = ("local", "process")
 
@@ -112,7 +114,7 @@ def time_limit_s(text: str) -> float | None:
         return math.inf
     days, dash, rest = text.rpartition("-")
     parts = rest.split(":")
-    if len(parts) > len(_CLOCK) or not all(map(str.isdecimal, [*parts, *([days] if dash else [])])):
+    if len(parts) > len(_CLOCK) or not all(map(_TIME_FIELD.fullmatch, [*parts, *([days] if dash else [])])):
         return None
     # The first field is hours after days and in hours:minutes:seconds. Otherwise it is minutes.
     first = 0 if dash or len(parts) == len(_CLOCK) else 1
@@ -220,8 +222,8 @@ def kubernetes(config: RunConfig) -> Iterator[Problem]:
         )
     for key, form in _FORMS.items():
         yield from _malformed(key, value_of(config, key), form)
-    paths = [volume.path for volume in _volumes(settings.volumes)]
-    if twice := [path for path in paths if paths.count(path) > 1]:
+    paths = Counter(volume.path for volume in _volumes(settings.volumes))
+    if twice := [path for path, count in paths.items() if count > 1]:
         yield Problem((f"{_KUBERNETES}.volumes",), f"{_KUBERNETES}.volumes mounts more than one volume at {twice[0]}")
     if settings.termination_grace_s < config.recovery.preemption_grace_s:
         yield Problem(
@@ -289,18 +291,10 @@ def _hosts(config: RunConfig) -> Iterator[Problem]:
             ("scheduler.hosts", "scheduler.kind"),
             f"{setting('scheduler.kind')} needs at least one host in scheduler.hosts",
         )
-    if wrong := [host for host in hosts if not _is_host(host)]:
-        yield Problem(("scheduler.hosts",), f'scheduler.hosts: "{wrong[0]}" is not a host: write name or user@name')
     if not _words(config.scheduler.ssh_command):
         yield Problem(
             ("scheduler.ssh_command",),
             f"{setting('scheduler.ssh_command')} is not a command as a shell reads it: look at its quotes",
-        )
-    if twice := [host for host in hosts if hosts.count(host) > 1]:
-        yield Problem(
-            ("scheduler.hosts",),
-            f'scheduler.hosts names "{twice[0]}" more than once: scheduler.replicas_per_host says how many replicas it '
-            "may have",
         )
     if 0 < len(hosts) < config.orchestrator.hosts_per_replica:
         yield Problem(
@@ -331,12 +325,6 @@ def _addresses(config: RunConfig) -> Iterator[Problem]:
             ("peer_ckpt.advertise_host", "scheduler.kind"),
             f"{setting_text(config, 'peer_ckpt.advertise_host')} can be the name of one host only: leave it empty",
         )
-
-
-def _is_host(host: str) -> bool:
-    user, at, name = host.rpartition("@")
-    # The remote shell would read a leading hyphen as an option.
-    return bool(name) and bool(user) == bool(at) and not host.startswith("-") and not any(map(str.isspace, host))
 
 
 def _words(command: str) -> list[str]:

@@ -207,7 +207,8 @@ class SchedulerConfig:
     from that system."""
 
     hosts: Strings = ()
-    """Hosts for the replicas, each a name or an address, optionally as user@host."""
+    """Hosts for the replicas, each a name or an address, optionally as user@host. A string may name several:
+    "a,b", "node[01-04,07]", "10.0.0.1-4"."""
 
     replicas_per_host: Count = 0
     """Most replicas, or parts of replicas, that share one host's cores and accelerators; 0: just enough to spread all

@@ -79,6 +79,12 @@ ORDER: tuple[tuple[str, str, str], ...] = (
     ),
 )
 
+_WITH_VALIDATION = (
+    "recovery.evaluate_hang_timeout_s",
+    "lighthouse.join_timeout_ms",
+    "a replica that hangs in an evaluation but still sends heartbeats must be ended while a quorum waits for it",
+)
+
 _LONGEST_HOST_TIMEOUT_S = 28.0
 
 _OF_THE_LONGER = 0.9
@@ -86,20 +92,21 @@ _OF_THE_LONGER = 0.9
 
 
 class Adapted(NamedTuple):
-    """Another value for a timeout that was left at its default."""
+    """Another value for a key that was left at its default."""
 
     key: str
-    value: float
+    value: float | str
     reason: str
 
 
-def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
+def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
     """Return new values for defaults that contradict the ``chosen`` keys; none if a conflict would remain."""
-    seconds = {key: _seconds(config, key) for pair in ORDER for key in pair[:2]}
+    order = _order(config)
+    seconds = {key: _seconds(config, key) for pair in order for key in pair[:2]}
     lowered: dict[str, str] = {}
     raised: dict[str, str] = {}
-    for _ in ORDER:
-        for shorter, longer, _why in ORDER:
+    for _ in order:
+        for shorter, longer, _why in order:
             if seconds[shorter] < seconds[longer]:
                 continue
             if (longer in chosen or longer in lowered) and shorter not in chosen and shorter not in raised:
@@ -108,7 +115,7 @@ def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
             elif (shorter in chosen or shorter in raised) and longer not in chosen and longer not in lowered:
                 seconds[longer] = _rounded(longer, seconds[shorter] / _OF_THE_LONGER, math.ceil)
                 raised[longer] = f"it must be longer than {shorter}"
-    are_in_order = all(seconds[shorter] < seconds[longer] for shorter, longer, _ in ORDER)
+    are_in_order = all(seconds[shorter] < seconds[longer] for shorter, longer, _ in order)
     if not are_in_order or any(seconds[key] <= 0 for key in lowered):
         return []
     return [Adapted(key, _in_its_unit(key, seconds[key]), reason) for key, reason in (lowered | raised).items()]
@@ -117,7 +124,7 @@ def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
 def timeouts(config: RunConfig) -> Iterator[Problem]:
     """Yield the timeouts that contradict each other."""
     setting = partial(setting_text, config)
-    for shorter, longer, why in ORDER:
+    for shorter, longer, why in _order(config):
         if _seconds(config, shorter) >= _seconds(config, longer):
             yield Problem(
                 (shorter, longer),
@@ -132,13 +139,6 @@ def timeouts(config: RunConfig) -> Iterator[Problem]:
             f"{setting(isolation)} must be longer than twice {setting(host)} and a second: a replica whose "
             "heartbeat is answered late must not end itself before its host counts as lost",
         )
-    evaluation, join = "recovery.evaluate_hang_timeout_s", "lighthouse.join_timeout_ms"
-    if config.validation.enable and _seconds(config, evaluation) >= _seconds(config, join):
-        yield Problem(
-            (evaluation, join),
-            f"{setting(evaluation)} must be shorter than {setting(join)}: a replica that hangs in an "
-            "evaluation but still sends heartbeats must be ended while a quorum waits for it",
-        )
     two_intervals = 2 * config.diloco.sync_every * config.debug.min_step_s
     if config.lighthouse.join_timeout_ms / 1000 <= two_intervals:
         yield Problem(
@@ -151,6 +151,10 @@ def timeouts(config: RunConfig) -> Iterator[Problem]:
             ("recovery.backoff_initial_s", "recovery.backoff_max_s"),
             f"{setting('recovery.backoff_initial_s')} is longer than {setting('recovery.backoff_max_s')}",
         )
+
+
+def _order(config: RunConfig) -> tuple[tuple[str, str, str], ...]:
+    return (*ORDER, _WITH_VALIDATION) if config.validation.enable else ORDER
 
 
 def _seconds(config: RunConfig, key: str) -> float:

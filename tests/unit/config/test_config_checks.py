@@ -71,7 +71,11 @@ CONTRADICTIONS = {
         "recovery.hang_timeout_s = 90.0 must be shorter than recovery.first_step_hang_timeout_s = 90.0: ",
     ),
     "evaluation and join": (
-        {"validation.enable": "true", "recovery.evaluate_hang_timeout_s": "600"},
+        {
+            "validation.enable": "true",
+            "recovery.evaluate_hang_timeout_s": "600",
+            "lighthouse.join_timeout_ms": "600000",
+        },
         "recovery.evaluate_hang_timeout_s = 600.0 must be shorter than lighthouse.join_timeout_ms = 600000: ",
     ),
     "silence and hang": (
@@ -91,7 +95,7 @@ CONTRADICTIONS = {
         "lighthouse.join_timeout_ms = 600000 must be longer than two intervals, which take at least 600 s",
     ),
     "backoff": (
-        {"recovery.backoff_initial_s": "31"},
+        {"recovery.backoff_initial_s": "31", "recovery.backoff_max_s": "30"},
         "recovery.backoff_initial_s = 31.0 is longer than recovery.backoff_max_s = 30.0",
     ),
     "fragments and layers": (
@@ -111,11 +115,11 @@ CONTRADICTIONS = {
         "diloco.merge_alpha = 0.5 has no meaning with diloco.overlap_steps = 0",
     ),
     "nesterov without momentum": (
-        {"diloco.outer_momentum": "0"},
+        {"diloco.outer_momentum": "0", "diloco.outer_nesterov": "true"},
         "diloco.outer_nesterov = true has no meaning with diloco.outer_momentum = 0.0",
     ),
     "torchft and weights": (
-        {"diloco.engine": "torchft", "peer_ckpt.transport": "http"},
+        {"diloco.engine": "torchft", "peer_ckpt.transport": "http", "diloco.weighting": "tokens"},
         'diloco.weighting = "tokens" is not supported by diloco.engine = "torchft", which weighs all replicas alike: '
         'set it to "uniform"',
     ),
@@ -181,7 +185,7 @@ CONTRADICTIONS = {
         "diloco.manager_port = 29512 can serve only one replica on a machine",
     ),
     "host and isolation": (
-        {"recovery.host_timeout_s": "20"},
+        {"recovery.host_timeout_s": "20", "recovery.isolation_timeout_s": "25"},
         "recovery.isolation_timeout_s = 25.0 must be longer than twice recovery.host_timeout_s = 20.0 and a second: ",
     ),
     "host and Monarch": (
@@ -335,12 +339,16 @@ CONTRADICTIONS = {
         'lighthouse.address = "http://head:x" is not an address: write http://host:port',
     ),
     "ranks and degrees": (
-        {"parallelism.data_parallel_shard_degree": "2", "parallelism.tensor_parallel_degree": "2"},
+        {
+            "parallelism.data_parallel_shard_degree": "2",
+            "parallelism.tensor_parallel_degree": "2",
+            "orchestrator.procs_per_replica": "1",
+        },
         "orchestrator.procs_per_replica = 1 is not the product of the degrees, 4: "
         "parallelism.data_parallel_shard_degree = 2 with parallelism.tensor_parallel_degree = 2",
     ),
     "ranks and the shard degree alone": (
-        {"parallelism.data_parallel_shard_degree": "2"},
+        {"parallelism.data_parallel_shard_degree": "2", "orchestrator.procs_per_replica": "1"},
         "orchestrator.procs_per_replica = 1 is not the product of the degrees, 2",
     ),
     "ranks that are left": (
@@ -459,7 +467,7 @@ def test_contradictions_are_refused_with_both_keys(refusal, flags, said):
     message = refusal(flags)
     assert said in message
     assert message.startswith("--")
-    assert "; --" not in message
+    assert "\n" not in message
 
 
 POSSIBLE = [
@@ -600,6 +608,7 @@ def test_what_cannot_be_honoured_is_accepted_with_a_note_while_its_section_is_of
 def test_what_a_key_lacks_is_told_once_for_its_neighbours(load):
     (note,) = load(
         {
+            "checkpoint.enable": "false",
             "checkpoint.interval": "50",
             "fault_tolerance.semi_sync_method": "diloco",
             "fault_tolerance.sync_steps": "9",

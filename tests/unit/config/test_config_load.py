@@ -3,6 +3,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import ConfigError, Loaded, load_config
+from elastic_train.config.keys import value_of
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 
@@ -20,9 +21,7 @@ def load(file: Path, text: str, **flags: str) -> Loaded:
 def refusal(file: Path, text: str, **flags: str) -> str:
     with pytest.raises(ConfigError) as caught:
         load(file, text, **flags)
-    message = str(caught.value)
-    assert "\n" not in message
-    return message
+    return str(caught.value)
 
 
 def test_an_empty_file_is_all_defaults(file):
@@ -189,7 +188,7 @@ def test_an_unknown_flag_names_the_nearest(file):
 
 def test_all_problems_are_said_at_once_in_the_order_of_the_file(file):
     message = refusal(file, "[trainnig]\n[training]\nsteps = 0\nseq_len = -1\n[diloco]\nfoo = 1\n", optimizer__lr="x")
-    assert [part.split(": ", 1)[-1].split(" ")[0] for part in message.split("; ")] == [
+    assert [part.split(": ", 1)[-1].split(" ")[0] for part in message.split("\n")] == [
         "[trainnig]",
         "diloco.foo",
         "--optimizer.lr",
@@ -234,28 +233,79 @@ def test_a_file_that_is_not_there(tmp_path):
         load_config(tmp_path / "nowhere.toml", {}, {})
 
 
-def test_a_folder_is_no_file(tmp_path):
-    with pytest.raises(ConfigError, match="it cannot be read: Is a directory"):
-        load_config(tmp_path, {}, {})
+@pytest.mark.parametrize("text", ["true", "True", "TRUE", "yes", "Y", "on", "1", " t "])
+def test_true_as_people_type_it(file, text):
+    assert load(file, "", checkpoint__enable=text).config.checkpoint.enable is True
 
 
-def test_a_file_that_is_no_text(file):
-    file.write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ConfigError, match="not UTF-8 text"):
-        load_config(file, {}, {})
+@pytest.mark.parametrize("text", ["false", "False", "no", "N", "OFF", "0"])
+def test_false_as_people_type_it(file, text):
+    assert load(file, "", recovery__standby=text).config.recovery.standby is False
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_byte_order_mark_is_none_of_the_text(file, encoding):
-    file.write_bytes("[training]\nsteps = 7".encode(encoding))
-    assert load_config(file, {}, {}).config.training.steps == 7
+def test_only_boolean_keys_take_such_words(file):
+    config = load(file, "", job__description="yes", orchestrator__replicas="1").config
+    assert (config.job.description, type(config.orchestrator.replicas)) == ("yes", int)
+    assert "wants true or false, got 2" in refusal(file, "", checkpoint__enable="2")
 
 
-def test_a_python_config_is_answered_with_what_to_do(tmp_path):
-    with pytest.raises(
-        ConfigError, match=r"config_registry\.py: this is a Python file, as torchtitan 0\.3 .* TOML file"
-    ):
-        load_config(tmp_path / "config_registry.py", {}, {})
+def test_a_flag_may_leave_out_the_zero_before_the_point(file):
+    assert load(file, "", optimizer__lr=".001").config.optimizer.lr == 0.001
+
+
+def test_curly_quotes_in_a_flag_are_named(file):
+    assert "with curly quotes" in refusal(file, "", model__flavor="\u201c8B\u201d")
+
+
+def test_invisible_and_control_characters_are_shown(file):
+    assert 'got "8B\\u200b"' in refusal(file, "", model__flavor="8B\u200b")
+    assert refusal(file, '"a\\u001b[2J\\nb" = 1').endswith("a\\x1b[2J\\nb is not a known key")
+
+
+def test_many_problems_are_counted(file):
+    lines = refusal(file, "".join(f"key{number} = 1\n" for number in range(5000))).split("\n")
+    assert (len(lines), lines[-1]) == (31, "and 4970 more problems")
+
+
+@pytest.mark.parametrize("line", ["interval = 500", "keep_latest_k = 3", 'folder = "saved"'])
+def test_checkpoints_that_are_set_up_but_not_enabled(file, line):
+    (note,) = load(file, f"[checkpoint]\n{line}\n").notes
+    assert "checkpoint.enable is not: set it to true" in note
+    assert load(file, f"[checkpoint]\n{line}\nenable = true\n").notes == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "value"),
+    [
+        ("parallelism.tensor_parallel_degree = 8", "orchestrator.procs_per_replica", 8),
+        (
+            "parallelism = {tensor_parallel_degree = 2, data_parallel_shard_degree = 3}",
+            "orchestrator.procs_per_replica",
+            6,
+        ),
+        ('diloco.engine = "torchft"', "diloco.weighting", "uniform"),
+        ('diloco.engine = "torchft"', "peer_ckpt.transport", "http"),
+        ("diloco.outer_momentum = 0", "diloco.outer_nesterov", False),
+        ("recovery.backoff_initial_s = 60", "recovery.backoff_max_s", 60),
+        ("recovery.backoff_max_s = 0", "recovery.backoff_initial_s", 0),
+        ("recovery.host_timeout_s = 20", "recovery.isolation_timeout_s", 41),
+        ("validation.enable = true\nlighthouse.join_timeout_ms = 200_000", "recovery.evaluate_hang_timeout_s", 180),
+        (
+            'scheduler = {kind = "kubernetes", kubernetes.image = "i"}\nrecovery.preemption_grace_s = 99.5',
+            "scheduler.kubernetes.termination_grace_s",
+            100,
+        ),
+    ],
+)
+def test_a_default_gives_way_with_a_note(file, text, key, value):
+    loaded = load(file, text)
+    assert value_of(loaded.config, key) == value
+    assert any(note.startswith(f"{key} = ") and "not its default" in note for note in loaded.notes)
+
+
+@pytest.mark.parametrize("path", ["/hf/Llama/original/tokenizer.model", "/hf/Llama/tokenizer.model", "/hf/Llama"])
+def test_the_tokenizer_file_of_torchtitan_0_1_means_its_folder(file, path):
+    assert load(file, f'model.tokenizer_path = "{path}"').config.model.hf_assets_path == "/hf/Llama"
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from elastic_train.config import RunConfig, load_config, to_toml
 from elastic_train.config.keys import value_text
-from elastic_train.config.load import lines_of_keys
+from elastic_train.config.toml_text import lines_of_keys
 
 texts = st.text(st.characters(codec="utf-8"))
 scalars = st.one_of(

@@ -1,0 +1,46 @@
+"""Adjusts defaults that contradict the user's values, so that no error blames a key that the user never set."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+
+from elastic_train.config.schema import RunConfig
+from elastic_train.config.timeouts import Adapted, adapted_timeouts
+
+
+def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
+    """Return new values for the defaults that contradict the ``chosen`` keys."""
+    return [*adapted_timeouts(config, chosen), *(change for change in _implied(config) if change.key not in chosen)]
+
+
+def _implied(config: RunConfig) -> Iterator[Adapted]:
+    """Yield the values that follow from other keys."""
+    degrees, recovery = config.parallelism, config.recovery
+    ranks = math.prod(
+        (
+            degrees.data_parallel_replicate_degree,
+            max(1, degrees.data_parallel_shard_degree),
+            degrees.tensor_parallel_degree,
+            degrees.pipeline_parallel_degree,
+            degrees.context_parallel_degree,
+        )
+    )
+    if ranks > config.orchestrator.procs_per_replica:
+        # torchtitan's files have no such key: torchrun gave the number.
+        yield Adapted("orchestrator.procs_per_replica", ranks, "the degrees of [parallelism] need that many ranks")
+    if not config.diloco.outer_momentum:
+        yield Adapted("diloco.outer_nesterov", False, "diloco.outer_momentum is 0")
+    if config.diloco.engine == "torchft":
+        yield Adapted("diloco.weighting", "uniform", "the torchft engine has no other")
+        yield Adapted("peer_ckpt.transport", "http", "the torchft engine has no other")
+    if recovery.backoff_initial_s > recovery.backoff_max_s:
+        reason = "the first backoff must not be longer than the longest"
+        yield Adapted("recovery.backoff_initial_s", recovery.backoff_max_s, reason)
+        yield Adapted("recovery.backoff_max_s", recovery.backoff_initial_s, reason)
+    if (lease := 2 * recovery.host_timeout_s + 1) > recovery.isolation_timeout_s:
+        yield Adapted("recovery.isolation_timeout_s", lease, "it must cover twice recovery.host_timeout_s and a second")
+    pods = config.scheduler.kubernetes
+    if config.scheduler.kind == "kubernetes" and pods.termination_grace_s < recovery.preemption_grace_s:
+        grace = math.ceil(recovery.preemption_grace_s)
+        yield Adapted("scheduler.kubernetes.termination_grace_s", grace, "it must cover recovery.preemption_grace_s")

@@ -1,0 +1,138 @@
+"""Settles the keys that are paths, so that the current folder, ``~`` and links change nothing later.
+
+A path is changed only as far as this machine can know its meaning. See "Paths" in docs/configuration.md.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from elastic_train.config.errors import ConfigError
+from elastic_train.config.keys import Problem, keys, setting_text, value_of
+from elastic_train.config.schema import RunConfig
+from elastic_train.config.toml_text import NOT_UTF8
+
+MAX_PATH = 4096
+
+_HERE = ("local", "process")
+_SAME_PATHS = (*_HERE, "ssh", "slurm")
+"""Schedulers whose hosts have the files at this machine's paths. Their links may lead elsewhere."""
+_ALL = (*_SAME_PATHS, "kubernetes", "skypilot")
+
+_TORCHTITAN_DATASETS = ("c4", "c4_test", "c4_validation")
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
+_VARIABLE = re.compile(r"\$[A-Za-z_{]")
+
+
+class _Rule(NamedTuple):
+    role: Literal["data", "file", "program", "output", "below_run"]
+    schedulers: tuple[str, ...] = _SAME_PATHS
+    """The schedulers with which the key names a place on this machine."""
+    resolves_links: bool = False
+
+
+_DATA = _Rule("data", resolves_links=True)
+_RULES: Mapping[str, _Rule] = {
+    # With Kubernetes even the controller may be in a pod: `manifests` passes this config on.
+    "job.dump_folder": _Rule("output", (*_SAME_PATHS, "skypilot"), resolves_links=True),
+    "model.hf_assets_path": _DATA,
+    "training.dataset": _DATA,
+    "training.dataset_path": _DATA,
+    "validation.dataset": _DATA,
+    "validation.dataset_path": _DATA,
+    "checkpoint.initial_load_path": _DATA,
+    "parallelism.pipeline_parallel_schedule_csv": _Rule("file", resolves_links=True),
+    # Links stay in the others. They renew certificates, and a virtual environment's Python is a link out of it.
+    "peer_ckpt.tls_certificate": _Rule("file"),
+    "peer_ckpt.tls_key": _Rule("file"),
+    "peer_ckpt.tls_authority": _Rule("file"),
+    "scheduler.kubernetes.kubeconfig": _Rule("file", _ALL),
+    "scheduler.python": _Rule("program", (*_HERE, "slurm")),
+    "scheduler.skypilot.sdk_python": _Rule("program", _ALL),
+    "job.save_config_file": _Rule("below_run"),
+    "profiling.save_traces_folder": _Rule("below_run"),
+    "profiling.save_memory_snapshot_folder": _Rule("below_run"),
+    "metrics.save_tb_folder": _Rule("below_run"),
+    "checkpoint.folder": _Rule("below_run"),
+    "comm.save_traces_folder": _Rule("below_run"),
+}
+
+
+def settled_paths(config: RunConfig) -> tuple[dict[str, str], list[Problem]]:
+    """Return the new values of the paths that change, by key, and the problems of those that name no place."""
+    values, problems = {}, []
+    for key in _RULES:
+        written = value_of(config, key)
+        try:
+            if (place := _settled(key, written, config.scheduler.kind)) != written:
+                values[key] = place
+        except ConfigError as error:
+            problems.append(Problem((key,), f"{setting_text(config, key)} {error}"))
+    return values, problems
+
+
+def is_same_value(config: RunConfig, key: str, stored: object) -> bool:
+    """Return whether a key has the value that an earlier run stored. The first release stored paths as written."""
+    value = value_of(config, key)
+    if stored == value or key not in _RULES or not isinstance(stored, str):
+        return bool(stored == value)
+    try:
+        return bool(_settled(key, stored, config.scheduler.kind) == value)
+    except ConfigError:
+        return False
+
+
+def _settled(key: str, written: str, scheduler: str) -> str:
+    rule = _RULES[key]
+    is_name = key.endswith(".dataset") and (written == "stdlib" or written.lower() in _TORCHTITAN_DATASETS)
+    if not written or written == keys()[key].default or is_name:
+        return written
+    _check_spelling(written, rule)
+    if scheduler not in rule.schedulers:
+        # The readers of data expand ~ where they run.
+        if written.startswith("~") and rule.role != "data":
+            raise ConfigError("is a place on other hosts, whose home folder is unknown here: write it from /")
+        return written
+    path = os.path.expanduser(written)
+    if path.startswith("~") and not os.path.exists(path):
+        raise ConfigError("names a home folder that is unknown here: write ~/ for your own, or the path from /")
+    if rule.role == "below_run" or (rule.role == "program" and "/" not in path):
+        return path
+    if rule.role != "output" and not os.path.exists(path):
+        # It is a name on the hub, or exists only on other hosts, or is refused later in the user's own spelling.
+        return path
+    try:
+        place = str(_absolute(Path(path), resolves_links=rule.resolves_links and scheduler in _HERE))
+    except FileNotFoundError:
+        raise ConfigError("is relative to the current folder, which was deleted: change to one that exists") from None
+    return written if NOT_UTF8.search(place) else place
+
+
+def _absolute(path: Path, *, resolves_links: bool) -> Path:
+    # Not abspath, which would cut a .. that follows a link.
+    path = path.absolute()
+    if not resolves_links:
+        return path
+    target = Path(os.path.realpath(path))
+    if os.path.isfile(path) and target.suffixes != path.suffixes:
+        # The suffix says how a file is read. In the hub's cache, train.parquet is a link to a hash without one.
+        return Path(os.path.realpath(path.parent), path.name)
+    return target
+
+
+def _check_spelling(written: str, rule: _Rule) -> None:
+    """Raise ConfigError for a path that is too long, or was written for Windows, a shell or an object store."""
+    if len(written) > MAX_PATH:
+        raise ConfigError(f"has more than {MAX_PATH:,} characters: write a shorter path")
+    if os.path.exists(written):
+        return
+    if re.search(r"[\\\x00-\x1f]", written):
+        raise ConfigError("has a backslash, or a control character that one stood for: write / between folders")
+    if _VARIABLE.search(written):
+        raise ConfigError("has a variable, which a config does not expand: write its value, or pass the key as a flag")
+    if _URL.match(written) and rule.role != "data":
+        raise ConfigError("is a URL, but only files and folders are supported: mount it, and write that path")
