@@ -3,16 +3,23 @@
 Only the config is imported here. A command imports the rest, above all torch, after checking its arguments, so that
 help and errors appear at once.
 
+- ``init_command``: init
+- ``first_config``: the config that init writes
 - ``train_commands``: run, submit
-- ``run_commands``: status, watch, dashboard, report, inject, drain
+- ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain
+- ``run_list``: the table that list prints
 - ``plan_commands``: doctor, manifests, simulate, sweep
 - ``model_commands``: export, generate
 - ``config_flags``: a flag for every config key
+- ``paths``: settles paths, and finds the example configs
+- ``suggestions``: answers to unknown commands and flags
+- ``console``: standard streams that survive legacy locales and write errors
 """
 
 from __future__ import annotations
 
 import errno
+import re
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -22,41 +29,74 @@ from click.exceptions import NoArgsIsHelpError
 
 from elastic_train import __version__
 from elastic_train.cli import model_commands, plan_commands, run_commands, train_commands
-from elastic_train.cli.config_flags import PROGRAM
+from elastic_train.cli.console import ignore_write_errors, prepare_streams
+from elastic_train.cli.init_command import init
+from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.config.errors import nearest
 
 WRONG_CONFIG = 2
 
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _CONTEXT: dict[str, Any] = {
     "help_option_names": ["-h", "--help"],
     "token_normalize_func": lambda name: name.replace("-", "_"),
     "max_content_width": 110,
 }
+_GROUPS = {
+    "Train": ("init", "run", "submit", "sweep"),
+    "Look at runs": ("list", "status", "watch", "dashboard", "report"),
+    "Act on a live run": ("stop", "drain", "inject"),
+    "Plan": ("doctor", "simulate", "manifests"),
+    "Use the model": ("export", "generate"),
+}
+
+
+class _GroupedCommands(click.Group):
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(len(name) for names in _GROUPS.values() for name in names)
+        for title, names in _GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(80)) for name in names])
 
 
 @click.group(
+    cls=_GroupedCommands,
     context_settings=_CONTEXT,
-    commands=[*train_commands.COMMANDS, *plan_commands.COMMANDS, *run_commands.COMMANDS, *model_commands.COMMANDS],
+    commands=[
+        init,
+        *train_commands.COMMANDS,
+        *plan_commands.COMMANDS,
+        *run_commands.COMMANDS,
+        *model_commands.COMMANDS,
+    ],
 )
 @click.version_option(__version__, prog_name=PROGRAM)
 def cli() -> None:
-    """Train one LLM on many machines, and keep training when some of them fail."""
+    """Train one LLM on many machines, and keep training when some of them fail.
+
+    `elastic-train run` trains a small example. `elastic-train init` writes a config for your own data.
+    """
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command line and exit. Wrong input gives one line on stderr and exit code 2."""
+    """Run the command line and exit. Wrong input gives one line for each problem on stderr, and exit code 2."""
+    prepare_streams()
     try:
         code = cli.main(arguments, prog_name=PROGRAM, standalone_mode=False)
     except NoArgsIsHelpError as error:
+        ignore_write_errors()
         click.echo(error.format_message())
         code = WRONG_CONFIG
+    except click.NoSuchCommand as error:
+        code = _refuse(unknown_command(error.command_name, [name for names in _GROUPS.values() for name in names]))
     except click.NoSuchOption as error:
-        code = _refuse(f"{error.option_name} is not a known flag{_meant(error)}")
+        code = _refuse(unknown_flag(error.option_name, error.ctx or click.Context(cli, info_name=PROGRAM)))
     except click.ClickException as error:
         code = _refuse(error.format_message())
-    except (ConfigError, EnvironmentProblem) as error:
+    except ConfigError as error:
+        code = _refuse(*str(error).split("\n"))
+    except EnvironmentProblem as error:
         code = _refuse(str(error))
     except OSError as error:
         if error.filename is None and error.errno != errno.ENOSPC:
@@ -67,13 +107,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.exit(code)
 
 
-def _refuse(problem: str) -> int:
-    click.echo(f"{PROGRAM}: {' '.join(problem.split())}", err=True)
+def _refuse(*problems: str) -> int:
+    ignore_write_errors()
+    for problem in filter(str.strip, problems):
+        # A message may quote the user's files, and must not control the terminal.
+        line = _CONTROL.sub(lambda found: ascii(found[0])[1:-1], " ".join(problem.split()))
+        click.echo(f"{PROGRAM}: {line}", err=True)
     return WRONG_CONFIG
-
-
-def _meant(error: click.NoSuchOption) -> str:
-    command = error.ctx.command if error.ctx else cli
-    known = [name for param in command.params if isinstance(param, click.Option) for name in param.opts]
-    found = nearest(error.option_name.lstrip("-").replace("-", "_"), [name.lstrip("-") for name in known])
-    return f", did you mean --{found}?" if found else f"; see {PROGRAM} {command.name} --help"

@@ -3,19 +3,40 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import click
 
+from elastic_train.cli.paths import examples
+from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.key_conditions import notes_on_cpu, remark
 from elastic_train.config.keys import Key, keys, sections, value_text
-from elastic_train.config.torchtitan_names import answer
 
-PROGRAM = "elastic-train"
-FOLDER = click.Path(path_type=Path)
+USUAL_KEYS = (
+    "model.flavor",
+    "model.hf_assets_path",
+    "training.dataset",
+    "training.steps",
+    "training.seq_len",
+    "training.local_batch_size",
+    "optimizer.lr",
+    "orchestrator.replicas",
+    "orchestrator.procs_per_replica",
+    "scheduler.kind",
+    "diloco.sync_every",
+    "diloco.outer_lr",
+    "checkpoint.enable",
+    "checkpoint.interval",
+    "job.dump_folder",
+)
+"""The keys that --help shows."""
+
+_ALL_KEYS = f"{__name__}.all_keys"
+_BOOLEANS = frozenset(key.path for key in keys().values() if key.wanted == "true or false")
 
 
 class ConfigValue(click.ParamType[str]):
@@ -45,28 +66,88 @@ class ConfigOption(click.Option):
 
 
 class ConfigCommand(click.Command):
-    """A command whose flags are all the keys of the config, in the help by section."""
+    """A command whose flags are all the keys of the config. --help shows the usual ones, --help-all all by section."""
+
+    def __init__(self, name: str, *, params: Sequence[click.Parameter], **settings: Any) -> None:
+        help_all = click.Option(
+            ["--help-all"],
+            is_flag=True,
+            is_eager=True,
+            expose_value=False,
+            callback=_show_all_keys,
+            help="Show every config key and exit.",
+        )
+        super().__init__(name, params=[*params, help_all, *FLAGS], **settings)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse as click does. For a flag of another torchtitan release, raise an error with its name here."""
+        """Parse as click does, but a boolean needs no value. For a flag of another tool, say what to write here."""
         try:
-            return super().parse_args(ctx, args)
+            rest = super().parse_args(ctx, list(_with_boolean_values(args)))
         except click.NoSuchOption as error:
-            if known := answer(error.option_name.lstrip("-").replace("-", "_")):
-                raise ConfigError(f"{error.option_name}: {known}") from error
+            if problem := foreign_flag(error.option_name, args, str(self.name)):
+                raise ConfigError(problem) from error
             raise
+        except click.MissingParameter:
+            self._refuse_config_as_flag(args)
+            raise
+        if ctx.params["config"] is None:
+            self._refuse_config_as_flag(args)
+        return rest
+
+    def _refuse_config_as_flag(self, args: Sequence[str]) -> None:
+        """torchtitan 0.2 names its file by a key. Here that key exists, but has no effect."""
+        flag = "--job.config_file"
+        if any(word.partition("=")[0].replace("config-file", "config_file") == flag for word in args):
+            raise ConfigError(foreign_flag(flag, args, str(self.name)))
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
-        flags = [option for option in options if isinstance(option, ConfigOption)]
         with formatter.section("Options"):
-            formatter.write_dl(_records([option for option in options if option not in flags], ctx))
+            formatter.write_dl(_records([option for option in options if not isinstance(option, ConfigOption)], ctx))
+        if not ctx.meta.get(_ALL_KEYS):
+            by_key = {flag.key.path: flag for flag in FLAGS}
+            with formatter.section(f"The usual config keys (--help-all shows all {len(FLAGS)})"):
+                formatter.write_dl(_records([by_key[key] for key in USUAL_KEYS], ctx))
+            return
         for section in sections().values():
-            records = _records([flag for flag in flags if flag.key.section == section.path], ctx)
+            records = _records([flag for flag in FLAGS if flag.key.section == section.path], ctx)
             if records:
                 about = " ".join(filter(None, (section.doc, remark(section.path)))).rstrip(".")
                 with formatter.section(f"[{section.path}] {about}"):
                     formatter.write_dl(records)
+
+
+def _show_all_keys(ctx: click.Context, param: click.Parameter, wanted: bool) -> None:
+    if wanted:
+        ctx.meta[_ALL_KEYS] = True
+        click.echo(ctx.get_help())
+        ctx.exit()
+
+
+def _with_boolean_values(args: Sequence[str]) -> Iterator[str]:
+    """Yield the arguments, with `--a.b` as `--a.b=true` and `--a.no-b` as `--a.b=false`, as torchtitan reads them.
+
+    click's optional values would take CONFIG as the value in `--checkpoint.enable CONFIG`.
+    """
+    for place, word in enumerate(args):
+        if word == "--":
+            yield from args[place:]
+            return
+        key = word[2:].replace("-", "_") if word.startswith("--") else ""
+        section, _, name = key.rpartition(".")
+        positive = f"{section}.{name.removeprefix('no_')}"
+        if key in _BOOLEANS and not any(map(_is_value, args[place + 1 : place + 2])):
+            yield f"--{key}=true"
+        elif key not in keys() and positive in _BOOLEANS:
+            yield f"--{positive}=false"
+        else:
+            yield word
+
+
+def _is_value(word: str) -> bool:
+    """Return whether the word after a boolean flag is meant as its value, be it right or wrong."""
+    is_config = "/" in word or word.endswith(".toml") or word in examples()
+    return not (word.startswith("-") or is_config)
 
 
 def load(config: Path, flags: Mapping[str, str | None]) -> Loaded:

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import click
 
-from elastic_train.cli.config_flags import FOLDER
+from elastic_train.cli.console import ignore_write_errors
+from elastic_train.cli.paths import FOLDER, LATEST
 from elastic_train.number_flags import FiniteFloat
 
 
 @click.command("export", short_help="Export a run's model in Hugging Face's format.")
-@click.argument("run_dir", type=FOLDER)
+@click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--to", type=click.Choice(["hf"]), default="hf", show_default=True, help="Format: Hugging Face's.")
 @click.option("--out", type=FOLDER, required=True, metavar="DIR", help="Output folder, new or empty.")
 @click.option("--step", type=click.IntRange(min=0), help="Step of the checkpoint. [default: the newest valid one]")
@@ -21,18 +22,20 @@ from elastic_train.number_flags import FiniteFloat
     help="Type of the weights. [default: the checkpoint's]",
 )
 def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str | None) -> int:
-    """Export the model of the run in RUN_DIR: weights, config and tokenizer.
+    """Export the model of the run in RUN_DIR (outputs/latest): weights, config and tokenizer.
 
     The run may still be training.
     """
     from elastic_train.observe.status import find_run
 
-    write_weights(find_run(run_dir), out, step, dtype)
+    ignore_write_errors()
+    for line in write_weights(find_run(run_dir), out, step, dtype):
+        click.echo(line)
     return 0
 
 
 @click.command(short_help="Generate text with a trained model.")
-@click.argument("model", type=FOLDER)
+@click.argument("model", type=FOLDER, default=LATEST)
 @click.option("--prompt", default="", help="Text to continue. [default: empty]")
 @click.option(
     "--max_new_tokens", type=click.IntRange(min=1), default=100, show_default=True, help="Most tokens to generate."
@@ -55,7 +58,10 @@ def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str
     "--seed", type=click.IntRange(0, 2**32 - 1), default=0, show_default=True, help="Random seed for sampling."
 )
 def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, top_k: int, seed: int) -> int:
-    """Generate text with MODEL, as a quick check. MODEL is a run's folder, or a model in Hugging Face's format."""
+    """Generate text with MODEL, as a quick check.
+
+    MODEL is a run's folder (outputs/latest), or a model in Hugging Face's format.
+    """
     from contextlib import ExitStack
     from tempfile import TemporaryDirectory
 
@@ -75,16 +81,14 @@ def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, 
     return 0
 
 
-def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str | None = None) -> None:
-    """Export the model of a run to `out` in Hugging Face's format, and print a summary."""
+def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str | None = None) -> list[str]:
+    """Export the model of a run to `out` in Hugging Face's format, and return a summary."""
     from elastic_train.observe.messages import size
     from elastic_train.replica.weights.export import export
 
     exported = export(run_dir, out, step=step, dtype=dtype)
-    for note in exported.passed:
-        click.echo(f"note: {note}")
     what = f"the model of step {exported.checkpoint.facts.step}, {size(exported.size)} in {exported.dtype}"
-    click.echo(f"{out}: {what}")
+    return [*(f"note: {note}" for note in exported.passed), f"{out}: {what}"]
 
 
 COMMANDS = (export_model, generate)

@@ -8,7 +8,9 @@ from typing import Any
 
 import click
 
-from elastic_train.cli.config_flags import FLAGS, FOLDER, ConfigCommand, given, load
+from elastic_train.cli.config_flags import ConfigCommand, given, load
+from elastic_train.cli.console import ignore_write_errors
+from elastic_train.cli.paths import CONFIG, FOLDER, settled
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
@@ -77,6 +79,7 @@ def _simulate(config: Path, **given: Any) -> int:
     S is a number of seconds, or a uniform range such as 60:1800.
     """
     options = {flag.name: given.pop(flag.name) for flag in SIMULATION_FLAGS}
+    options = {name: settled(value) if isinstance(value, Path) else value for name, value in options.items()}
     loaded = load(config, given)
 
     from elastic_train.tools.simulation.simulate import simulate
@@ -97,6 +100,7 @@ def _sweep(
     """
     from elastic_train.tools.sweep.grid import make_grid
 
+    ignore_write_errors()
     grid = make_grid(config, given(flags), os.environ)
 
     from elastic_train.tools.sweep.sweep_command import sweep
@@ -111,9 +115,8 @@ COMMANDS = (
         help=_doctor.__doc__,
         short_help="Check that this machine can run a config.",
         params=[
-            click.Argument(["config"], type=FOLDER, required=False),
+            click.Argument(["config"], type=CONFIG, required=False),
             click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
-            *FLAGS,
         ],
     ),
     ConfigCommand(
@@ -122,11 +125,10 @@ COMMANDS = (
         help=_manifests.__doc__,
         short_help="Write the Kubernetes manifests for a config.",
         params=[
-            click.Argument(["config"], type=FOLDER),
+            click.Argument(["config"], type=CONFIG),
             click.Option(
                 ["--out"], type=FOLDER, metavar="DIR", help="Folder for one file per object. [default: print them all]"
             ),
-            *FLAGS,
         ],
     ),
     ConfigCommand(
@@ -134,7 +136,7 @@ COMMANDS = (
         callback=_simulate,
         help=_simulate.__doc__,
         short_help="Simulate a run on a cluster with failures.",
-        params=[click.Argument(["config"], type=FOLDER), *SIMULATION_FLAGS, *FLAGS],
+        params=[click.Argument(["config"], type=CONFIG), *SIMULATION_FLAGS],
     ),
     ConfigCommand(
         "sweep",
@@ -142,7 +144,7 @@ COMMANDS = (
         help=_sweep.__doc__,
         short_help="Train with several settings and recommend one.",
         params=[
-            click.Argument(["config"], type=FOLDER),
+            click.Argument(["config"], type=CONFIG),
             click.Option(
                 ["--out"],
                 type=FOLDER,
@@ -167,7 +169,6 @@ COMMANDS = (
                 help="Losses within this fraction of the lowest count as equal.",
             ),
             click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
-            *FLAGS,
         ],
     ),
 )

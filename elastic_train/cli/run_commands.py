@@ -7,16 +7,39 @@ from typing import Any
 
 import click
 
-from elastic_train.cli.config_flags import FOLDER
+from elastic_train.cli.console import ignore_write_errors
+from elastic_train.cli.paths import FOLDER, LATEST, OUTPUTS, settled
+from elastic_train.cli.suggestions import PROGRAM
 from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
 
 
-@click.command()
-@click.argument("run_dir", type=FOLDER)
+@click.command("list", short_help="List the runs in a folder.")
+@click.argument("folder", type=FOLDER, default=OUTPUTS)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+def list_runs(folder: Path, as_json: bool) -> int:
+    """List the runs in FOLDER (outputs), those of sweeps too, the newest last."""
+    if not folder.is_dir() and folder != settled(OUTPUTS):
+        raise click.UsageError(f"{folder}: there is no such folder; name the job.dump_folder of your runs")
+
+    from elastic_train.cli.run_list import show_runs
+
+    show_runs(folder, as_json)
+    return 0
+
+
+@click.command(short_help="Show the status of a live or finished run.")
+@click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def status(run_dir: Path, as_json: bool) -> int:
-    """Show the status of a live or finished run."""
+    """Show the status of the run in RUN_DIR (outputs/latest). For a sweep, list its runs and show the newest."""
     _require_run(run_dir)
+    if (run_dir / "sweep.json").is_file() and not as_json:
+        from elastic_train.cli.run_list import show_runs
+
+        show_runs(run_dir, as_json)
+        if not (run_dir / "latest").exists():
+            return 0
+        click.echo()
 
     from elastic_train.observe.status import show
 
@@ -25,9 +48,9 @@ def status(run_dir: Path, as_json: bool) -> int:
 
 
 @click.command(short_help="Follow a run's progress in the terminal.")
-@click.argument("run_dir", type=FOLDER)
+@click.argument("run_dir", type=FOLDER, default=LATEST)
 def watch(run_dir: Path) -> int:
-    """Follow the run in RUN_DIR until it ends, with the same display as `run`.
+    """Follow the run in RUN_DIR (outputs/latest) until it ends, with the same display as `run`.
 
     Exit code 1: its controller was killed.
     """
@@ -38,15 +61,15 @@ def watch(run_dir: Path) -> int:
     return 0 if watch(run_dir) else 1
 
 
-@click.command()
-@click.argument("run_dir", type=FOLDER)
+@click.command(short_help="Serve a web dashboard for a live or finished run.")
+@click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address at which to listen.")
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=0, help="Port at which to listen. [default: any free one]"
 )
 @click.option("--while_open", is_flag=True, hidden=True)
 def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
-    """Serve a web dashboard for a live or finished run.
+    """Serve a web dashboard for the live or finished run in RUN_DIR (outputs/latest).
 
     The printed address also grants the right to inject faults and drain replicas.
     """
@@ -60,14 +83,15 @@ def dashboard(run_dir: Path, host: str, port: int, while_open: bool) -> int:
 
 
 @click.command()
-@click.argument("run_dirs", metavar="RUN_DIR...", type=FOLDER, nargs=-1, required=True)
+@click.argument("run_dirs", metavar="[RUN_DIR]...", type=FOLDER, nargs=-1)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object: the files and all figures.")
 def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
     """Write an HTML report of one or several runs.
 
-    The first RUN_DIR is compared with the others. The page, index.html, and its charts as PNGs go to report/ in the
-    first run's folder. A run without failures among them is the reference. Live runs work too.
+    The first RUN_DIR (outputs/latest) is compared with the others. The page, index.html, and its charts as PNGs go to
+    report/ in the first run's folder. A run without failures among them is the reference. Live runs work too.
     """
+    run_dirs = run_dirs or (settled(LATEST),)
     for run_dir in run_dirs:
         _require_run(run_dir)
 
@@ -77,8 +101,8 @@ def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
     return 0
 
 
-@click.command()
-@click.argument("run_dir", type=FOLDER)
+@click.command(short_help="Inject a fault into a live run.")
+@click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--replica", type=click.IntRange(min=0), required=True, help="Which replica, counted from 0.")
 @click.option("--rank", type=click.IntRange(min=0), required=True, help="Which of its ranks, counted from 0.")
 @click.option("--kind", type=click.Choice(KINDS), required=True, help="Kind of fault.")
@@ -90,19 +114,48 @@ def report(run_dirs: tuple[Path, ...], as_json: bool) -> int:
     help="Phase in which the fault fires.",
 )
 def inject(run_dir: Path, replica: int, rank: int, kind: str, point: str) -> int:
-    """Inject a fault into a live run."""
+    """Inject a fault into the live run in RUN_DIR (outputs/latest)."""
     return _send(run_dir, {"op": "inject", "replica": replica, "rank": rank, "kind": kind, "point": point})
 
 
 @click.command(short_help="Restart a replica gracefully at its next sync.")
-@click.argument("run_dir", type=FOLDER)
+@click.argument("run_dir", type=FOLDER, default=LATEST)
 @click.option("--replica", type=click.IntRange(min=0), required=True, help="Which replica, counted from 0.")
 def drain(run_dir: Path, replica: int) -> int:
-    """Drain a replica of the live run in RUN_DIR: it leaves at its next sync.
+    """Drain a replica of the live run in RUN_DIR (outputs/latest): it leaves at its next sync.
 
     No step is lost. The replica restarts, on another host if the scheduler has one.
     """
     return _send(run_dir, {"op": "drain", "replica": replica})
+
+
+@click.command(short_help="Stop a run gracefully, and wait for its end.")
+@click.argument("run_dir", type=FOLDER, default=LATEST)
+def stop(run_dir: Path) -> int:
+    """Stop the run in RUN_DIR (outputs/latest) as SIGTERM does, and wait for its end.
+
+    The replicas train to their next sync, and one writes a checkpoint. Exit code 1: the run failed while it stopped.
+    """
+    _require_run(run_dir)
+    ignore_write_errors()
+
+    from elastic_train.observe.status import find_run, read_controller, read_run_state
+    from elastic_train.orchestrator.control_socket import request_stop, wait_for_exit
+
+    folder = find_run(run_dir)
+    run_state, controller = read_run_state(folder), read_controller(folder)
+    if run_state.ended_t is not None or (controller is not None and controller.is_gone):
+        click.echo(f"{folder} has ended already: {'killed' if run_state.ended_t is None else run_state.status}")
+        return 0
+    process = request_stop(folder)
+    click.echo(f"stopping {folder} at its next sync; to end it at once: kill {process.pid}")
+    wait_for_exit(process)
+    run_state = read_run_state(folder)
+    result = "killed" if run_state.ended_t is None else run_state.status
+    click.echo(f"run {run_state.name} {result} at step {run_state.inner_step}")
+    if result != "succeeded" and run_state.checkpoint is not None:
+        click.echo(f"its last checkpoint: {run_state.checkpoint.path}")
+    return int(result in ("killed", "failed"))
 
 
 def _send(run_dir: Path, request: dict[str, Any]) -> int:
@@ -118,8 +171,11 @@ def _send(run_dir: Path, request: dict[str, Any]) -> int:
 
 
 def _require_run(run_dir: Path) -> None:
-    if not run_dir.is_dir():
-        raise click.UsageError(f"{run_dir}: there is no such run folder; the newest one is <job.dump_folder>/latest")
+    if run_dir.is_dir():
+        return
+    if run_dir == settled(LATEST):
+        raise click.UsageError(f"there is no run in {LATEST}: name a run's folder, or start a run with {PROGRAM} run")
+    raise click.UsageError(f"{run_dir}: there is no such run folder; the newest one is <job.dump_folder>/latest")
 
 
-COMMANDS = (status, watch, dashboard, report, inject, drain)
+COMMANDS = (list_runs, status, watch, dashboard, report, stop, inject, drain)

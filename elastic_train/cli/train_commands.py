@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from elastic_train.cli.config_flags import FLAGS, FOLDER, PROGRAM, ConfigCommand, load
+from elastic_train.cli.config_flags import ConfigCommand, load
+from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
+from elastic_train.cli.paths import CONFIG, FOLDER, examples
+from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.process_setup import stderr_to
 
@@ -17,15 +21,31 @@ if TYPE_CHECKING:
     from elastic_train.observe.live import LiveView
 
 INTERRUPTED = 130
+_EXAMPLE = "llama3_tiny"
 
 
-def _run(config: Path, run_dir: Path | None, resume: Path | None, dry_run: bool, **flags: str | None) -> int:
-    """Train a model from CONFIG, a TOML file.
+def _run(config: Path | None, run_dir: Path | None, resume: Path | None, dry_run: bool, **flags: str | None) -> int:
+    """Train a model from CONFIG: a TOML file, or the name of an example such as llama3_debug.
 
-    Each config key is also a flag that overrides the file. Its value is TOML, or a bare word for a string.
+    Without CONFIG, train the example llama3_tiny; with --resume, continue with that run's own config.
+
+    Each config key is also a flag that overrides the file. Its value is TOML, or a bare word for a string. A boolean
+    without a value is true.
     """
-    loaded = load(config, flags)
-    return _show_plan(loaded) if dry_run else _train(loaded, config.stem, run_dir, resume)
+    if not dry_run:
+        ignore_write_errors()
+    if config is not None:
+        loaded, name = load(config, flags), config.stem
+    elif resume is not None:
+        from elastic_train.observe.status import find_run, read_run_state
+
+        resume = find_run(resume)
+        loaded, name = load(resume / "config.toml", flags), read_run_state(resume).name
+    else:
+        loaded, name = load(examples()[_EXAMPLE], flags), _EXAMPLE
+        note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
+        loaded = replace(loaded, notes=(note, *loaded.notes))
+    return _show_plan(loaded) if dry_run else _train(loaded, name, run_dir, resume)
 
 
 def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print: bool, **flags: str | None) -> int:
@@ -41,6 +61,7 @@ def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print:
     if only_print:
         click.echo(submit.describe(loaded.config, name=config.stem, run_dir=run_dir, resume=resume), nl=False)
         return 0
+    ignore_write_errors()
     job, folder = submit.submit(loaded.config, name=config.stem, run_dir=run_dir, resume=resume)
     for note in loaded.notes:
         click.echo(note)
@@ -49,11 +70,12 @@ def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print:
 
 
 @click.command("controller-job", hidden=True)
-@click.argument("config", type=FOLDER)
+@click.argument("config", type=CONFIG)
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER)
 def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
     """Train inside the job that `submit` submitted, again after each requeue."""
+    ignore_write_errors()
     loaded = load_config(config, {}, os.environ)
 
     from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
@@ -73,26 +95,28 @@ def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None)
 
     view = _view(loaded.config)
     end = run(loaded.config, loaded.notes, name=name, run_dir=run_dir, resume=resume, view=view)
-    for line in summary_lines(view.run_state):
-        click.echo(line)
+    exported = []
     if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
-        _write_hf(Path(view.run_state.run_dir))
+        exported = _write_hf(Path(view.run_state.run_dir))
+    for line in (*summary_lines(view.run_state), *exported):
+        click.echo(line)
     if end.status != "succeeded" and view.run_state.checkpoint is not None and loaded.config.diloco.engine == "elastic":
         folder = Path(view.run_state.run_dir)
-        click.echo(f"to go on: {PROGRAM} run {folder / 'config.toml'} --resume {folder}")
+        click.echo(f"to go on: {command_line('run', folder / 'config.toml', '--resume', folder)}")
     if end.status == "failed":
         click.echo(f"{PROGRAM}: {end.cause}: {end.reason}", err=True)
     return end.exit_code
 
 
-def _write_hf(folder: Path) -> None:
-    """Export the final model. A failure here does not fail the run, whose final checkpoint is already written."""
+def _write_hf(folder: Path) -> list[str]:
+    """Export the final model and return a summary. A failure does not fail the run, whose checkpoint is written."""
     try:
         # The run has set up logging. Keep the libraries' log lines off the console.
         with stderr_to(folder / "logs" / "controller.log"):
-            write_weights(folder, folder / "hf")
-    except EnvironmentProblem as problem:
-        click.echo(f"{PROGRAM}: {problem}; to try again: {PROGRAM} export {folder} --out DIR", err=True)
+            return write_weights(folder, folder / "hf")
+    except (EnvironmentProblem, OSError) as problem:
+        click.echo(f"{PROGRAM}: {problem}; to try again: {command_line('export', folder, '--out', 'DIR')}", err=True)
+        return []
 
 
 def _view(config: RunConfig) -> LiveView:
@@ -118,8 +142,7 @@ def _show_plan(loaded: Loaded) -> int:
     return 0
 
 
-_CONFIG_PARAMS: tuple[click.Parameter, ...] = (
-    click.Argument(["config"], type=FOLDER),
+_FOLDERS: tuple[click.Parameter, ...] = (
     click.Option(
         ["--run_dir"],
         type=FOLDER,
@@ -140,13 +163,13 @@ COMMANDS = (
         help=_run.__doc__,
         short_help="Train a model from a TOML config.",
         params=[
-            *_CONFIG_PARAMS,
+            click.Argument(["config"], type=CONFIG, required=False),
+            *_FOLDERS,
             click.Option(
                 ["--dry_run"],
                 is_flag=True,
                 help="Start nothing: show hosts, ranks, memory and traffic, and the requests to the scheduler.",
             ),
-            *FLAGS,
         ],
     ),
     ConfigCommand(
@@ -155,9 +178,9 @@ COMMANDS = (
         help=_submit.__doc__,
         short_help="Submit a run to SLURM, with the controller as a job.",
         params=[
-            *_CONFIG_PARAMS,
+            click.Argument(["config"], type=CONFIG),
+            *_FOLDERS,
             click.Option(["--print", "only_print"], is_flag=True, help="Print the job's script, and submit nothing."),
-            *FLAGS,
         ],
     ),
     controller_job,

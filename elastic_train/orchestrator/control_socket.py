@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
-import os
 import shutil
 import socket
+import struct
 import tempfile
-from collections.abc import Awaitable, Callable
+import threading
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from elastic_train.config import EnvironmentProblem
 
@@ -20,6 +24,9 @@ logger = logging.getLogger(__name__)
 Request = dict[str, Any]
 Reply = dict[str, Any]
 _ANSWER_S = 30.0
+_POLL_S = 0.1
+_CREDENTIALS = struct.Struct("iII")
+"""struct ucred: pid, uid and gid."""
 
 
 class ControlServer:
@@ -43,7 +50,9 @@ class ControlServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         reply = await self._reply(reader)
         writer.write(json.dumps(reply).encode() + b"\n")
-        await writer.drain()
+        # `request_stop` connects without waiting for a reply.
+        with contextlib.suppress(ConnectionError):
+            await writer.drain()
         writer.close()
 
     async def _reply(self, reader: asyncio.StreamReader) -> Reply:
@@ -65,17 +74,63 @@ def send_request(run_dir: Path, request: Request) -> Reply:
     Raises:
         EnvironmentProblem: the folder has no live run.
     """
+    with _connected(run_dir) as (connection, _):
+        connection.sendall(json.dumps(request).encode() + b"\n")
+        with connection.makefile("rb") as answers:
+            reply: Reply = json.loads(answers.readline())
+            return reply
+
+
+def request_stop(run_dir: Path) -> psutil.Process:
+    """Send SIGTERM to the controller of the run in ``run_dir``, unless an earlier call did. Return its process.
+
+    The pid in the folder may be stale or reused. So the signal goes only to the process that listens on the socket.
+
+    Raises:
+        EnvironmentProblem: the folder has no live run on this machine.
+    """
+    with _connected(run_dir) as (connection, address):
+        pid, _, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+        if pid != address["pid"]:
+            raise EnvironmentProblem(
+                f"the controller of {run_dir} is not process {address['pid']} here: stop it from its own container"
+            )
+        process = psutil.Process(pid)
+        # A second SIGTERM would end the run without its last state. The mark is removed with the socket's folder.
+        with contextlib.suppress(FileExistsError):
+            Path(address["socket"]).with_name("stopping").touch(exist_ok=False)
+            process.terminate()
+        return process
+
+
+def wait_for_exit(process: psutil.Process) -> None:
+    """Wait until the process has exited. psutil's own wait lasts until its parent has reaped it."""
+    pause = threading.Event()
+    with contextlib.suppress(psutil.NoSuchProcess):
+        while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+            pause.wait(_POLL_S)
+
+
+@contextlib.contextmanager
+def _connected(run_dir: Path) -> Iterator[tuple[socket.socket, dict[str, Any]]]:
+    """Yield a connection to the controller, and its address. Any failure becomes an EnvironmentProblem."""
+    host = here = socket.gethostname()
     try:
-        address = json.loads((run_dir / "controller.json").read_text())
-        os.kill(address["pid"], 0)
+        address = json.loads((run_dir / "controller.json").read_bytes())
+        path, host = address["socket"], address.get("host") or here
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(_ANSWER_S)
-            connection.connect(address["socket"])
-            connection.sendall(json.dumps(request).encode() + b"\n")
-            with connection.makefile() as answers:
-                reply: Reply = json.loads(answers.readline())
-                return reply
-    except (OSError, ValueError, KeyError, TypeError) as error:
+            connection.connect(path)
+            yield connection, address
+    except (PermissionError, psutil.AccessDenied) as error:
+        raise EnvironmentProblem(f"the run in {run_dir} belongs to another user: act on it as that user") from error
+    except TimeoutError as error:
+        raise EnvironmentProblem(f"the controller of {run_dir} has not answered within {_ANSWER_S:g} s") from error
+    except (OSError, ValueError, KeyError, TypeError, psutil.Error) as error:
+        if host != here:
+            raise EnvironmentProblem(
+                f"the controller of {run_dir} runs on {host}, not on {here}: repeat the command there"
+            ) from error
         raise EnvironmentProblem(
             f"no living run in {run_dir}: start one with `elastic-train run`, or name its folder"
         ) from error

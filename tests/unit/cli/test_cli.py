@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.cli import main, train_commands
-from elastic_train.config import EnvironmentProblem
+from elastic_train.cli import cli, train_commands
+from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.keys import keys, sections
 from elastic_train.observe import live  # noqa: F401 - imported later, it would keep a stand-in of summary_lines
 from elastic_train.orchestrator.run_end import RunResult
+from tests.support import walkthrough
 
 HEAVY = ("torch", "torchft", "torchtitan", "monarch", "datasets", "tokenizers", "numpy", "rich")
 
@@ -37,20 +38,6 @@ def command(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-c", PROGRAM, *map(str, arguments)], capture_output=True, text=True, check=False
     )
-
-
-@pytest.fixture
-def call(capsys):
-    """Runs the command line in this process; gives exit code, stdout and stderr."""
-
-    def call(*arguments: object) -> tuple[int, str, str]:
-        with pytest.raises(SystemExit) as caught:
-            main([str(argument) for argument in arguments])
-        captured = capsys.readouterr()
-        assert isinstance(caught.value.code, int)
-        return caught.value.code, captured.out, captured.err
-
-    return call
 
 
 def stand_in(monkeypatch, name: str, **functions: object) -> None:
@@ -101,7 +88,7 @@ def test_a_sweep_is_checked_before_anything_heavy_is_imported(config):
 
 
 def test_help_shows_every_key_with_meaning_and_default(call):
-    code, out, _ = call("run", "-h")
+    code, out, _ = call("run", "--help-all")
     text = " ".join(out.split())
     assert code == 0
     for key in keys().values():
@@ -110,7 +97,7 @@ def test_help_shows_every_key_with_meaning_and_default(call):
 
 
 def test_help_is_grouped_by_section(call):
-    _, out, _ = call("run", "--help")
+    _, out, _ = call("run", "--help_all")
     heads = [line for line in out.splitlines() if line.startswith("[")]
     assert [head[1:].split("]")[0] for head in heads] == [
         section.path for section in sections().values() if section.keys
@@ -173,12 +160,12 @@ def test_a_negative_number_is_a_value(call, config, runs):
 @pytest.mark.parametrize("flag", ["--run_dir", "--run-dir"])
 def test_the_run_folder_may_be_named(call, config, runs, flag):
     call("run", config, flag, "some/folder")
-    assert runs[0][2] == Path("some/folder")
+    assert runs[0][2] == Path("some/folder").resolve()
 
 
 def test_a_run_may_go_on_from_another(call, config, runs):
     call("run", config, "--resume", "some/folder")
-    assert runs[0][4] == Path("some/folder")
+    assert runs[0][4] == Path("some/folder").resolve()
 
 
 def test_notes_reach_the_run(call, config, runs, monkeypatch):
@@ -205,12 +192,12 @@ def test_the_exit_code_is_the_runs(call, config, runs, end, code, last_line):
 @pytest.mark.parametrize(("status", "told"), [("interrupted", True), ("failed", True), ("succeeded", False)])
 def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch, status, told):
     def run(*_, view, **__):
-        view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "some/run"})
+        view.run_state.apply({"t": 0.0, "event": "run_started", "replicas": 1, "run_dir": "my run"})
         view.run_state.apply({"t": 1.0, "event": "checkpoint_saved", "outer_step": 1, "path": "p"})
         return RunResult(status=status)
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
-    line = "to go on: elastic-train run some/run/config.toml --resume some/run\n"
+    line = "to go on: elastic-train run 'my run/config.toml' --resume 'my run'\n"
     assert call("run", config)[1] == (line if told else "")
 
 
@@ -248,7 +235,7 @@ def test_an_interrupt_has_its_own_exit_code(call, config, monkeypatch):
 
 
 WRONG = {
-    "no config": (["run"], "Missing argument 'CONFIG'."),
+    "no config": (["submit"], "Missing argument 'CONFIG'."),
     "a misspelt flag": (
         ["run", "x.toml", "--diloco.sync-evry", "5"],
         "--diloco.sync_evry is not a known flag, did you mean --diloco.sync_every?",
@@ -266,31 +253,61 @@ WRONG = {
         "Option '--diloco.sync_every' requires an argument.",
     ),
     "a flag before another without a value": (
-        ["run", "x.toml", "--compile.enable", "--training.steps", "5"],
-        "Invalid value for '--compile.enable': a value is missing before --training.steps",
+        ["run", "x.toml", "--model.flavor", "--training.steps", "5"],
+        "Invalid value for '--model.flavor': a value is missing before --training.steps",
     ),
-    "an argument too many": (["run", "x.toml", "y.toml"], "Got unexpected extra argument (y.toml)"),
-    "a command that does not exist": (["rnu"], "No such command 'rnu'."),
+    "an argument too many": (["run", "llama3_tiny", "y.toml"], "Got unexpected extra argument (y.toml)"),
+    "a command that does not exist": (["rnu"], "rnu is not a command, did you mean elastic-train run?"),
+    "another tool's command": (["train", "x.toml"], "train is not a command, did you mean elastic-train run?"),
+    "a config without a command": (
+        ["a b.toml"],
+        "a b.toml is not a command, did you mean elastic-train run 'a b.toml'?",
+    ),
+    "a config behind a flag": (
+        ["run", "--config", "a b.toml"],
+        "CONFIG comes without a flag: elastic-train run 'a b.toml'",
+    ),
+    "torchtitan 0.2's flag": (
+        ["run", "--job.config_file=x.toml"],
+        "CONFIG comes without a flag: elastic-train run x.toml",
+    ),
+    "the same where CONFIG is needed": (
+        ["submit", "--job.config-file", "x.toml"],
+        "CONFIG comes without a flag: elastic-train submit x.toml",
+    ),
+    "torchtitan 0.3's flags": (
+        ["run", "--config", "llama3_8b", "--module", "llama3"],
+        "--module and --config select a Python",
+    ),
+    "torchrun's flag": (
+        ["run", "--nproc-per-node", "2"],
+        "--nproc_per_node is not a known flag, did you mean --orchestrator.procs_per_replica?",
+    ),
+    "the file of an example": (
+        ["run", "configs/llama3_tiny.toml"],
+        "configs/llama3_tiny.toml: there is no such file; for the example of that name, write llama3_tiny",
+    ),
+    "a name that controls the terminal": (["run", "\x1b[2J"], "\\x1b[2J: there is no such file"),
     "a file that does not exist": (
         ["run", "x.toml"],
-        "x.toml: there is no such file; name a TOML config, such as configs/llama3_debug.toml",
+        "x.toml: there is no such file; write one with elastic-train init, or name an example: llama3_1b_slurm, ",
     ),
     "a run folder that does not exist": (
         ["status", "nowhere"],
-        "nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+        "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
     ),
     "a sweep with as many jobs as none": (
         ["sweep", "x.toml", "--jobs", "0"],
         "Invalid value for '--jobs': 0 is not in the range x>=1.",
     ),
-    "a report of nothing": (["report"], "Missing argument 'RUN_DIR...'."),
+    "a report of nothing": (["report"], "there is no run in outputs/latest: "),
     "a report of a run that does not exist": (
         ["report", ".", "nowhere"],
-        "nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+        "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
     ),
     "a fault for a run that does not exist": (
         ["inject", "nowhere", "--replica", "0", "--rank", "0", "--kind", "kill"],
-        "nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
+        "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
     ),
     "a fault without a kind": (
         ["inject", ".", "--replica", "0", "--rank", "0"],
@@ -304,17 +321,18 @@ WRONG = {
 
 
 @pytest.mark.parametrize(("arguments", "said"), WRONG.values(), ids=WRONG.keys())
-def test_what_is_wrong_is_one_line_and_exit_code_2(call, tmp_path, monkeypatch, arguments, said):
+def test_what_is_wrong_is_one_line_and_exit_code_2(call, runs, tmp_path, monkeypatch, arguments, said):
     monkeypatch.chdir(tmp_path)
     code, out, err = call(*arguments)
     assert (code, out, err.count("\n")) == (2, "", 1)
-    assert err.startswith(f"elastic-train: {said}")
+    assert err.replace(str(tmp_path), "HERE").startswith(f"elastic-train: {said}")
 
 
 def test_without_a_command_the_help_is_shown(call):
     code, out, err = call()
     assert (code, err) == (2, "")
-    assert "inject" in out
+    listed = {line.split()[0] for line in out.partition("Train:")[2].splitlines() if line.startswith("  ")}
+    assert listed == {name for name, command in cli.commands.items() if not command.hidden}
 
 
 def test_status_shows_the_folder(call, tmp_path, monkeypatch):
@@ -372,3 +390,84 @@ def test_a_file_that_cannot_be_read_is_said_in_a_line(call, tmp_path):
     (tmp_path / "metrics.jsonl").mkdir()
     code, out, err = call("status", tmp_path)
     assert (code, out, err) == (2, "", f"elastic-train: {tmp_path / 'metrics.jsonl'}: Is a directory\n")
+
+
+@pytest.mark.parametrize("name", ["run", "submit", "sweep", "doctor", "simulate", "manifests"])
+def test_help_shows_fifteen_keys_and_names_the_rest(call, name):
+    code, out, _ = call(name, "--help")
+    assert (code, sum(f"  --{key} VALUE" in out for key in keys())) == (0, 15)
+    assert "--help-all" in out
+    assert "--recovery.silence_timeout_s VALUE" in call(name, "--help-all")[1]
+
+
+@pytest.mark.parametrize(
+    ("words", "value"),
+    [
+        ("CONFIG --checkpoint.enable", True),
+        ("--checkpoint.enable CONFIG", True),
+        ("--checkpoint.enable llama3_tiny", True),
+        ("CONFIG --checkpoint.enable --training.steps 5", True),
+        ("--checkpoint.enable false CONFIG", False),
+        ("CONFIG --checkpoint.enable=false", False),
+        ("CONFIG --checkpoint.enable --checkpoint.no-enable", False),
+    ],
+)
+def test_a_boolean_needs_no_value(call, config, runs, words, value):
+    assert call("run", *(config if word == "CONFIG" else word for word in words.split()))[0] == 0
+    assert runs[0][0].checkpoint.enable is value
+
+
+def test_a_wrong_boolean_is_not_taken_for_true(call, config, runs):
+    code, _, err = call("run", config, "--checkpoint.enable", "maybe")
+    assert (code, runs) == (2, [])
+    assert "--checkpoint.enable wants true or false" in err
+
+
+def test_each_problem_of_a_config_keeps_its_line(call, config, monkeypatch):
+    def load(*_):
+        raise ConfigError("x.toml:1: one\nx.toml:2: two")
+
+    monkeypatch.setattr(train_commands, "load", load)
+    assert call("run", config) == (2, "", "elastic-train: x.toml:1: one\nelastic-train: x.toml:2: two\n")
+
+
+def test_without_a_config_the_small_example_is_trained(call, runs, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert call("run")[0] == 0
+    ((config, notes, _, name, _),) = runs
+    assert (name, config.model.flavor, config.faults.at) == ("llama3_tiny", "tiny", ())
+    assert "the example llama3_tiny" in notes[0]
+
+
+def test_a_file_wins_over_the_example_of_its_name(call, runs, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    call("run", "llama3_debug")
+    Path("llama3_debug").write_text("[training]\nsteps = 7\n")
+    call("run", "llama3_debug")
+    assert [run[0].training.steps for run in runs] == [70, 7]
+
+
+def test_folders_are_settled_and_the_name_is_the_typed_one(call, config, runs, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "mine.toml").symlink_to(config)
+    (tmp_path / "latest").symlink_to("first")
+    call("run", "~/mine.toml", "--resume=~/latest", "--run_dir=~/second")
+    assert runs[0][2:] == (tmp_path / "second", "mine", tmp_path / "first")
+
+
+def test_resuming_without_a_config_takes_the_runs_own(call, runs, tmp_path):
+    walkthrough.write(tmp_path / "first")
+    (tmp_path / "first" / "config.toml").write_text("[training]\nsteps = 777\n")
+    assert call("run", "--resume", tmp_path / "first")[0] == 0
+    assert (runs[0][0].training.steps, runs[0][4]) == (777, tmp_path / "first")
+    assert runs[0][3] != "config"
+
+
+@pytest.mark.parametrize("words", ["status", "watch", "report", "stop"])
+def test_without_a_folder_the_newest_run_is_meant(call, tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    stand_in(monkeypatch, "elastic_train.observe.report.page", report=lambda *_: None)
+    assert call(words)[0] == 2
+    walkthrough.write(tmp_path / "outputs" / "first")
+    (tmp_path / "outputs" / "latest").symlink_to("first")
+    assert call(words)[0] == 0

@@ -1,0 +1,259 @@
+"""A short, commented config for a user's data, tokenizer, model size and machines."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
+from elastic_train.config.flavors import SHAPES
+from elastic_train.config.keys import value_text
+from elastic_train.observe.messages import size as size_text
+from elastic_train.orchestrator import visible_devices
+from elastic_train.replica.data.selection import Selection
+from elastic_train.replica.data.sources import check_dataset, check_inputs
+from elastic_train.replica.weights.tokenizer import Tokenizer
+from elastic_train.tools.planning.memory import memory_of
+
+_LARGE_DIM = 1024
+"""From this width on, a model gets settings for accelerators."""
+_NODE_GPUS = 8
+_SELECTING = ("column", "subset", "split", "files")
+"""Each is a flag of init, and the end of a key training.dataset_*."""
+_HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
+"""A comma in brackets belongs to a range, as in node[1-4,7]."""
+
+_HEAD = """\
+# Written by `elastic-train init`. `elastic-train run --help-all` explains every key.
+# A flag overrides a key, as in: elastic-train run CONFIG --training.steps 1000
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class InitAnswers:
+    """The user's choices. Empty or None: derive it from the others."""
+
+    data: str = "stdlib"
+    column: str = ""
+    subset: str = ""
+    split: str = ""
+    files: str = ""
+    tokenizer: str = ""
+    size: str = ""
+    scheduler: str = "local"
+    replicas: int = 2
+    gpus: int | None = None
+    steps: int | None = None
+    hosts: str = ""
+    partition: str = ""
+    image: str = ""
+    volume: str = ""
+    gpu_type: str = ""
+    python: str = ""
+
+    def selection(self) -> dict[str, Any]:
+        """Return the choices that select a part of the data."""
+        return {name: value for name in _SELECTING if (value := getattr(self, name))}
+
+    def is_elsewhere(self, path: str) -> bool:
+        """Return whether `path` may exist on the cluster alone, so that it cannot be checked here."""
+        return self.scheduler != "local" and path.startswith("/") and not os.path.exists(path)
+
+
+class _Entry(NamedTuple):
+    key: str
+    value: Any
+    comment: str = ""
+    """Never the user's text, which could break the line."""
+
+
+def check_data(answers: InitAnswers) -> None:
+    """Raise EnvironmentProblem if the data cannot be trained on."""
+    if answers.is_elsewhere(answers.data):
+        return
+    try:
+        check_dataset(_absolute(answers.data), "", Selection(**answers.selection()))
+    except EnvironmentProblem as problem:
+        flags = re.sub(rf"training\.dataset_({'|'.join(_SELECTING)})\b", r"--\1", str(problem))
+        raise EnvironmentProblem(flags) from problem
+
+
+def fitting_sizes(answers: InitAnswers) -> list[str]:
+    """Return the flavors whose vocabulary holds the tokenizer, the smallest first.
+
+    Raises:
+        EnvironmentProblem: the tokenizer is unusable, or fits no flavor.
+    """
+    flavors = sorted(SHAPES, key=lambda name: SHAPES[name].layers * SHAPES[name].dim ** 2)
+    if not answers.tokenizer:
+        return flavors
+    most = max(shape.vocabulary for shape in SHAPES.values())
+    tokens = most if answers.is_elsewhere(answers.tokenizer) else Tokenizer.read(_tokenizer(answers)).size
+    if tokens > most:
+        raise EnvironmentProblem(
+            f"the tokenizer in {answers.tokenizer} has {tokens} tokens, and no model has room for more than {most}: "
+            "use a smaller tokenizer"
+        )
+    return [name for name in flavors if SHAPES[name].vocabulary >= tokens]
+
+
+def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
+    """Return the text of a config that passes the checks of a run, and notes for the user.
+
+    Raises:
+        ConfigError: the answers give no valid config.
+        EnvironmentProblem: the data or the tokenizer is unusable.
+    """
+    check_data(answers)
+    fitting = fitting_sizes(answers)
+    flavor = answers.size or fitting[0]
+    if flavor not in fitting and not answers.is_elsewhere(answers.tokenizer):
+        raise ConfigError(f"the tokenizer has too many tokens for --size {flavor}: choose {', '.join(fitting)}")
+    entries = [*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]
+    config = _checked(entries)
+    is_here = not any(map(answers.is_elsewhere, (answers.data, answers.tokenizer)))
+    return _text(entries), [*(check_inputs(config) if is_here else ()), *_notes(answers, config)]
+
+
+def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
+    shape = SHAPES[flavor]
+    is_large = shape.dim >= _LARGE_DIM
+    steps = answers.steps or (10_000 if is_large else 300)
+    yield _Entry("model.flavor", flavor, f"{shape.layers} layers of width {shape.dim}; {shape.vocabulary:,} tokens.")
+    yield _Entry("model.hf_assets_path", _tokenizer(answers), "Folder of the tokenizer; empty: the embedded one.")
+    yield _Entry("training.dataset", _absolute(answers.data), "A file, a folder, or a name on the Hugging Face hub.")
+    yield from (_Entry(f"training.dataset_{name}", value) for name, value in answers.selection().items())
+    yield _Entry("training.steps", steps)
+    yield _Entry("training.seq_len", 2048 if is_large else 128)
+    yield _Entry("training.local_batch_size", 4, "Sequences of each rank in one step.")
+    # The curve passes near Llama 3's rates for 8B, 70B and 405B, and near the examples' for the small models.
+    yield _Entry("optimizer.lr", float(f"{min(2e-3, 2e-3 * (256 / shape.dim) ** 0.75):.1e}"), "A starting value.")
+    yield _Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
+    if not is_large:
+        yield _Entry("activation_checkpoint.mode", "none", "A small model needs no recomputation.")
+    yield _Entry("diloco.sync_every", min(steps, 30 if is_large else 10), "Steps between two averagings.")
+    shared = "" if answers.scheduler == "local" else " All hosts must see job.dump_folder."
+    yield _Entry("checkpoint.enable", True, f"For --resume, and in case all replicas fail together.{shared}")
+    yield _Entry("checkpoint.interval", max(1, min(500, steps // 3)))
+
+
+def _machines(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:
+    yield _Entry(
+        "orchestrator.replicas", answers.replicas, "Copies of the model. While one restarts, the others train."
+    )
+    yield _Entry("orchestrator.procs_per_replica", max(1, gpus), "Ranks of each replica: one for each accelerator.")
+    if answers.scheduler == "local":
+        return
+    yield _Entry("orchestrator.start_timeout_s", 1800.0, "Includes the wait for hosts.")
+    yield _Entry("scheduler.kind", answers.scheduler)
+    yield _Entry(
+        "scheduler.python", answers.python, "The hosts' Python with elastic_train; empty: the same path as here."
+    )
+    yield _Entry("scheduler.start_timeout_s", 300.0)
+    match answers.scheduler:
+        case "ssh":
+            yield _Entry("scheduler.hosts", _HOST.findall(answers.hosts), "ssh must need no password.")
+        case "slurm":
+            yield _Entry("scheduler.slurm.partition", answers.partition, "Empty: the cluster's default.")
+            yield _Entry("scheduler.slurm.account", "")
+            yield _Entry("scheduler.slurm.gpus_per_node", gpus)
+            yield _Entry("scheduler.slurm.mem", "0", "All memory of a node.")
+        case "kubernetes":
+            yield from _pods(answers, gpus)
+        case "skypilot":
+            accelerators = f"{answers.gpu_type or 'H100'}:{gpus}" if gpus else ""
+            yield _Entry("scheduler.skypilot.accelerators", accelerators)
+            yield _Entry("scheduler.skypilot.image_id", answers.image and f"docker:{answers.image}")
+            yield _Entry(
+                "scheduler.skypilot.setup", [], "Shell lines that install elastic_train, unless the image has it."
+            )
+            yield _Entry("scheduler.skypilot.sdk_python", "", "A local Python that has skypilot.")
+
+
+def _pods(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:
+    section = "scheduler.kubernetes"
+    yield _Entry(f"{section}.namespace", "default")
+    yield _Entry(f"{section}.image", answers.image)
+    if gpus:
+        yield _Entry(f"{section}.resources", [f"{answers.gpu_type or 'nvidia.com/gpu'}={gpus}"])
+        yield _Entry(f"{section}.shared_memory", "16Gi", "The default of 64 MiB is too little for NCCL.")
+    yield _Entry(f"{section}.volumes", [answers.volume] if answers.volume else [], 'Each is "claim:/path".')
+    if answers.volume:
+        yield _Entry("job.dump_folder", answers.volume.partition(":")[2], "Run folders and checkpoints.")
+
+
+def _gpus(answers: InitAnswers, flavor: str) -> int:
+    """Return the accelerators of each replica."""
+    if answers.gpus is not None:
+        return answers.gpus
+    is_large = SHAPES[flavor].dim >= _LARGE_DIM
+    if answers.scheduler != "local":
+        return _NODE_GPUS if is_large else int(bool(answers.gpu_type))
+    share = len(visible_devices.find(os.environ).ids) // answers.replicas
+    return share if is_large else min(1, share)
+
+
+def _checked(entries: list[_Entry]) -> RunConfig:
+    """Load the entries as flags, so that an error names no line of a file that was never written."""
+    flags = {entry.key: value_text(entry.value) for entry in entries}
+    for text in flags.values():
+        if any("\ud800" <= letter <= "\udfff" for letter in text):
+            raise ConfigError(f"{text!a} is not UTF-8, which a TOML file must be: rename it, or name a link to it")
+    with tempfile.NamedTemporaryFile(suffix=".toml") as empty:
+        return load_config(Path(empty.name), flags, {}).config
+
+
+def _text(entries: list[_Entry]) -> str:
+    lines = []
+    for section, group in itertools.groupby(entries, key=lambda entry: entry.key.rpartition(".")[0]):
+        lines.append(f"\n[{section}]\n")
+        for key, value, comment in group:
+            lines += [f"# {comment}\n"] if comment else []
+            lines.append(f"{key.rpartition('.')[2]} = {value_text(value)}\n")
+    return _HEAD + "".join(lines)
+
+
+def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
+    for path in filter(answers.is_elsewhere, (answers.data, answers.tokenizer)):
+        yield f"{path} does not exist on this machine, so it was not checked"
+    if answers.scheduler == "kubernetes" and not answers.volume:
+        yield "checkpoints need a shared volume: set scheduler.kubernetes.volumes, and job.dump_folder on it"
+    if answers.scheduler == "skypilot" and not answers.image:
+        yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/hosts.md)"
+    if answers.scheduler != "local":
+        return
+    found, replicas = visible_devices.find(os.environ), config.orchestrator.replicas
+    try:
+        found.check(replicas, config.orchestrator.procs_per_replica)
+    except EnvironmentProblem as problem:
+        yield str(problem)
+    if found.ids:
+        return
+    memory, total = memory_of(config, accelerated=False), psutil.virtual_memory().total
+    needed = (memory.on_host + memory.on_device) * replicas * config.orchestrator.procs_per_replica
+    if needed > total or SHAPES[config.model.flavor].dim >= _LARGE_DIM:
+        yield (
+            f"{config.model.flavor} is too large for this machine, which has no accelerator: it needs about "
+            f"{size_text(needed)} of its {size_text(total)} of memory. The smallest model takes a tokenizer of at most "
+            f"{min(shape.vocabulary for shape in SHAPES.values())} tokens (docs/tutorial.md)"
+        )
+
+
+def _tokenizer(answers: InitAnswers) -> str:
+    """Return the tokenizer's folder, also if the user named its tokenizer.json."""
+    path = _absolute(answers.tokenizer)
+    return os.path.dirname(path) if os.path.isfile(path) else path
+
+
+def _absolute(name: str) -> str:
+    """Return an existing path as an absolute one, so that the config works from any folder. Other names stay."""
+    path = os.path.expanduser(name)
+    return os.path.abspath(path) if os.path.exists(path) and name != InitAnswers.data else name

@@ -1,0 +1,146 @@
+"""`elastic-train init`: ask questions or read flags, and write a first config."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from elastic_train.cli.suggestions import command_line
+from elastic_train.config import EnvironmentProblem
+from elastic_train.config.flavors import SHAPES
+
+if TYPE_CHECKING:
+    from elastic_train.cli.first_config import InitAnswers
+
+_SCHEDULERS = ("local", "ssh", "slurm", "kubernetes", "skypilot")
+_ONLY_FOR = {
+    "hosts": ("ssh",),
+    "partition": ("slurm",),
+    "image": ("kubernetes", "skypilot"),
+    "volume": ("kubernetes",),
+    "gpu_type": ("kubernetes", "skypilot"),
+    "python": _SCHEDULERS[1:],
+}
+_NEEDED = {"ssh": "hosts", "kubernetes": "image"}
+_QUESTIONS = {
+    "hosts": "Hosts, separated by commas",
+    "partition": "Partition (empty: the cluster's default)",
+    "image": "Container image with elastic_train",
+    "volume": "Shared volume for checkpoints, as claim:/path",
+    "gpu_type": "Type of accelerator, as amd.com/gpu on Kubernetes or H100 on SkyPilot (empty: the default)",
+    "python": "Python on the hosts (empty: the same path as here)",
+}
+
+
+@click.command(short_help="Write a first config, from questions or flags.")
+@click.argument("file", default="my_run.toml")
+@click.option("--data", "--dataset", metavar="PATH", help="File, folder or hub name. [default: Python's own sources]")
+@click.option("--column", help="Column or field of the data that holds the text. [default: text]")
+@click.option("--subset", help="Subset of the data, as on the hub.")
+@click.option("--split", help="Split of the data. [default: train]")
+@click.option("--files", metavar="PATTERN", help="Only these files of the data's folder.")
+@click.option("--tokenizer", metavar="DIR", help="Folder with a tokenizer.json. [default: the embedded one]")
+@click.option(
+    "--size",
+    type=click.Choice(list(SHAPES), case_sensitive=False),
+    metavar="FLAVOR",
+    help=f"One of {', '.join(SHAPES)}. [default: the smallest that the tokenizer fits]",
+)
+@click.option("--scheduler", type=click.Choice(_SCHEDULERS), help="Where to train. [default: local, this machine]")
+@click.option("--replicas", type=click.IntRange(min=1), metavar="N", help="Copies of the model. [default: 2]")
+@click.option(
+    "--gpus", type=click.IntRange(min=0), metavar="N", help="Accelerators of each replica. [default: by size]"
+)
+@click.option("--steps", type=click.IntRange(min=1), metavar="N", help="Training steps. [default: by size]")
+@click.option("--hosts", metavar="A,B,...", help="ssh: the hosts.")
+@click.option("--partition", help="slurm: the partition.")
+@click.option("--image", help="kubernetes, skypilot: container image with elastic_train.")
+@click.option("--volume", metavar="CLAIM:/PATH", help="kubernetes: shared volume for run folders and checkpoints.")
+@click.option("--gpu_type", help="kubernetes: resource name [nvidia.com/gpu]; skypilot: accelerator [H100].")
+@click.option("--python", metavar="PATH", help="Any cluster: the hosts' interpreter. [default: the same path as here]")
+@click.option("--force", is_flag=True, help="Overwrite FILE.")
+def init(file: str, force: bool, **flags: Any) -> int:
+    """Write a short, commented config to FILE (my_run.toml), after checking the data and the tokenizer.
+
+    On a terminal and without flags, it asks questions.
+    """
+    from elastic_train.cli.first_config import InitAnswers, first_config
+
+    path, given = Path(os.path.expanduser(file)), {name: value for name, value in flags.items() if value is not None}
+    asks = not given and _is_interactive()
+    if path.is_dir():
+        raise click.UsageError(f"{path} is a folder: name a file, such as {path / 'my_run.toml'}")
+    if os.path.lexists(path) and not force:
+        force = asks and click.confirm(f"{path} exists. Overwrite it?")
+        if not force:
+            raise click.UsageError(f"{path} exists: name another file, or overwrite it with --force")
+    answers = _ask(InitAnswers()) if asks else InitAnswers(**given)
+    _check_flags(answers)
+    text, notes = first_config(answers)
+    with path.open("w" if force else "x", encoding="utf-8") as out:
+        out.write(text)
+    for note in notes:
+        click.echo(f"note: {note}")
+    name = f"./{path}" if str(path).startswith("-") else path
+    click.echo(f"wrote {path}")
+    if answers.scheduler != "local":
+        click.echo(f"to check the cluster: {command_line('doctor', name)}")
+    click.echo(f"to train: {command_line('run', name)}")
+    return 0
+
+
+def _is_interactive() -> bool:
+    return os.isatty(0) and sys.stdout.isatty()
+
+
+def _check_flags(answers: InitAnswers) -> None:
+    for name, schedulers in _ONLY_FOR.items():
+        if getattr(answers, name) and answers.scheduler not in schedulers:
+            raise click.UsageError(f"--{name} needs --scheduler {' or '.join(schedulers)}")
+    if (needed := _NEEDED.get(answers.scheduler)) and not getattr(answers, needed):
+        raise click.UsageError(f"--scheduler {answers.scheduler} needs --{needed}")
+
+
+def _ask(answers: InitAnswers) -> InitAnswers:
+    from elastic_train.cli.first_config import check_data, fitting_sizes
+
+    where = click.prompt("Where to train", type=click.Choice(_SCHEDULERS), default=answers.scheduler)
+    answers = replace(answers, scheduler=where)
+    answers = _until_right(answers, "data", "Data: a file, a folder or a hub name", check_data)
+    answers = _until_right(answers, "tokenizer", "Folder of the tokenizer (empty: the embedded one)", fitting_sizes)
+    sizes = fitting_sizes(answers)
+    size = click.prompt(f"Size ({', '.join(sizes)})", sizes[0], type=click.Choice(sizes, False), show_choices=False)
+    replicas = click.prompt("Replicas", answers.replicas, type=click.IntRange(min=1))
+    answers = replace(answers, size=size, replicas=replicas)
+    if where == "local":
+        return answers
+    more: dict[str, Any] = {"gpus": click.prompt("Accelerators of each replica", type=click.IntRange(min=0))}
+    for name, question in _QUESTIONS.items():
+        if where in _ONLY_FOR[name]:
+            more[name] = click.prompt(question, None if name == _NEEDED.get(where) else "", show_default=False).strip()
+    return replace(answers, **more)
+
+
+def _until_right(answers: InitAnswers, name: str, question: str, check: Callable[[InitAnswers], object]) -> InitAnswers:
+    """Repeat a question until its answer passes the check."""
+    default = getattr(answers, name)
+    answer: dict[str, Any] = {}
+    while True:
+        answer = answer or {name: click.prompt(question, default, show_default=bool(default)).strip()}
+        try:
+            check(changed := replace(answers, **answer))
+        except EnvironmentProblem as problem:
+            click.echo(str(problem))
+            # The problem may name a flag that mends it.
+            flag = re.search(r"--(column|subset|split|files)\b", str(problem))
+            more = flag and click.prompt(f"{flag[0]} (empty: other data)", "", show_default=False).strip()
+            answer = answer | {flag[1]: more} if flag and more else {}
+        else:
+            return changed

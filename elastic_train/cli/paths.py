@@ -1,0 +1,73 @@
+"""Paths on the command line: each is settled once, where it is read. Example configs are found by name."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+
+from elastic_train.config import ConfigError
+
+OUTPUTS = "outputs"
+"""The default of job.dump_folder."""
+LATEST = f"{OUTPUTS}/latest"
+
+_PACKAGE = Path(__file__).parents[1]
+
+
+def settled(path: str | Path) -> Path:
+    """Return the absolute path without `~` and links. A link such as `latest` may move while a command runs."""
+    try:
+        return Path(os.path.realpath(os.path.expanduser(path)))
+    except FileNotFoundError:
+        raise click.UsageError(f"{path} is relative to a current folder that was deleted: change to another") from None
+
+
+def examples() -> dict[str, Path]:
+    """Return the example configs by name. A wheel has them inside the package, a checkout beside it."""
+    folder = _PACKAGE / "configs" if (_PACKAGE / "configs").is_dir() else _PACKAGE.parent / "configs"
+    return {path.stem: path for path in sorted(folder.glob("*.toml"))}
+
+
+def config_path(typed: str) -> Path:
+    """Return the config file that `typed` names: a file, or else an example.
+
+    Links stay: the file is read at once, its name is the run's name, and `<(command)` has no other path.
+
+    Raises:
+        ConfigError: it is missing, and looks like the file of an example.
+    """
+    path, known = Path(os.path.expanduser(typed)), examples()
+    if os.path.lexists(path) and not path.is_dir():
+        return path
+    if typed in known:
+        return known[typed]
+    if not os.path.lexists(path):
+        # The example may not stand in for it: the user may mean an edited copy in another folder.
+        hint = f"for the example of that name, write {path.stem}" if path.stem in known else ""
+        hint = hint or f"write one with elastic-train init, or name an example: {', '.join(known)}"
+        raise ConfigError(f"{typed}: there is no such file; {hint}")
+    return path
+
+
+class SettledPath(click.ParamType[Path]):
+    """A file or folder, which need not exist."""
+
+    name = "path"
+
+    def convert(self, value: str | Path, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        return settled(value)
+
+
+class ConfigFile(click.ParamType[Path]):
+    """A config file, or the name of an example."""
+
+    name = "config"
+
+    def convert(self, value: str | Path, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        return config_path(str(value))
+
+
+FOLDER = SettledPath()
+CONFIG = ConfigFile()

@@ -1,0 +1,83 @@
+"""The runs in a folder, one row each, read from their logs."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+from elastic_train.clock import SystemClock
+from elastic_train.config import EnvironmentProblem
+from elastic_train.events import plain
+from elastic_train.observe.messages import seconds
+from elastic_train.observe.status import lasts_until, read_controller, read_run_state
+from elastic_train.orchestrator.run_folder import holds_run
+
+_HEADER = ("run", "status", "step", "loss", "started", "duration")
+
+
+def show_runs(folder: Path, as_json: bool) -> None:
+    """Print the runs in `folder`, the newest last."""
+    runs = sorted(map(_described, _run_folders(folder)), key=lambda run: (run["started"] is None, run["started"]))
+    if as_json:
+        click.echo(json.dumps(plain({"runs": runs})))
+    elif not runs:
+        click.echo(f"no runs in {folder}")
+    else:
+        rows = [_HEADER, *(_row(run, folder) for run in runs)]
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        for row in rows:
+            click.echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+
+
+def _run_folders(folder: Path) -> Iterator[Path]:
+    """Yield each run once, whatever links there are, and the runs of sweeps."""
+    found: dict[Path, None] = {}
+    for path in [folder, *sorted(folder.glob("*"))]:
+        try:
+            inside = sorted(path.glob("*/run-*")) if (path / "sweep.json").is_file() else [path]
+            found |= {run.resolve(): None for run in inside if run.is_dir() and holds_run(run)}
+        except PermissionError:
+            # Another user's run in a shared folder.
+            continue
+    yield from found
+
+
+def _described(run_dir: Path) -> dict[str, Any]:
+    unknown = dict.fromkeys(("name", "status", "inner_step", "steps", "loss", "started", "wall_s"))
+    try:
+        run_state = read_run_state(run_dir)
+    except (EnvironmentProblem, OSError) as problem:
+        return {"run_dir": str(run_dir), **unknown, "status": "unreadable" if isinstance(problem, OSError) else "empty"}
+    now = lasts_until(run_state, controller := read_controller(run_dir), SystemClock())
+    is_killed = run_state.ended_t is None and controller is not None and controller.is_gone
+    return {
+        "run_dir": str(run_dir),
+        "name": run_state.name,
+        "status": "killed" if is_killed else run_state.status,
+        "inner_step": run_state.inner_step,
+        "steps": run_state.steps,
+        "loss": run_state.last_loss,
+        "started": run_state.started_t,
+        "wall_s": run_state.wall_s(now),
+    }
+
+
+def _row(run: dict[str, Any], folder: Path) -> tuple[str, ...]:
+    path = Path(run["run_dir"])
+    name = str(path.relative_to(folder) if folder in path.parents else path)
+    name = name if name.isprintable() else ascii(name)
+    if run["started"] is None:
+        return (name, run["status"], "", "", "", "")
+    return (
+        name,
+        run["status"],
+        f"{run['inner_step']}/{run['steps'] or '?'}",
+        "" if run["loss"] is None else f"{run['loss']:.4f}",
+        time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started"])),
+        seconds(run["wall_s"]),
+    )

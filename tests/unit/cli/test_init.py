@@ -1,0 +1,129 @@
+import io
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+from elastic_train.cli import init_command
+from elastic_train.config import RunConfig, load_config
+from elastic_train.config.flavors import SHAPES
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def texts(name: str = "texts") -> str:
+    Path(name).mkdir()
+    Path(name, "a.txt").write_text("Some words.\n")
+    return name
+
+
+def tokenizer(size: int) -> str:
+    words = ["</s>", *pre_tokenizers.ByteLevel.alphabet()]
+    words += [f"w{number}" for number in range(size - len(words))]
+    made = Tokenizer(models.BPE({word: number for number, word in enumerate(words)}, []))
+    made.pre_tokenizer, made.decoder = pre_tokenizers.ByteLevel(), decoders.ByteLevel()
+    made.add_special_tokens(["</s>"])
+    Path("tokenizer").mkdir()
+    made.save("tokenizer/tokenizer.json")
+    Path("tokenizer/tokenizer_config.json").write_text(json.dumps({"eos_token": "</s>"}))
+    return "tokenizer"
+
+
+def written(name: str = "my_run.toml") -> RunConfig:
+    return load_config(Path(name), {}, {}).config
+
+
+def test_the_config_is_short_and_the_printed_command_takes_it(call):
+    code, out, _ = call("init", "my run.toml")
+    assert code == 0
+    assert len(Path("my run.toml").read_text().splitlines()) < 50
+    assert call(*shlex.split(out.splitlines()[-1].partition("elastic-train")[2]), "--dry_run")[0] == 0
+
+
+def test_a_name_stays_text(call, tmp_path):
+    name = texts('Größe "x"\\\n[faults] # \x7f')
+    assert call("init", "--data", name)[0] == 0
+    assert written().training.dataset == str(tmp_path / name)
+
+
+@pytest.mark.parametrize("size", [300, 2048, 2049])
+def test_the_smallest_model_that_holds_the_tokenizer_is_chosen(call, size):
+    assert call("init", "--tokenizer", tokenizer(size))[0] == 0
+    fitting = [shape.dim for shape in SHAPES.values() if shape.vocabulary >= size]
+    chosen = SHAPES[written().model.flavor]
+    assert (chosen.vocabulary >= size, chosen.dim) == (True, min(fitting))
+
+
+@pytest.mark.parametrize("size", SHAPES)
+def test_every_size_gives_a_config(call, size):
+    assert call("init", "--size", size.upper(), "--steps", 1)[0] == 0
+    assert written().model.flavor == size
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "ssh --hosts node[1-2,7],me@b",
+        "slurm --partition gpu --size 8B",
+        "kubernetes --image r/i:1 --volume runs:/runs --gpus 2 --gpu_type amd.com/gpu",
+        "skypilot --image r/i:1 --python /opt/bin/python --gpus 4",
+        "skypilot",
+    ],
+)
+def test_a_cluster_may_have_files_that_this_machine_lacks(call, flags):
+    code, out, _ = call("init", "--data", "/no/data", "--scheduler", *flags.split())
+    assert (code, written().scheduler.kind) == (0, flags.split()[0])
+    assert "note: /no/data does not exist on this machine" in out
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ("--data /no/data", "/no/data"),
+        ("--tokenizer texts", "tokenizer.json"),
+        ("--tokenizer tokenizer --size tiny", "too many tokens for --size tiny"),
+        ("--scheduler ssh", "needs --hosts"),
+        ("--scheduler ssh --hosts a,a", "more than once"),
+        ("--partition gpu", "needs --scheduler slurm"),
+        ("--scheduler slurm --partition \udcff", "is not UTF-8"),
+    ],
+    ids=ascii,
+)
+def test_wrong_answers_write_nothing(call, flags, said):
+    texts(), tokenizer(3000)
+    code, _, err = call("init", *flags.split())
+    assert (code, Path("my_run.toml").exists()) == (2, False)
+    assert said in err
+
+
+def test_the_column_is_a_flag_or_a_further_question(call, monkeypatch):
+    Path("a.jsonl").write_text('{"body": "Some words."}\n')
+    assert "set --column" in call("init", "--data", "a.jsonl")[2]
+    assert call("init", "flags.toml", "--data", "a.jsonl", "--column", "body")[0] == 0
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("\na.jsonl\nbody\n\n\n\n"))
+    assert call("init")[0] == 0
+    assert written() == written("flags.toml")
+    assert written().training.dataset_column == "body"
+
+
+def test_a_file_is_overwritten_only_on_request(call):
+    Path("my_run.toml").write_text("# mine")
+    assert (call("init")[0], Path("my_run.toml").read_text()) == (2, "# mine")
+    assert (call("init", "--force", "--steps", 9)[0], written().training.steps) == (0, 9)
+
+
+def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_path):
+    answers = ["ssh", "no/such/data", texts(), tokenizer(300), "", "3", "0", "a, b c", ""]
+    monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(answers) + "\n"))
+    code, out, _ = call("init")
+    assert (code, "no/such/data" in out) == (0, True)
+    config = written()
+    assert (config.training.dataset, config.model.flavor) == (str(tmp_path / "texts"), "tiny")
+    assert (config.orchestrator.replicas, config.scheduler.hosts) == (3, ("a", "b", "c"))
