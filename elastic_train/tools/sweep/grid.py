@@ -89,14 +89,14 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
             loaded = _load(path, chosen, environ)
             to_use = _to_use(path, chosen, environ)
         except ConfigError as error:
-            problems[str(error)] = None
+            problems |= dict.fromkeys(str(error).split("\n"))
             continue
         notes |= dict.fromkeys(loaded.notes)
         ours = {key: chosen[key] for key in swept}
         name = _folder_name(len(points) + 1, ours)
         points.append(Point(name=name, values=ours, config=_with_seed(loaded.config), to_use=to_use))
     if problems:
-        raise ConfigError("; ".join(problems))
+        raise ConfigError("\n".join(problems))
     return Grid(name=path.stem, swept=swept, points=tuple(points), notes=tuple(notes))
 
 

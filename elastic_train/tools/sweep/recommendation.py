@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rich.table import Table
+from rich.text import Text
 
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import changed, sections, value_text
@@ -74,14 +75,16 @@ def recommend(settings: Sequence[SweepSetting], tolerance: float) -> Recommendat
     sentences = [
         _why(chosen, best, losses, tolerance),
         _how_sure(chosen, known, losses, time_s),
-        *_at_the_edge(chosen, known),
+        *_at_the_edge(chosen, settings),
+        *(f"{setting.name} has no finite loss." for setting in settings if not math.isfinite(setting.mean.loss)),
     ]
     return Recommendation(setting=chosen, reason=" ".join(sentences))
 
 
 def least_time(settings: Sequence[SweepSetting]) -> float:
-    """Return the duration of the fastest setting."""
-    return min(setting.mean.seconds for setting in settings)
+    """Return the duration of the fastest setting. One that diverged counts only if all did."""
+    known = [setting for setting in settings if math.isfinite(setting.mean.loss)]
+    return min(setting.mean.seconds for setting in known or settings)
 
 
 def loss_after(figures: TrialFigures, time_s: float) -> float:
@@ -89,7 +92,7 @@ def loss_after(figures: TrialFigures, time_s: float) -> float:
 
     An estimate: the loss falls by about as much with each doubling of the tokens.
     """
-    if not 0 < time_s < figures.seconds or math.isnan(figures.gain):
+    if not 0 < time_s < figures.seconds or not math.isfinite(figures.gain):
         return figures.loss
     return figures.loss + max(0.0, figures.gain) * math.log2(figures.seconds / time_s)
 
@@ -109,11 +112,12 @@ def _why(chosen: SweepSetting, best: SweepSetting, losses: Mapping[str, float], 
     loss, lowest = losses[chosen.name], losses[best.name]
     if chosen is best:
         return f"{chosen.name} has the lowest loss after the same time, {loss:.4f}."
-    fewer = best.mean.bytes_per_token / chosen.mean.bytes_per_token
+    sent = chosen.mean.bytes_per_token
+    fewer = f"{best.mean.bytes_per_token / sent:.1f} times fewer bytes for a token" if sent else "nothing"
     said = (
         f"After the same time {best.name} has the lowest loss, {lowest:.4f}; that of {chosen.name} is {loss:.4f}, "
         f"{loss / lowest - 1:.2%} higher, which counts as equal (tolerance {tolerance:.2%}), and it sends "
-        f"{fewer:.1f} times fewer bytes for a token."
+        f"{fewer}."
     )
     if chosen.mean.gain > 0:
         more = 2 ** ((loss - lowest) / chosen.mean.gain) - 1
@@ -140,11 +144,11 @@ def _how_sure(chosen: SweepSetting, known: Sequence[SweepSetting], losses: Mappi
     return f"Its difference to every other setting is more than chance: {runs}."
 
 
-def _at_the_edge(chosen: SweepSetting, known: Sequence[SweepSetting]) -> list[str]:
+def _at_the_edge(chosen: SweepSetting, settings: Sequence[SweepSetting]) -> list[str]:
     """Warn of chosen values at the edge of the grid. A better one may lie beyond."""
     said = []
     for key, text in chosen.values.items():
-        tried = {number for setting in known if (number := _number(setting.values[key])) is not None}
+        tried = {number for setting in settings if (number := _number(setting.values[key])) is not None}
         value = _number(text)
         if value is None or len(tried) < 2 or min(tried) < value < max(tried):
             continue
@@ -204,7 +208,7 @@ def table(settings: Sequence[SweepSetting], recommendation: Recommendation | Non
         mean, chosen = setting.mean, recommendation is not None and setting is recommendation.setting
         made.add_row(
             ">" if chosen else "",
-            *setting.values.values(),
+            *map(Text, setting.values.values()),
             f"{mean.loss:.4f}",
             f"{loss_after(mean, time_s):.4f}",
             f"{mean.tokens:,.0f}",
@@ -260,4 +264,7 @@ def _toml_lines(config: RunConfig) -> Iterator[str]:
 def _caption(settings: Sequence[SweepSetting], what: str) -> str:
     repeated = max((len(setting.runs) for setting in settings), default=1)
     means = f"; means of up to {repeated} runs" if repeated > 1 else ""
-    return f"loss: {what}{means}; in time: the loss when the fastest setting finished"
+    return (
+        f"loss: {what}{means}; in time: the loss when the fastest setting finished\n"
+        "tokens/s, sync+wait and efficiency count from the first step; wall includes the start"
+    )

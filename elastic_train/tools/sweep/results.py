@@ -9,6 +9,7 @@ sweep.json                      identifies the sweep
 <point>/<point>.toml            the whole config of a point
 <point>/run-<n>/                its n-th run, a run folder like any other
 <point>/run-<n>.log             that run's console output
+latest                          link to the newest run
 sweep.png, recommended.toml     the results
 """
 
@@ -16,9 +17,10 @@ from __future__ import annotations
 
 import json
 import math
+import secrets
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -221,7 +223,7 @@ class SweepFolder:
                 self._describe(grid)
             for point in grid.points:
                 self._of(point).mkdir(exist_ok=True)
-                self.config(point).write_text(to_toml(point.config))
+                self.config(point).write_text(to_toml(point.config), encoding="utf-8")
         except OSError as error:
             raise EnvironmentProblem(f"cannot write the sweep's folder {path}: {error.strerror}") from error
 
@@ -250,6 +252,18 @@ class SweepFolder:
         """Return an unused folder path for the point's next run. Earlier runs are kept."""
         return self._of(point) / f"run-{len(self._runs(point)) + 1}"
 
+    def make_latest(self, run_dir: Path) -> None:
+        """Point `latest` in the sweep's folder, and beside it, to a run."""
+        for folder in (self.path, self.path.parent):
+            # The parent of a user's folder may not allow the link. The sweep does not need it.
+            with suppress(OSError):
+                staging = folder / f".latest-{secrets.token_hex(8)}"
+                staging.symlink_to(run_dir.relative_to(folder))
+                try:
+                    staging.rename(folder / "latest")
+                finally:
+                    staging.unlink(missing_ok=True)
+
     def _of(self, point: Point) -> Path:
         return self.path / point.name
 
@@ -258,7 +272,7 @@ class SweepFolder:
 
     def _check(self, grid: Grid) -> None:
         try:
-            found = json.loads(self._described.read_text())["digest"]
+            found = json.loads(self._described.read_bytes())["digest"]
         except (ValueError, KeyError, TypeError):
             found = None
         if found != grid.digest:

@@ -12,7 +12,7 @@ import ctypes
 import os
 import signal
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +38,8 @@ CANNOT_START = 2
 INTERRUPTED = 130
 
 _POLL_S = 1.0
+_PROGRESS_PARTS = 10
+"""Lines of progress for each run, where the output is no terminal."""
 
 _HERE = ("local", "process")
 
@@ -83,7 +85,7 @@ class Launch:
 
     def last_line(self) -> str:
         """Return the last output line, which holds a failed command's error."""
-        lines = self.console.read_text(errors="replace").strip().splitlines()
+        lines = self.console.read_text(encoding="locale", errors="replace").strip().splitlines()
         return lines[-1] if lines else ""
 
 
@@ -123,6 +125,10 @@ class Launcher:
         loop = asyncio.get_running_loop()
         for number in _SIGNALS:
             loop.add_signal_handler(number, self.interrupt)
+        # nohup sets it to be ignored.
+        takes_hangup = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+        if takes_hangup:
+            loop.add_signal_handler(signal.SIGHUP, self._hang_up)
         waiting = list(reversed(launches))
         codes: dict[str, int] = {}
 
@@ -136,6 +142,8 @@ class Launcher:
         finally:
             for number in _SIGNALS:
                 loop.remove_signal_handler(number)
+            if takes_hangup:
+                loop.remove_signal_handler(signal.SIGHUP)
         return codes
 
     def interrupt(self) -> None:
@@ -145,6 +153,11 @@ class Launcher:
         for process in self._living:
             _interrupt(process)
         self._listener.interrupted(len(self._living))
+
+    def _hang_up(self) -> None:
+        """A closing terminal may send several SIGHUPs. They must not force the shutdown."""
+        if not self.interrupted:
+            self.interrupt()
 
     async def _run(self, launch: Launch, place: Mapping[str, str]) -> int:
         with launch.console.open("wb") as console:
@@ -183,21 +196,27 @@ def _interrupt(process: asyncio.subprocess.Process) -> None:
 class _Followed:
     """A running run, followed through its log."""
 
-    def __init__(self, run_dir: Path, task: TaskID) -> None:
+    def __init__(self, run_dir: Path, steps: int, task: TaskID) -> None:
+        self.run_dir = run_dir
+        self.steps = steps
         self.task = task
+        self.parts_shown = 0
+        self.has_begun = False
         self.run_state = RunState()
         self.log = RunLog(run_dir, on_event=self.run_state.apply, on_metrics=self.run_state.apply_metrics)
 
 
 class SweepProgress:
-    """Prints a line when a run starts or ends, and shows progress bars on a terminal."""
+    """Follows the runs: prints their start and end, and shows progress as bars on a terminal, else as lines."""
 
-    def __init__(self, total: int, done: int, console: Console) -> None:
+    def __init__(self, total: int, done: int, console: Console, on_begun: Callable[[Path], None]) -> None:
         """
         Args:
             total: points of the sweep.
             done: how many of them have run before.
+            on_begun: called with a run's folder once it holds a log.
         """
+        self._on_begun = on_begun
         self._console = console
         self._bars = Progress(
             TextColumn("{task.description}"),
@@ -222,13 +241,14 @@ class SweepProgress:
 
     def began(self, name: str, run_dir: Path, steps: int) -> None:
         self.show_line(f"{name}: {run_dir}")
-        self._runs[name] = _Followed(run_dir, self._bars.add_task(name, total=steps, unit="steps"))
+        self._runs[name] = _Followed(run_dir, steps, self._bars.add_task(name, total=steps, unit="steps"))
 
     def ended(self, name: str, problem: str) -> None:
         """
         Args:
             problem: why it does not count; empty if it does.
         """
+        self._update(name)
         self._bars.remove_task(self._runs.pop(name).task)
         if not problem:
             self._bars.advance(self._points)
@@ -238,11 +258,22 @@ class SweepProgress:
         self._console.print(Text(text), soft_wrap=True)
 
     async def _follow(self) -> None:
-        while self._console.is_interactive:
-            for run in self._runs.values():
-                run.log.read()
-                self._bars.update(run.task, completed=run.run_state.inner_step)
+        while True:
+            for name in self._runs:
+                self._update(name)
             await asyncio.sleep(_POLL_S)
+
+    def _update(self, name: str) -> None:
+        run = self._runs[name]
+        if run.log.read() and not run.has_begun:
+            run.has_begun = True
+            self._on_begun(run.run_dir)
+        step, loss = run.run_state.inner_step, run.run_state.last_loss
+        self._bars.update(run.task, completed=step)
+        parts = step * _PROGRESS_PARTS // run.steps
+        if parts > run.parts_shown and not self._console.is_interactive:
+            run.parts_shown = parts
+            self.show_line(f"{name}: step {step} of {run.steps}" + ("" if loss is None else f", loss {loss:.4f}"))
 
 
 class _ProgressListener:
@@ -284,7 +315,7 @@ async def _run(
                 console=run_dir.with_suffix(".log"),
             )
         )
-    progress = SweepProgress(total, total - len(missing), console)
+    progress = SweepProgress(total, total - len(missing), console, folder.make_latest)
     reporter = _ProgressListener(progress, {point.name: point.config.training.steps for point in missing})
     launcher = Launcher(places, reporter)
     with progress.shown():

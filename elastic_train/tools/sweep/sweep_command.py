@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from rich.console import Console
 from rich.text import Text
 
 from elastic_train.orchestrator import visible_devices
+from elastic_train.process_setup import usable_cores
 from elastic_train.tools.sweep import plot
 from elastic_train.tools.sweep import recommendation as report
 from elastic_train.tools.sweep.grid import Grid
@@ -60,8 +62,7 @@ def _print_results(
 ) -> None:
     settings = report.settings_of(grid, trials)
     recommendation = recommend(settings, tolerance)
-    evaluated = all(trial.validation_loss is not None for trial in trials.values())
-    loss = "on held-out data" if evaluated else "of training, mean over the last intervals"
+    loss = _which_loss(grid, trials)
     picture = _draw(grid, folder, settings, trials, recommendation, loss) if settings else None
     config = _write_config(grid, folder, recommendation) if recommendation else None
     if as_json:
@@ -76,9 +77,19 @@ def _print_results(
         console.print(report.table(settings, recommendation, loss))
     if recommendation:
         console.print(Text(f"\nrecommended: {recommendation.setting.name}\n{recommendation.reason}\n"), soft_wrap=True)
-        console.print(Text(f"to use it: elastic-train run {config}"), soft_wrap=True)
+        console.print(Text(f"to use it: elastic-train run {shlex.quote(str(config))}"), soft_wrap=True)
+    elif settings:
+        console.print("no setting is recommended, since none has a finite loss")
     if picture:
         console.print(Text(f"picture: {picture}"), soft_wrap=True)
+
+
+def _which_loss(grid: Grid, trials: Mapping[str, Trial]) -> str:
+    if any(trial.validation_loss is None for trial in trials.values()):
+        return "of training, mean over the last intervals"
+    data = [(point.config.training, point.config.validation) for point in grid.points]
+    is_same = any((one.dataset, one.dataset_path) == (other.dataset, other.dataset_path) for one, other in data)
+    return "of the final model on training data" if is_same else "on held-out data"
 
 
 def _draw(
@@ -108,7 +119,7 @@ def _title(grid: Grid) -> str:
 def _write_config(grid: Grid, folder: SweepFolder, recommendation: Recommendation) -> Path:
     path = folder.path / "recommended.toml"
     point = report.by_setting(grid)[recommendation.setting.name][0]
-    path.write_text(report.config_text(point.to_use, recommendation.reason))
+    path.write_text(report.config_text(point.to_use, recommendation.reason), encoding="utf-8")
     return path
 
 
@@ -119,7 +130,7 @@ def _folder_of(grid: Grid) -> Path:
 
 def _places(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
     configs, found = [point.config for point in grid.points], visible_devices.find(os.environ)
-    cores, memory = len(os.sched_getaffinity(0)), psutil.virtual_memory().available
+    cores, memory = usable_cores(), psutil.virtual_memory().available
     wanted = jobs or runs_that_fit(configs, found, cores=cores, memory=memory)
     return places(configs, found, min(wanted, len(configs)))
 

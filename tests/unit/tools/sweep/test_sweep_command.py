@@ -1,5 +1,6 @@
 """A sweep whose runs are all there: what it prints and writes."""
 
+import dataclasses
 import json
 
 import pytest
@@ -7,7 +8,8 @@ import pytest
 from elastic_train.cli import main
 from elastic_train.config import load_config
 from elastic_train.tools.sweep.grid import make_grid
-from elastic_train.tools.sweep.results import SweepFolder
+from elastic_train.tools.sweep.results import SweepFolder, read_trial
+from elastic_train.tools.sweep.sweep_command import _which_loss
 from tests.support import walkthrough
 
 # In the order of the config, as the command line gives them.
@@ -60,6 +62,15 @@ def test_it_shows_a_table_and_writes_a_picture_and_a_config_to_use(call, out, co
     used = load_config(recommended, {}, {}).config
     assert used in [point.to_use for point in make_grid(config, FLAGS, {}).points]
     assert (used.training.steps, used.optimizer.lr, used.faults.every_s) == (5000, 0.002, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("more", "said"), [({}, "on training data"), ({"validation.dataset": "c4"}, "on held-out data")]
+)
+def test_only_other_data_is_called_held_out(config, out, more, said):
+    grid = make_grid(config, FLAGS | ({"validation.enable": "true", **more} if more else {}), {})
+    trial = read_trial(next(out.glob("*/run-1")))
+    assert _which_loss(grid, {"one": dataclasses.replace(trial, validation_loss=5.0)}).endswith(said)
 
 
 def test_json_is_one_object(call, out):

@@ -85,3 +85,15 @@ def test_runs_without_a_loss_are_left_out():
     assert choice(setting(5, math.nan), setting(10, 5.0))[0] == "10"
     assert recommend([setting(5, math.nan)], TOLERANCE) is None
     assert recommend([], TOLERANCE) is None
+
+
+def test_a_setting_that_diverged_was_tried_and_never_wins():
+    for diverged in (math.nan, math.inf):
+        chosen, reason = choice(setting(20, diverged, seconds=1.0), setting(10, 5.0), setting(5, 5.2))
+        assert chosen == "10"
+        assert "sync_every 20 has no finite loss" in reason
+        assert "may be better" not in reason
+
+
+def test_a_setting_may_send_nothing():
+    assert "it sends nothing" in choice(setting(5, 5.0), setting(10, 5.01, sent=0))[1]

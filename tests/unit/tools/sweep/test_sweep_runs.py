@@ -106,6 +106,26 @@ def test_what_failed_runs_again_and_what_succeeded_does_not(grid, folder, consol
     assert idle.started == []
 
 
+def test_latest_and_status_follow_the_runs_that_began(grid, folder, console, monkeypatch, capsys):
+    StandIn(monkeypatch, {"03": 1})
+    done = conducting.run_missing(grid, folder, ONE, console)
+    newest = done.runs[grid.points[1].name]
+    assert (folder.path / "latest").resolve() == (folder.path.parent / "latest").resolve() == newest
+
+    with pytest.raises(SystemExit) as ended:
+        main(["status", str(folder.path)])
+    assert ended.value.code == 0
+    assert f"{grid.points[0].name}/run-1" in capsys.readouterr().out
+
+
+def test_progress_is_told_in_lines_where_there_is_no_terminal(console, tmp_path):
+    progress = conducting.SweepProgress(1, 0, console, lambda run_dir: None)
+    progress.began("point", tmp_path / "run", 4)
+    walkthrough.write(tmp_path / "run")
+    progress.ended("point", "")
+    assert "point: step " in console.file.getvalue()
+
+
 def test_what_is_wrong_for_one_point_is_not_tried_for_all(grid, folder, console, monkeypatch):
     StandIn(monkeypatch, {"01": 2, "02": 2, "03": 2})
     with pytest.raises(EnvironmentProblem, match=r"^no$"):
