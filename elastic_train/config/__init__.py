@@ -5,6 +5,7 @@ This package does not import torch, so that config errors appear at once.
 - ``schema``: ``RunConfig`` and elastic_train's own sections
 - ``scheduler_schema``: the [scheduler] section
 - ``torchtitan_schema``: torchtitan's sections
+- ``training_schema``: torchtitan's [training] and [validation] sections
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text

@@ -209,6 +209,8 @@ def _cause(line: str, column: int, complaint: str) -> str:
         return f"{rest[0]} is a typographic dash: type a plain one, -"
     if rest.startswith(":"):
         return "write key = value, with = in place of the colon"
+    if rest.startswith("```"):
+        return "``` is a Markdown fence, copied with the config: delete these lines"
     if rest.startswith((";", "//")):
         return "a comment begins with #"
     if before[-1:].isdigit() and re.match(r",\d", rest):

@@ -52,6 +52,7 @@ CAUSES = {
     "decimal comma": ("optimizer.lr = 0,5", "decimal point"),
     "colon": ("[training]\nsteps: 7", "= in place of the colon"),
     "INI comment": ("; steps\n", "a comment begins with #"),
+    "Markdown": ("```toml\n[job]\n```\n", "Markdown fence"),
     "YAML": ("# run\ntraining:\n  steps: 7\n", "this is YAML"),
     "JSON": ('{"training": {"steps": 7}}', "this is JSON"),
     "Python": ("from torchtitan.trainer import Trainer\n", "Configs of torchtitan 0.3"),
