@@ -11,7 +11,7 @@ help and errors appear at once.
 - ``plan_commands``: doctor, manifests, simulate, sweep
 - ``model_commands``: export, generate
 - ``config_flags``: a flag for every config key
-- ``paths``: settles paths, and finds the example configs
+- ``path_arguments``: settles paths, and finds the example configs
 - ``suggestions``: answers to unknown commands and flags
 - ``console``: standard streams that survive legacy locales and write errors
 """

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from elastic_train.cli.paths import examples
+from elastic_train.cli.path_arguments import examples
 from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.key_conditions import notes_on_cpu, remark

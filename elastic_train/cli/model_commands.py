@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.paths import FOLDER, LATEST
+from elastic_train.cli.path_arguments import FOLDER, LATEST
 from elastic_train.number_flags import FiniteFloat
 
 

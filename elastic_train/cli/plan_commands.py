@@ -10,7 +10,7 @@ import click
 
 from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.paths import CONFIG, FOLDER, settled
+from elastic_train.cli.path_arguments import CONFIG, FOLDER, settled
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.paths import FOLDER, LATEST, OUTPUTS, settled
+from elastic_train.cli.path_arguments import FOLDER, LATEST, OUTPUTS, settled
 from elastic_train.cli.suggestions import PROGRAM
 from elastic_train.config.fault_spec import DEFAULT_POINT, KINDS, POINTS
 

@@ -12,7 +12,7 @@ import click
 from elastic_train.cli.config_flags import ConfigCommand, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
-from elastic_train.cli.paths import CONFIG, FOLDER, examples
+from elastic_train.cli.path_arguments import CONFIG, FOLDER, examples
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.process_setup import stderr_to
