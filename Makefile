@@ -53,6 +53,7 @@ ifeq ($(ELASTIC_TORCH),system)
 else
 	$(PYTHON) -m venv $(VENV)
 	@echo "installing torch first, so that nothing else chooses its build: $(ELASTIC_TORCH)"
+	@echo "the whole install takes about 5 minutes and 3 GB; a CUDA build of torch adds several GB"
 	$(BIN)/python -m pip install --quiet $(ELASTIC_TORCH)
 endif
 	@$(BIN)/python -c 'from importlib.metadata import version; print("torch==" + version("torch"))' > $@ || { \

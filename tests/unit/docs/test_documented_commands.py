@@ -47,3 +47,9 @@ def test_scripts_that_are_shown_are_there():
     assert len(names) > 10
     missing = [name for name in names if not Path(ROOT, *name.split(".")).with_suffix(".py").exists()]
     assert missing == []
+
+
+def test_no_page_installs_the_package_by_its_bare_name():
+    """It is on no index, so the name could fetch a stranger's package."""
+    bare = re.compile(r"pip install\s+['\"]?elastic[-_]train(?!\S*\s+@)")
+    assert [page.name for page in PAGES if bare.search(page.read_text(encoding="utf-8"))] == []
