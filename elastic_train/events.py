@@ -327,6 +327,8 @@ def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
                 checked[name] = None
         elif (check := FIELD_CHECKS.get(name)) is None or check(value):
             checked[name] = _encodable(value) if check is not None else value
+        elif check(whole := _as_integers(value)):
+            checked[name] = whole
         else:
             raise ValueError(f"its {name} cannot be {reprlib.repr(value)}")
     if missing := [name for name in required if name not in checked]:
@@ -335,6 +337,13 @@ def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
     if "replicas" in checked and isinstance(checked["replicas"], list) == (checked.get("event") == "run_started"):
         raise ValueError(f"its replicas cannot be {reprlib.repr(checked['replicas'])}")
     return checked
+
+
+def _as_integers(value: Any) -> Any:
+    """Convert 3.0 to 3, also in a list. pandas writes the whole numbers of a column with gaps like that."""
+    items = value if isinstance(value, list) else [value]
+    whole = [int(item) if isinstance(item, float) and item.is_integer() else item for item in items]
+    return whole if isinstance(value, list) else whole[0]
 
 
 def _encodable(value: Any) -> Any:
@@ -380,12 +389,13 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _number(-1e10, 1e10): " ".join({name for kind in EVENTS.values() for name in kind.fields if name.endswith("_s")}),
     # The range of float32.
     _number(-3.5e38, 3.5e38): " ".join(_MEASURES),
-    _is_count: "seq incarnation rank first_rank pid restarts live quorum_id attempt step steps inner_step outer_step "
-    "tokens tokens_before all_tokens bytes",
+    _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes",
+    # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
+    _whole(-1, 2**63 - 1): "incarnation rank donor quorum_id attempt step inner_step outer_step",
     _whole(1, 2**63 - 1): "total_bytes procs_per_replica",
     _list_of(_is_count): "pids",
     _is_bytes_by_slot: "donor_bytes",
-    _is_slot: "replica donor",
+    _is_slot: "replica",
     _list_of(_is_slot): "participants donors rank_donors",
     lambda value: _whole(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
     lambda value: isinstance(value, bool): "standby out_of_memory",

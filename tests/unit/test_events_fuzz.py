@@ -67,6 +67,17 @@ def test_a_log_reads_the_same_however_it_was_saved(
     assert not caplog.records
 
 
+def test_a_replica_may_fail_before_its_first_incarnation(path: Path) -> None:
+    failure = walkthrough.event(1.0, "failure_detected", 0, -1, cause="host_lost", step=0)
+    path.write_bytes(lines(failure))
+    assert read_all(path) == [failure]
+
+
+def test_whole_numbers_may_have_a_point(path: Path) -> None:
+    path.write_bytes(lines(NOTE | {"replica": 1.0, "participants": [0.0, 1.0]}))
+    assert lines(*read_all(path)) == lines(NOTE | {"replica": 1, "participants": [0, 1]})
+
+
 def test_a_last_line_is_read_once_if_its_end_comes_later(path: Path) -> None:
     path.write_bytes(lines(NOTE).rstrip())
     first, offset = read_records(path, 0)
