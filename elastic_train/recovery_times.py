@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -72,13 +73,13 @@ class Recovery:
             "member of a quorum": self.t_joined,
             "first step": self.t_first_step,
         }
-        seconds = {name: t - self.t_origin for name, t in reached.items() if t is not None}
+        seconds = {name: max(0.0, t - self.t_origin) for name, t in reached.items() if t is not None}
         return dict(sorted(seconds.items(), key=lambda item: item[1]))
 
     @property
     def recovered_s(self) -> float | None:
         """Seconds from the failure to the end of the new incarnation's first inner step."""
-        return None if self.t_first_step is None else self.t_first_step - self.t_origin
+        return None if self.t_first_step is None else max(0.0, self.t_first_step - self.t_origin)
 
 
 class RecoveryTracker:
@@ -178,6 +179,11 @@ class RecoveryTracker:
         waits = [wait_s for slot, wait_s in self._waits[outer_step].items() if slot not in joiners]
         for key in joins:
             self.update(key, survivor_wait_s=max(waits, default=None))
+
+
+def distinct(donors: Iterable[int]) -> tuple[int, ...]:
+    """Drop duplicates: every rank of a joiner has a donor, usually the same one."""
+    return tuple(dict.fromkeys(donors))
 
 
 def _detail(failure: Record) -> str:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Self
 
 from elastic_train.events import Record
@@ -22,6 +23,17 @@ _BUCKET_OF_STATE: Mapping[ReplicaState, str] = {
     ReplicaState.STOPPED: "down",
     ReplicaState.FAILED: "down",
 }
+
+_WAIT_ECHO_S = 25.0
+"""Updates on a known wait count as echoes for this long after the last one that was shown."""
+
+
+def number(record: Record, name: str) -> float | None:
+    """Return a numeric field: None if it is missing, NaN if it was not finite (null in JSON)."""
+    if name not in record:
+        return None
+    value = record[name]
+    return math.nan if value is None else float(value)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,25 +150,104 @@ class ReplicaView:
     slot: int
     state: ReplicaState = ReplicaState.PENDING
     incarnation: int = 0
+    hosts: tuple[str, ...] = ()
+    """Of its latest allocation."""
     pids: tuple[int, ...] = ()
     step: int = 0
     outer_step: int = 0
     loss: float | None = None
     grad_norm: float | None = None
+    lr: float | None = None
+    memory_bytes: float | None = None
     tps: float | None = None
+    """Tokens per second of one rank."""
+    tokens_per_s: float | None = None
+    """Of all its ranks."""
     tokens: int = 0
     """Trained by this incarnation, committed or not."""
     last_sync: SyncRecord | None = None
     waits: tuple[Wait, ...] = ()
     """Its ongoing waits for something external."""
+    finished: bool = False
+    """Whether it trained to the end. The state is also SUCCEEDED if the others finished without it."""
+
+    def after_step(self, record: Record, ranks: int) -> ReplicaView:
+        """Return the view with the figures of a record of metrics.jsonl."""
+        tps = number(record, "tps")
+        return replace(
+            self,
+            step=record["step"],
+            outer_step=max(record.get("outer_step", 0), self.outer_step),
+            loss=number(record, "loss"),
+            grad_norm=number(record, "grad_norm"),
+            lr=number(record, "lr"),
+            memory_bytes=number(record, "memory_bytes"),
+            tps=tps,
+            tokens_per_s=None if tps is None else tps * ranks,
+            tokens=record.get("tokens", self.tokens),
+        )
 
 
-class StepTokens(NamedTuple):
-    """The tokens trained for one outer step."""
+class _OuterStep(NamedTuple):
+    tokens: int = 0
+    of_all: bool = False
+    """Whether an event gave the total; otherwise `tokens` sums the replicas' own counts."""
+    t: float | None = None
+    loss: float | None = None
 
-    trained: int
-    of_all: bool
-    """Whether an event gave the total; otherwise `trained` sums the replicas' own counts."""
+
+class OuterSteps:
+    """Tokens, time and loss of the outer steps in a log, without those that a restore superseded."""
+
+    def __init__(self) -> None:
+        self.tokens = 0
+        self._steps: dict[int, _OuterStep] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._steps)
+
+    def add(self, outer_step: int, tokens: int, of_all: int | None = None) -> None:
+        """Add one replica's tokens to an outer step, or set the total `of_all` if the event has it.
+
+        The total includes a replica that died before it logged its commit, or that learned of the commit later.
+        """
+        before = self._steps.get(outer_step, _OuterStep())
+        if of_all is not None:
+            now = before._replace(tokens=of_all, of_all=True)
+        else:
+            now = before if before.of_all else before._replace(tokens=before.tokens + tokens)
+        self.tokens += now.tokens - before.tokens
+        self._steps[outer_step] = now
+
+    def commit(self, sync: SyncRecord, event: Record) -> None:
+        """Add a sync_committed event."""
+        self.add(sync.outer_step, sync.tokens, event.get("all_tokens"))
+        step = self._steps[sync.outer_step]
+        loss = number(event, "loss") if step.loss is None else step.loss
+        self._steps[sync.outer_step] = step._replace(t=sync.t, loss=loss)
+
+    def rewind(self, outer_step: int) -> None:
+        """Forget the outer steps after `outer_step`."""
+        for later in [k for k in self._steps if k > outer_step]:
+            self.tokens -= self._steps.pop(later).tokens
+
+    def tokens_of(self, outer_step: int) -> int:
+        return self._steps.get(outer_step, _OuterStep()).tokens
+
+    def tokens_until(self, outer_step: int) -> int:
+        return sum(step.tokens for k, step in self._steps.items() if k <= outer_step)
+
+    @property
+    def last_t(self) -> float | None:
+        """When the latest one was committed."""
+        return next((step.t for step in reversed(self._steps.values()) if step.t is not None), None)
+
+    @property
+    def losses(self) -> tuple[float, float] | None:
+        """The mean loss of the first and of the latest interval; None if the log has none."""
+        first = next((step.loss for step in self._steps.values() if step.loss is not None), None)
+        last = next((step.loss for step in reversed(self._steps.values()) if step.loss is not None), None)
+        return None if first is None or last is None else (first, last)
 
 
 @dataclass
@@ -194,10 +285,75 @@ class SlotRecord:
     """Whether the current incarnation has made a step. A joiner trains while it waits for its quorum."""
     waiting: dict[str, list[int | None]] = field(default_factory=dict)
     """The waiting ranks by what they wait for, in the order of their events."""
+    before_training: Mapping[str, float] = field(default_factory=dict)
+    """Its seconds by activity when the run's training began."""
 
     @property
     def bucket(self) -> str:
         """The bucket that its time currently goes into."""
+        if self.view.state is ReplicaState.SUCCEEDED and not self.view.finished and self.timeline.is_in("down"):
+            return "down"
         joining_in_training = self.trains and self.view.state is ReplicaState.JOINING
         bucket = "train" if joining_in_training else _BUCKET_OF_STATE[self.view.state]
         return "wait" if bucket == "train" and self.waiting else bucket
+
+    def activities(self, now: float) -> dict[str, float]:
+        """Return its seconds by bucket, with the first start ("start") apart from later downtime."""
+        buckets, starting_s = self.timeline.totals(now), self.timeline.starting_s(now)
+        return {"start": starting_s, **buckets, "down": max(0.0, buckets["down"] - starting_s)}
+
+
+class WaitTracker:
+    """The replicas' waits for something external. `RunState` feeds it."""
+
+    def __init__(self) -> None:
+        self.waited: dict[str, Waited] = {}
+        """Finished waits, by what was waited for."""
+        self._shown: dict[str, float] = {}
+
+    def start(self, slot: SlotRecord, t: float, event: Record, *, has_failed: bool) -> bool:
+        """Apply a wait_started event of the current incarnation. Return whether it is only an echo."""
+        what, rank = event["what"], event.get("rank")
+        ranks = slot.waiting.get(what, [])
+        # The event may arrive after the failure. If several ranks wait for one thing, only the first counts.
+        if has_failed or (ranks and ranks[0] != rank):
+            if ranks and rank not in ranks:
+                ranks.append(rank)
+            return True
+        # While a data hub is down, every replica repeats this event.
+        is_echo = bool(ranks) and t - self._shown.get(what, t) < _WAIT_ECHO_S
+        if not is_echo:
+            self._shown[what] = t
+        slot.waiting[what] = ranks or [rank]
+        others = tuple(wait for wait in slot.view.waits if wait.what != what)
+        since = next((wait.since for wait in slot.view.waits if wait.what == what), t)
+        wait = Wait(what=what, reason=event.get("reason", ""), since=since)
+        slot.view = replace(slot.view, waits=(*others, wait))
+        if slot.timeline.is_in("train"):
+            slot.timeline.move(t, event.get("waited_s", 0.0), "wait")
+        slot.timeline.switch(t, slot.bucket)
+        return is_echo
+
+    def end(self, slot: SlotRecord, t: float, event: Record) -> bool:
+        """Apply a wait_ended event of the current incarnation. Return whether it is only an echo."""
+        what, rank = event["what"], event.get("rank")
+        ranks = slot.waiting.get(what, [])
+        if rank in ranks:
+            ranks.remove(rank)
+        if ranks or what not in slot.waiting:
+            return True
+        del slot.waiting[what]
+        slot.view = replace(slot.view, waits=tuple(wait for wait in slot.view.waits if wait.what != what))
+        self._count(what, event.get("duration_s", 0.0))
+        slot.timeline.switch(t, slot.bucket)
+        return False
+
+    def end_all(self, slot: SlotRecord, t: float) -> None:
+        """Count and close the waits of a replica that has ended or failed."""
+        for wait in slot.view.waits:
+            self._count(wait.what, max(0.0, t - wait.since))
+        slot.waiting.clear()
+        slot.view = replace(slot.view, waits=())
+
+    def _count(self, what: str, seconds: float) -> None:
+        self.waited[what] = self.waited.get(what, Waited()).plus(seconds)

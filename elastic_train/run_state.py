@@ -14,24 +14,22 @@ from typing import Self
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.recovery_times import Recovery, RecoveryTracker
+from elastic_train.recovery_times import Recovery, RecoveryTracker, distinct
 from elastic_train.run_records import (
     CheckpointRecord,
     Fault,
     MeanAtStep,
+    OuterSteps,
     QuorumRecord,
     ReplicaView,
     SlotRecord,
-    StepTokens,
     SyncRecord,
     Validation,
-    Wait,
     Waited,
+    WaitTracker,
+    number,
 )
 from elastic_train.timeline import Progress, Stretch, Timeline
-
-_WAIT_ECHO_S = 25.0
-"""Updates on a known wait count as echoes for this long after the last one that was shown."""
 
 
 class RunState:
@@ -48,6 +46,9 @@ class RunState:
         """The cause in run_finished, if any."""
         self.name = ""
         self.run_dir = ""
+        """The run folder as the log names it."""
+        self.found_in = ""
+        """The folder that the log was read from, if the reader has set it."""
         self.steps: int | None = None
         """The planned inner steps of the run."""
         self.procs_per_replica = 1
@@ -58,26 +59,29 @@ class RunState:
         self.retired: dict[int, str] = {}
         self.checkpoint: CheckpointRecord | None = None
         self.sync_retries = 0
-        self.waited: dict[str, Waited] = {}
-        """Finished external waits, by what was waited for."""
         self.is_echo = False
         """Whether the last event only repeated an event of another rank or replica."""
-        self.tokens_committed = 0
-        """Tokens of all replicas in this log's outer steps, without those that a restore superseded."""
         self.tokens_before: int | None = 0
         """Tokens in the model before the run was resumed; None if unknown."""
         self.tokens_planned: int | None = None
         """Tokens of all replicas from step 0 to the last if none fails; None if unknown."""
         self.started_t: float | None = None
+        self.training_t: float | None = None
+        """When the first replica began to train."""
         self.ended_t: float | None = None
+        self.resumed_from: CheckpointRecord | None = None
+        self.first_step = 0
+        """The inner step from which this log goes on: above 0 in a resumed run."""
+        self.clock_offset_s = 0.0
+        """By how much the latest event was shifted, because the clock was set back (`SteadyTime`)."""
 
         self._keep_stretches = keep_stretches
         self._last_t = 0.0
         self._progress = Progress()
         self._slots: dict[int, SlotRecord] = {}
         self._recoveries = RecoveryTracker()
-        self._waits_shown: dict[str, float] = {}
-        self._tokens: dict[int, StepTokens] = {}
+        self._waits = WaitTracker()
+        self._outer_steps = OuterSteps()
         self._validations: dict[int, Validation] = {}
         self._first_loss = MeanAtStep(sign=-1)
         self._last_loss = MeanAtStep(sign=+1)
@@ -88,7 +92,7 @@ class RunState:
     @property
     def replicas(self) -> dict[int, ReplicaView]:
         """By slot, in the order of the slots."""
-        return {number: self._slots[number].view for number in sorted(self._slots)}
+        return {slot: self._slots[slot].view for slot in sorted(self._slots)}
 
     @property
     def recoveries(self) -> list[Recovery]:
@@ -104,6 +108,28 @@ class RunState:
     def last_loss(self) -> float | None:
         """The loss in run_finished; until then the mean over the replicas at the last logged step."""
         return self._last_loss.mean if self._final_loss is None else self._final_loss
+
+    @property
+    def losses(self) -> tuple[float, float] | None:
+        """The mean loss of the first and the latest interval. Until a sync reports one, that of single steps."""
+        first, last = self.first_loss, self.last_loss
+        return self._outer_steps.losses or (None if first is None or last is None else (first, last))
+
+    @property
+    def waited(self) -> dict[str, Waited]:
+        """Finished external waits, by what was waited for."""
+        return self._waits.waited
+
+    @property
+    def tokens_committed(self) -> int:
+        """Tokens of all replicas in this log's outer steps, without those that a restore superseded."""
+        return self._outer_steps.tokens
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        """The committed tokens per second, from the beginning of training to the latest sync."""
+        began, synced = self.training_t, self._outer_steps.last_t
+        return None if began is None or synced is None or synced <= began else self.tokens_committed / (synced - began)
 
     @property
     def validations(self) -> list[Validation]:
@@ -122,11 +148,11 @@ class RunState:
 
     def tokens_of(self, outer_step: int) -> int:
         """Return the tokens that all replicas trained for that outer step."""
-        return self._tokens[outer_step].trained if outer_step in self._tokens else 0
+        return self._outer_steps.tokens_of(outer_step)
 
     def tokens_until(self, outer_step: int) -> int:
         """Return the part of `tokens_committed` up to an outer step."""
-        return sum(tokens.trained for step, tokens in self._tokens.items() if step <= outer_step)
+        return self._outer_steps.tokens_until(outer_step)
 
     def recovery(self, replica: int, incarnation: int) -> Recovery | None:
         """Return the recovery in which `incarnation` of `replica` replaced a failed one, if any."""
@@ -140,12 +166,29 @@ class RunState:
         """Return one replica's seconds by bucket; they add up to `wall_s(now)`."""
         return self._slots[replica].timeline.totals(self._until(now))
 
+    def activities(self, replica: int, now: float | None = None) -> dict[str, float]:
+        """Return `buckets`, with the replica's first start ("start") apart from later downtime."""
+        return self._slots[replica].activities(self._until(now))
+
+    def is_starting(self, replica: int) -> bool:
+        """Return whether the replica is still in its first start, and has not failed."""
+        return self._slots[replica].timeline.is_starting
+
+    def shares(self, now: float | None = None) -> dict[str, float]:
+        """Return each activity's share of all replicas' time since training began; empty before that."""
+        spent: dict[str, float] = {}
+        for slot in self._slots.values():
+            for name, seconds in slot.activities(self._until(now)).items():
+                spent[name] = spent.get(name, 0.0) + max(0.0, seconds - slot.before_training.get(name, 0.0))
+        total = 0.0 if self.training_t is None else sum(spent.values())
+        return {name: seconds / total for name, seconds in spent.items()} if total else {}
+
     def stretches(self, replica: int, now: float | None = None) -> list[Stretch]:
         """Return one replica's timeline; the lengths add up to `buckets(replica, now)`."""
         return self._slots[replica].timeline.stretches(self._until(now))
 
     def efficiency(self, now: float | None = None) -> float | None:
-        """Return the share of all replicas' time spent in inner steps; None if no time has passed."""
+        """Return the share of all replicas' time spent in inner steps, with the start; None if no time has passed."""
         totals = [self.buckets(replica, now) for replica in self._slots]
         spent = sum(sum(total.values()) for total in totals)
         return sum(total["train"] for total in totals) / spent if spent > 0 else None
@@ -169,6 +212,7 @@ class RunState:
     def apply(self, event: Record) -> None:
         """Apply one event. An event without a handler only advances the time."""
         t = self._observe(event["t"])
+        self.clock_offset_s = event["t"] - event.get("clock_t", event["t"])
         self.is_echo = False
         handler = getattr(self, f"_on_{event['event']}", None)
         if handler is not None:
@@ -181,20 +225,12 @@ class RunState:
         slot, current = self._slot_of(record)
         step = record["step"]
         self.inner_step = max(self.inner_step, step)
-        loss = _number(record, "loss")
+        loss = number(record, "loss")
         if loss is not None:
             self._first_loss.add(step, loss)
             self._last_loss.add(step, loss)
         if current:
-            slot.view = replace(
-                slot.view,
-                step=step,
-                outer_step=max(record.get("outer_step", 0), slot.view.outer_step),
-                loss=loss,
-                grad_norm=_number(record, "grad_norm"),
-                tps=_number(record, "tps"),
-                tokens=record.get("tokens", slot.view.tokens),
-            )
+            slot.view = slot.view.after_step(record, self.procs_per_replica)
         self._note_progress(record["t"])
 
     def _on_run_started(self, t: float, event: Record) -> None:
@@ -213,10 +249,11 @@ class RunState:
         self.inner_step = event.get("inner_step", self.inner_step)
         if self._last_loss.step is not None and self._last_loss.step > self.inner_step:
             self._last_loss = MeanAtStep(sign=+1)
-        if self.outer_step and not self._tokens and not self.tokens_before:
-            self.tokens_before = None
-        for outer_step in [k for k in self._tokens if k > self.outer_step]:
-            self.tokens_committed -= self._tokens.pop(outer_step).trained
+        if self.outer_step and not self._outer_steps:
+            self.tokens_before = self.tokens_before or None
+            self.first_step = self.inner_step
+            self.resumed_from = CheckpointRecord(t=t, outer_step=self.outer_step, path=event.get("path", ""))
+        self._outer_steps.rewind(self.outer_step)
         if self.checkpoint is not None:
             self.checkpoint = CheckpointRecord(t=t, outer_step=self.outer_step, path=event["path"])
         self._validations = {k: each for k, each in self._validations.items() if k <= self.outer_step}
@@ -227,9 +264,9 @@ class RunState:
         self.cause = event.get("cause", "")
         self.inner_step = event.get("inner_step", self.inner_step)
         self.outer_step = event.get("outer_step", self.outer_step)
-        self._final_loss = _number(event, "loss")
+        self._final_loss = number(event, "loss")
         for slot in self._slots.values():
-            self._end_waits(slot, t)
+            self._waits.end_all(slot, t)
         self.ended_t = self._last_t
 
     def _on_replica_state(self, t: float, event: Record) -> None:
@@ -238,8 +275,17 @@ class RunState:
             state = ReplicaState(event["to"])
             slot.view = replace(slot.view, state=state)
             if state.is_end:
-                self._end_waits(slot, t)
-            slot.timeline.switch(t, slot.bucket)
+                self._waits.end_all(slot, t)
+            self._switch(slot, t)
+
+    def _on_allocation_granted(self, t: float, event: Record) -> None:
+        slot = self._slot(event["replica"])
+        slot.view = replace(slot.view, hosts=tuple(map(str, event.get("hosts", ()))))
+
+    def _on_replica_finished(self, t: float, event: Record) -> None:
+        slot, current = self._slot_of(event)
+        if current:
+            slot.view = replace(slot.view, finished=True)
 
     def _on_procs_started(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
@@ -264,7 +310,7 @@ class RunState:
         sync = SyncRecord.of(t, event)
         self.outer_step = max(self.outer_step, sync.outer_step)
         self.inner_step = max(self.inner_step, sync.inner_step)
-        self._commit_tokens(sync.outer_step, sync.tokens, event.get("all_tokens"))
+        self._outer_steps.commit(sync, event)
         if not current:
             return
         last_sync = slot.view.last_sync
@@ -289,52 +335,16 @@ class RunState:
 
     def _on_wait_started(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
-        key = (slot.view.slot, slot.view.incarnation + 1)
-        what, rank = event["what"], event.get("rank")
-        ranks = slot.waiting.get(what, [])
-        # The event may arrive after the failure. If several ranks wait for one thing, only the first counts.
-        if not current or key in self._recoveries.by_key or (ranks and ranks[0] != rank):
-            self.is_echo = True
-            if current and ranks and rank not in ranks:
-                ranks.append(rank)
-            return
-        # While a data hub is down, every replica repeats this event.
-        self.is_echo = bool(ranks) and t - self._waits_shown.get(what, t) < _WAIT_ECHO_S
-        if not self.is_echo:
-            self._waits_shown[what] = t
-        slot.waiting[what] = ranks or [rank]
-        others = tuple(wait for wait in slot.view.waits if wait.what != what)
-        since = next((wait.since for wait in slot.view.waits if wait.what == what), t)
-        wait = Wait(what=what, reason=event.get("reason", ""), since=since)
-        slot.view = replace(slot.view, waits=(*others, wait))
-        if slot.timeline.is_in("train"):
-            slot.timeline.move(t, event.get("waited_s", 0.0), "wait")
-        slot.timeline.switch(t, slot.bucket)
+        has_failed = (slot.view.slot, slot.view.incarnation + 1) in self._recoveries.by_key
+        self.is_echo = not current or self._waits.start(slot, t, event, has_failed=has_failed)
 
     def _on_wait_ended(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
-        what, rank = event["what"], event.get("rank")
-        ranks = slot.waiting.get(what, [])
-        if current and rank in ranks:
-            ranks.remove(rank)
-        if not current or ranks or what not in slot.waiting:
-            self.is_echo = True
-            return
-        del slot.waiting[what]
-        slot.view = replace(slot.view, waits=tuple(wait for wait in slot.view.waits if wait.what != what))
-        self.waited[what] = self.waited.get(what, Waited()).plus(event.get("duration_s", 0.0))
-        slot.timeline.switch(t, slot.bucket)
-
-    def _end_waits(self, slot: SlotRecord, t: float) -> None:
-        """Count and close the waits of a replica that has ended or failed."""
-        for wait in slot.view.waits:
-            self.waited[wait.what] = self.waited.get(wait.what, Waited()).plus(max(0.0, t - wait.since))
-        slot.waiting.clear()
-        slot.view = replace(slot.view, waits=())
+        self.is_echo = not current or self._waits.end(slot, t, event)
 
     def _on_caught_up(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
-        self._commit_tokens(event["outer_step"], event.get("tokens", 0))
+        self._outer_steps.add(event["outer_step"], event.get("tokens", 0))
         if current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
 
@@ -359,9 +369,10 @@ class RunState:
             slot.fault = None
         t_fault = fault.t if fault is not None else t - event["detect_s"] if "detect_s" in event else None
         if current:
-            self._end_waits(slot, t)
+            self._waits.end_all(slot, t)
             slot.timeline.move(t, 0.0 if t_fault is None else t - t_fault, "down")
             slot.timeline.switch(t, "down")
+            slot.timeline.end_start(t)
             slot.retry_s = 0.0
         self._recoveries.begin(event, (replica, failed), t=t, t_fault=t_fault, fault=fault)
 
@@ -377,7 +388,7 @@ class RunState:
         self._recoveries.retire(event["replica"])
 
     def _on_donor_selected(self, t: float, event: Record) -> None:
-        self._recoveries.update(self._key(event), donors=_distinct(event["donors"]))
+        self._recoveries.update(self._key(event), donors=distinct(event["donors"]))
 
     def _on_heal_finished(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
@@ -385,7 +396,7 @@ class RunState:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
         self._recoveries.update(
             self._key(event),
-            donors=_distinct(event["donors"]),
+            donors=distinct(event["donors"]),
             source=event.get("source", ""),
             bytes=event.get("bytes"),
             heal_s=event.get("duration_s"),
@@ -400,14 +411,14 @@ class RunState:
         slot, current = self._advance_step(event)
         if current:
             slot.trains = True
-            slot.timeline.switch(t, slot.bucket)
+            self._switch(slot, t)
         self._recoveries.reach(self._key(event), "t_first_step", t)
 
     def _on_checkpoint_saved(self, t: float, event: Record) -> None:
         self.checkpoint = CheckpointRecord(t=t, outer_step=event["outer_step"], path=event["path"])
 
     def _on_validated(self, t: float, event: Record) -> None:
-        loss = _number(event, "loss")
+        loss = number(event, "loss")
         self._validations[event["outer_step"]] = Validation(
             t=t,
             outer_step=event["outer_step"],
@@ -428,6 +439,13 @@ class RunState:
             return min(t, self.ended_t)
         self._last_t = max(self._last_t, t)
         return t
+
+    def _switch(self, slot: SlotRecord, t: float) -> None:
+        slot.timeline.switch(t, slot.bucket)
+        if self.training_t is None and (slot.trains or slot.bucket == "train"):
+            self.training_t = t
+            for each in self._slots.values():
+                each.before_training = each.activities(t)
 
     def _note_progress(self, t: float) -> None:
         if self.inner_step:
@@ -450,9 +468,11 @@ class RunState:
         known = slot.view.incarnation
         incarnation = record.get("incarnation", known)
         if incarnation > known:
-            self._end_waits(slot, self._last_t)
+            self._waits.end_all(slot, self._last_t)
             view = slot.view
-            slot.view = ReplicaView(slot=view.slot, incarnation=incarnation, state=view.state, last_sync=view.last_sync)
+            slot.view = ReplicaView(
+                slot=view.slot, incarnation=incarnation, state=view.state, hosts=view.hosts, last_sync=view.last_sync
+            )
             slot.retry_s = 0.0
             slot.trains = False
         return slot, incarnation >= known
@@ -469,29 +489,3 @@ class RunState:
         """Return the replica and the incarnation of an event."""
         slot, _ = self._slot_of(event)
         return slot.view.slot, event.get("incarnation", slot.view.incarnation)
-
-    def _commit_tokens(self, outer_step: int, tokens: int, of_all: int | None = None) -> None:
-        """Add one replica's tokens to an outer step, or set the total `of_all` if the event has it.
-
-        The total includes a replica that died before it logged its commit, or that learned of the commit later.
-        """
-        before = self._tokens.get(outer_step, StepTokens(0, of_all=False))
-        if of_all is not None:
-            now = StepTokens(of_all, of_all=True)
-        else:
-            now = before if before.of_all else StepTokens(before.trained + tokens, of_all=False)
-        self._tokens[outer_step] = now
-        self.tokens_committed += now.trained - before.trained
-
-
-def _number(record: Record, name: str) -> float | None:
-    """Return a numeric field: None if it is missing, NaN if it was not finite (null in JSON)."""
-    if name not in record:
-        return None
-    value = record[name]
-    return math.nan if value is None else float(value)
-
-
-def _distinct(donors: Iterable[int]) -> tuple[int, ...]:
-    """Drop duplicates: every rank of a joiner has a donor, usually the same one."""
-    return tuple(dict.fromkeys(donors))

@@ -1,19 +1,26 @@
 """Time accounting: where a replica's time goes (`Timeline`), and how long the run will still take (`Progress`).
 
 Every second of a replica lies in exactly one bucket. The right bucket is often known only afterwards, as when a sync
-reports its wait. So time can be moved between buckets without changing the sum.
+reports its wait. So time can be moved between buckets without changing the sum. `SteadyTime` keeps a log's times
+in order when a clock is set back.
 """
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
 from collections import deque
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 BUCKETS = ("train", "wait", "sync", "heal", "down")
 """Inner steps, waiting for others, the outer sync, fetching a state, being down."""
 
 _REMEMBERED = 100
 """Steps over which the pace is measured: enough to smooth one slow interval, few enough to follow a change."""
+
+SET_BACK_S = 60.0
+"""A record that is this much older than the one before it shows a clock that was set back. Less is normal disorder."""
+_OFFSETS_KEPT = 64
 
 
 class Stretch(NamedTuple):
@@ -35,7 +42,8 @@ class Timeline:
         """With `keep`, store the stretches as well as their sums. That memory grows with the run."""
         self._seconds = dict.fromkeys(BUCKETS, 0.0)
         self._bucket = "down"
-        self._cursor = start
+        self._start = self._cursor = start
+        self._started: float | None = None
         self._movable = 0.0
         self._kept: list[Stretch] | None = [] if keep else None
 
@@ -45,6 +53,21 @@ class Timeline:
         if bucket != self._bucket:
             self._bucket = bucket
             self._movable = 0.0
+            self.end_start(t)
+
+    def end_start(self, t: float) -> None:
+        """End the replica's first start at `t`, unless it has ended. Later downtime is not part of the start."""
+        self._advance(t)
+        if self._started is None:
+            self._started = self._cursor
+
+    @property
+    def is_starting(self) -> bool:
+        return self._started is None
+
+    def starting_s(self, now: float) -> float:
+        """Return the part of the bucket "down" that was the first start."""
+        return (max(now, self._cursor) if self._started is None else self._started) - self._start
 
     def move(self, t: float, seconds: float, bucket: str) -> None:
         """Move the last `seconds` before `t` from the current bucket to `bucket`, at most back to the last switch."""
@@ -127,3 +150,28 @@ class Progress:
             return None
         (t, step), (last_t, last_step) = self._reached[0], self._reached[-1]
         return max(0, steps - last_step) * (max(now, last_t) - t) / (last_step - step)
+
+
+class SteadyTime:
+    """Shifts the times of a log so that they continue where a clock was set back.
+
+    A record gets the smallest known offset that keeps it in order. So one late record, or one host whose clock is
+    behind, does not shift the others. A clock that is set forward looks like a pause and stays one.
+    """
+
+    def __init__(self) -> None:
+        self._offsets = [0.0]
+        self._latest: dict[str, float] = {}
+
+    def shifted(self, record: dict[str, Any], stream: str) -> dict[str, Any]:
+        """Return the next record of `stream`. If its `t` is shifted, `clock_t` has the time that was logged."""
+        t = record["t"]
+        latest = self._latest.get(stream, t)
+        place = bisect_left(self._offsets, latest - SET_BACK_S - t)
+        offset = self._offsets[place] if place < len(self._offsets) else math.inf
+        if offset and t + offset > latest + SET_BACK_S:
+            offset = latest - t
+            if len(self._offsets) < _OFFSETS_KEPT:
+                self._offsets.insert(place, offset)
+        self._latest[stream] = max(latest, t + offset)
+        return {**record, "t": t + offset, "clock_t": t} if offset else record

@@ -1,4 +1,4 @@
-"""Take dashboard screenshots of a run folder for the docs: laptop, dark mode and phone.
+"""Take screenshots of a run's dashboard and report for the docs: laptop and phone, light and dark.
 
 python -m scripts.screenshot RUN_DIR --out docs/images
 """
@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 
 import click
@@ -22,18 +23,17 @@ from scripts.testbed.command_line import CONTEXT, PASSED, main
 class Picture:
     """The settings of one screenshot."""
 
-    name: str
+    suffix: str
     width: int
     height: int
     is_dark: bool = False
-    is_whole: bool = False
-    """All of the page, not only what the window shows."""
 
 
 PICTURES = (
-    Picture("dashboard", 1440, 900, is_whole=True),
-    Picture("dashboard-dark", 1440, 900, is_dark=True),
-    Picture("dashboard-phone", 390, 844),
+    Picture("", 1440, 900),
+    Picture("-dark", 1440, 900, is_dark=True),
+    Picture("-phone", 390, 844),
+    Picture("-phone-dark", 390, 844, is_dark=True),
 )
 
 
@@ -55,11 +55,15 @@ def dashboard(run_dir: Path) -> Iterator[str]:
 @click.option("--out", type=click.Path(path_type=Path), default=Path(), help="Folder for the PNG files.")
 @click.option("--width", type=int, help="Window width, for a single picture of another size.")
 def take(run_dir: Path, out: Path, width: int | None) -> int:
-    """Take pictures of the dashboard of the run in RUN_DIR."""
+    """Take pictures of the dashboard of the run in RUN_DIR, and of its report if one was written."""
     out.mkdir(parents=True, exist_ok=True)
-    pictures = PICTURES if width is None else (Picture(f"dashboard-{width}", width, 900, is_whole=True),)
+    pictures = PICTURES if width is None else (Picture(f"-{width}", width, 900),)
+    report = run_dir.resolve() / "report" / "index.html"
     with dashboard(run_dir) as address, chromium() as browser:
-        for picture in pictures:
+        pages = {"dashboard": (address, ".chart canvas")}
+        if report.is_file():
+            pages["report-page"] = (report.as_uri(), "footer")
+        for (name, (url, last_drawn)), picture in product(pages.items(), pictures):
             page = browser.new_page(
                 viewport={"width": picture.width, "height": picture.height},
                 color_scheme="dark" if picture.is_dark else "light",
@@ -67,11 +71,10 @@ def take(run_dir: Path, out: Path, width: int | None) -> int:
             )
             page.on("pageerror", lambda error: click.echo(f"the page failed: {error}", err=True))
             page.on("console", lambda message: click.echo(f"browser console: {message.text}", err=True))
-            page.goto(address)
-            page.locator("#replicas tr").first.wait_for()
-            page.locator(".chart canvas").first.wait_for()
-            file = out / f"{picture.name}.png"
-            page.screenshot(path=file, full_page=picture.is_whole)
+            page.goto(url)
+            page.locator(last_drawn).first.wait_for()
+            file = out / f"{name}{picture.suffix}.png"
+            page.screenshot(path=file, full_page=True)
             page.close()
             click.echo(file)
     return PASSED

@@ -1,6 +1,10 @@
 """Readers of the log: what a user sees of a live or finished run.
 
 - ``run_log``: incremental reading of a run folder's log
+- ``vocabulary``: the words of dashboard, report and console
+- ``palette``: their colours
+- ``places``: where a run's files and processes are
+- ``terminal``: output that neither fails nor passes on control characters
 - ``messages``: events and figures as sentences
 - ``table``: the replicas as a table for a terminal
 - ``live``: the console of a run, and ``watch``

@@ -27,7 +27,13 @@ class LoggedStep(NamedTuple):
     step: int
     loss: float | None
     tps: float | None
+    grad_norm: float | None = None
+    lr: float | None = None
+    memory_bytes: float | None = None
 
+
+FIGURES = LoggedStep._fields[2:]
+"""What is logged of a step, by the names in metrics.jsonl."""
 
 _WIDTH = len(LoggedStep._fields)
 
@@ -56,8 +62,8 @@ class LoggedSteps(Sequence[LoggedStep]):
         if isinstance(place, slice):
             return [self[each] for each in range(*place.indices(len(self)))]
         first = range(len(self))[place] * _WIDTH
-        t, step, loss, tps = self._figures[first : first + _WIDTH]
-        return LoggedStep(t, int(step), None if math.isnan(loss) else loss, None if math.isnan(tps) else tps)
+        t, step, *figures = self._figures[first : first + _WIDTH]
+        return LoggedStep(t, int(step), *(None if math.isnan(figure) else figure for figure in figures))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -99,6 +105,8 @@ class RunHistory:
         self.steps: dict[int, LoggedSteps] = {}
         """By replica."""
         self.event_messages: list[EventMessage] = []
+        self.clock_shifts: list[tuple[float, float]] = []
+        """Where the clock was set back: from this time on, it showed that many seconds less."""
         self._commits: dict[int, Commit] = {}
         self._retries: Counter[tuple[int, int]] = Counter()
 
@@ -111,6 +119,7 @@ class RunHistory:
 
     def log_of(self, run_dir: Path) -> RunLog:
         """Return a reader that feeds the folder's log into this history incrementally."""
+        self.run_state.found_in = str(run_dir)
         return RunLog(run_dir, on_event=self.apply, on_metrics=self.apply_metrics)
 
     @property
@@ -131,9 +140,16 @@ class RunHistory:
         """The last of `commits`."""
         return self._commits[max(self._commits)] if self._commits else None
 
+    def clock_t(self, t: float) -> float:
+        """Return what the clock showed at time `t` of this history."""
+        return t - next((offset_s for since, offset_s in reversed(self.clock_shifts) if since <= t), 0.0)
+
     def apply(self, event: Record) -> None:
         """Apply one event of the merged log."""
+        before_s = self.run_state.clock_offset_s
         self.run_state.apply(event)
+        if not math.isclose(self.run_state.clock_offset_s, before_s, abs_tol=1.0):
+            self.clock_shifts.append((event["t"], self.run_state.clock_offset_s))
         name = event["event"]
         if name == "sync_committed":
             self._count(event)
@@ -151,7 +167,7 @@ class RunHistory:
         """Apply one record of metrics.jsonl."""
         self.run_state.apply_metrics(record)
         self.steps.setdefault(record["replica"], LoggedSteps()).append(
-            LoggedStep(t=record["t"], step=record["step"], loss=record.get("loss"), tps=record.get("tps"))
+            LoggedStep(record["t"], record["step"], *map(record.get, FIGURES))
         )
 
     def _count(self, event: Record) -> None:

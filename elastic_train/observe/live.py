@@ -6,10 +6,9 @@ The view is read-only. Its own errors are logged once and never reach the run.
 from __future__ import annotations
 
 import logging
-import math
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 
@@ -21,11 +20,14 @@ from rich.text import Text
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.observe import messages, table
+from elastic_train.observe import messages, table, vocabulary
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run, read_controller, whether_alive
 from elastic_train.observe.summary import summary_lines
+from elastic_train.observe.terminal import Output, printable
+from elastic_train.run_records import number
 from elastic_train.run_state import RunState
+from elastic_train.timeline import SteadyTime
 
 logger = logging.getLogger(__name__)
 
@@ -34,8 +36,8 @@ _MESSAGES_SHOWN = 8
 _PROGRESS_S = 5.0
 """Between two plain lines of progress."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
-# Lines of the view besides the replica rows: heading, bar, table header, blank lines.
-_OTHER_LINES = _MESSAGES_SHOWN + 8
+# Lines of the view besides the replica rows: heading, bar, figures, table header, blank lines.
+_OTHER_LINES = _MESSAGES_SHOWN + 10
 
 _POLL_S = 0.25
 
@@ -49,8 +51,10 @@ class LiveView:
         """`notes` are the config loader's messages. They are shown first, one per line."""
         self.console = console or Console()
         self.run_state = RunState()
-        self.has_reader = True
-        """Whether the output still has a reader."""
+        self.is_abandoned = False
+        """Whether the run's controller is gone; `watch` sets it."""
+        self._output = Output.under(self.console)
+        self._time = SteadyTime()
         self._notes = tuple(notes)
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
@@ -59,6 +63,11 @@ class LiveView:
         self._progress = ""
         self._progress_t: float | None = None
         self._error_logged = False
+
+    @property
+    def has_reader(self) -> bool:
+        """Whether the output still has a reader."""
+        return self._output.has_reader
 
     def __enter__(self) -> LiveView:
         self.start()
@@ -86,8 +95,13 @@ class LiveView:
         self._guarded(lambda: self._take_metrics(record))
 
     def say(self, text: str) -> None:
-        """Print a line that stays on the screen."""
-        self._guarded(lambda: self._line(text))
+        """Print a line that stays on the screen, after the current time."""
+        self._guarded(lambda: self._timed(text))
+
+    def conclude(self, lines: Iterable[str]) -> None:
+        """Print the last lines, such as the summary, without a time. It may be called after `stop`."""
+        self._guarded(lambda: self._line("\n".join(map(printable, lines))))
+        self._output.finish()
 
     def progress(self, text: str) -> None:
         """Show one line of progress on the slow preparations before the first replica starts.
@@ -95,7 +109,7 @@ class LiveView:
         It may be called at any rate, also before `start`. On a terminal each call replaces the previous line, and long
         text is cut. Elsewhere at most one line is printed every few seconds.
         """
-        self._guarded(lambda: self._show_progress(text))
+        self._guarded(lambda: self._show_progress(printable(text)))
 
     def render(self) -> RenderableType:
         """Return the current view. rich calls this on its refresh thread."""
@@ -108,9 +122,6 @@ class LiveView:
     def _guarded(self, action: Callable[[], None]) -> None:
         try:
             action()
-        except SystemExit:
-            # rich ends the program when the reader of its output is gone (`... | head`); the run outlives that.
-            self.has_reader = False
         except Exception as error:
             self._log_error_once(error)
 
@@ -122,7 +133,7 @@ class LiveView:
     def _start(self) -> None:
         self._progress = ""
         for note in self._notes:
-            self._line(f"note: {note}")
+            self._timed(f"note: {note}")
         if self.console.is_interactive:
             self._live = Live(console=self.console, get_renderable=self.render, refresh_per_second=_REFRESHES_PER_S)
             self._live.start()
@@ -136,23 +147,25 @@ class LiveView:
         with self._lock:
             if event["event"] == "run_started":
                 self._progress = ""
+            event = self._time.shifted(event, "events")
             self.run_state.apply(event)
             if self.run_state.is_echo:
                 return
             text = messages.event_message(event, self.run_state)
-            line = None if text is None else f"{event['t'] - (self.run_state.started_t or 0.0):7.1f} s  {text}"
+            line = None if text is None else self._time_of(event) + text
             if line is not None:
                 self._event_messages.append(line)
         if event["event"] == "sync_committed":
-            line = sync_line(event)
+            line = self._time_of(event) + printable(sync_line(event))
         if line is not None and not self.console.is_interactive:
             self._line(line)
 
     def _take_metrics(self, record: Record) -> None:
         with self._lock:
+            record = self._time.shifted(record, "metrics")
             self.run_state.apply_metrics(record)
         if not self.console.is_interactive:
-            self._line(step_line(record))
+            self._line(self._time_of(record) + printable(step_line(record, self.run_state.procs_per_replica)))
 
     def _show_progress(self, text: str) -> None:
         if self._live is not None:
@@ -166,7 +179,18 @@ class LiveView:
             self._progress = text
         elif self._progress_t is None or now - self._progress_t >= _PROGRESS_S:
             self._progress_t = now
-            self._line(text)
+            self._timed(text)
+
+    def _time_of(self, record: Record) -> str:
+        """Return the beginning of a line: the time of day, and the seconds since the start if the run has started."""
+        started_t = self.run_state.started_t
+        elapsed = "" if started_t is None else f"{max(0.0, record['t'] - started_t):.1f} s"
+        return f"{messages.time_of_day(record.get('clock_t', record['t']))} {elapsed:>9}  "
+
+    def _timed(self, text: str) -> None:
+        now = self._clock.now()
+        time = self._time_of({"t": now + self.run_state.clock_offset_s, "clock_t": now})
+        self._line("\n".join(time + printable(line) for line in text.split("\n")))
 
     def _line(self, text: str) -> None:
         self.console.print(Text(text), soft_wrap=True)
@@ -174,24 +198,28 @@ class LiveView:
     def _view(self) -> RenderableType:
         room = max(1, self.console.size.height - _OTHER_LINES)
         with self._lock:
-            now = self._clock.now()
+            is_gone = self.is_abandoned
+            now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
             return Group(
-                table.heading(self.run_state, now),
+                table.heading(self.run_state, now, is_abandoned=is_gone),
                 Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now),
                 Text(),
-                table.replicas(self.run_state, now, room),
+                table.replicas(self.run_state, now, room, width=self.console.width, is_abandoned=is_gone),
                 Text(),
                 Text("\n".join(self._event_messages), no_wrap=True, overflow="ellipsis"),
             )
 
 
-def step_line(record: Record) -> str:
-    """Format a record of metrics.jsonl like a step on torchtitan's console."""
+def step_line(record: Record, ranks: int = 1) -> str:
+    """Format a record of metrics.jsonl, of a replica with that many ranks, like a step on torchtitan's console."""
     figures = [f"step: {record['step']:2}"]
-    for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("tps", ",.0f")):
-        if name in record:
-            value = math.nan if record[name] is None else record[name]
+    for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("lr", ".2e")):
+        if (value := number(record, name)) is not None:
             figures.append(f"{name}: {value:{form}}")
+    if (tps := number(record, "tps")) is not None:
+        figures.append(f"{vocabulary.RATE}: {tps * ranks:,.0f}")
+    if record.get("memory_bytes"):
+        figures.append(f"memory: {messages.size(record['memory_bytes'])}")
     return f"replica {record['replica']}  " + "  ".join(figures)
 
 
@@ -212,13 +240,14 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
     """
     folder = find_run(run_dir)
     view = LiveView(console=console, clock=clock)
+    view.run_state.found_in = str(folder)
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics)
     # Read the past before the view starts, so that it is not replayed on the screen.
     log.read()
     with view:
         gone = _follow(folder, view, log)
-    for line in [gone] if gone else summary_lines(view.run_state):
-        view.console.print(Text(line), soft_wrap=True)
+        view.is_abandoned = bool(gone)
+    view.conclude([gone] if gone else summary_lines(view.run_state))
     return not gone
 
 

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 
 from elastic_train.events import Record
+from elastic_train.observe import places
+from elastic_train.observe.terminal import printable
+from elastic_train.observe.vocabulary import RATE
 from elastic_train.recovery_times import Recovery
 from elastic_train.run_records import Wait
 from elastic_train.run_state import RunState
@@ -50,6 +54,7 @@ def cause(name: str, detail: str = "") -> str:
 
 def seconds(value: float) -> str:
     """Format a duration: `0.04 s`, `12.3 s`, `5 min 20 s`, `3 h 07 min`."""
+    value = max(0.0, value)
     if value < 9.995:
         return f"{value:.2f} s"
     if value < 59.95:
@@ -69,6 +74,28 @@ def approximate(value: float) -> str:
         return f"{minutes} min"
     hours, rest = divmod(10 * round(minutes / 10), 60)
     return f"{hours} h {rest:02} min" if hours < 48 else f"{round(hours / 24)} days"
+
+
+def time_of_day(t: float) -> str:
+    """Format unix seconds in the local time zone: `14:03:07`."""
+    return _local(t, "%H:%M:%S")
+
+
+def date_and_time(t: float) -> str:
+    """Format unix seconds in the local time zone: `2026-03-01 14:03:07 CET`."""
+    return _local(t, "%Y-%m-%d %H:%M:%S %Z")
+
+
+def _local(t: float, form: str) -> str:
+    try:
+        return datetime.fromtimestamp(t, UTC).astimezone().strftime(form)
+    except (OverflowError, ValueError, OSError):
+        return "?"
+
+
+def rate(tokens_per_s: float) -> str:
+    """Format a throughput: `1,234 tokens/s`."""
+    return f"{tokens_per_s:,.0f} {RATE}"
 
 
 def size(count: int) -> str:
@@ -109,6 +136,20 @@ def tokens_in_model(run_state: RunState) -> str:
     return f"{tokens(run_state.tokens_in_model, run_state.tokens_planned)}{since} are in the model"
 
 
+def training_figures(run_state: RunState) -> str:
+    """Describe throughput, learning rate, gradient norm and memory, as far as the log has them."""
+    views = run_state.replicas.values()
+    parts = [] if run_state.tokens_per_s is None else [rate(run_state.tokens_per_s)]
+    ahead = max((view for view in views if view.lr is not None), key=lambda view: view.step, default=None)
+    if ahead is not None:
+        parts.append(f"learning rate {ahead.lr:.3g}")
+    if norms := [view.grad_norm for view in views if view.grad_norm is not None]:
+        parts.append(f"gradient norm {sum(norms) / len(norms):.3g}")
+    if memory := [view.memory_bytes for view in views if view.memory_bytes and math.isfinite(view.memory_bytes)]:
+        parts.append(f"memory {size(round(max(memory)))}")
+    return ", ".join(parts)
+
+
 def origin(source: str, donors: Iterable[int]) -> str:
     """Describe where a state came from."""
     return f"this host's memory, confirmed by {slots(donors)}" if source == "memory" else slots(donors)
@@ -135,7 +176,8 @@ def failure_message(recovery: Recovery) -> str:
 def event_message(event: Record, run_state: RunState) -> str | None:
     """Return the message for an event that was just applied to `run_state`; None if the event is not shown."""
     formatter = _FORMATTERS.get(event["event"])
-    return None if formatter is None else formatter(event, run_state)
+    text = None if formatter is None else formatter(event, run_state)
+    return None if text is None else printable(text)
 
 
 def _since_failure(event: Record, run_state: RunState) -> str | None:
@@ -169,7 +211,7 @@ def waits(run_state: RunState, now: float | None) -> list[str]:
     for slot, view in run_state.replicas.items():
         for wait in view.waits:
             waiting.setdefault(wait.what, []).append((slot, wait))
-    return [_waiting(what, waiters, now) for what, waiters in waiting.items()]
+    return [printable(_waiting(what, waiters, now)) for what, waiters in waiting.items()]
 
 
 def _waiting(what: str, waiters: Sequence[tuple[int, Wait]], now: float | None) -> str:
@@ -196,8 +238,13 @@ def _restart_scheduled(event: Record, run_state: RunState) -> str:
 
 
 def _procs_started(event: Record, run_state: RunState) -> str | None:
-    if event.get("first_rank") or (after := _since_failure(event, run_state)) is None:
+    if event.get("first_rank"):
         return None
+    if (after := _since_failure(event, run_state)) is None:
+        view = run_state.replicas[event["replica"]]
+        where = f" on {places.listed(view.hosts)}" if view.hosts else ""
+        doing = "" if event.get("standby") else ": it imports PyTorch and builds the model"
+        return f"replica {view.slot} is starting{where}, pid {places.listed(view.pids)}{doing}"
     how = "switches to its standby" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {how}, {after}"
 
@@ -238,7 +285,10 @@ def _first_step(event: Record, run_state: RunState) -> str | None:
 
 
 def _quorum_changed(event: Record, run_state: RunState) -> str:
-    return f"quorum #{event['quorum_id']}: {slots(event['participants'])}"
+    members, replicas = set(event["participants"]), run_state.replicas
+    absent = [slot for slot in replicas if slot not in members]
+    without = f", without {slots(absent)}" if 0 < len(absent) <= _NAMED else ""
+    return f"{len(members)} of {len(replicas)} replicas take part{without}"
 
 
 def _fault_injected(event: Record, run_state: RunState) -> str:
@@ -314,7 +364,7 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "doubt_settled": _doubt_settled,
     "fenced": lambda e, _: f"replica {e['replica']} is excluded from the average: {cause(e['cause'])}",
     "caught_up": _caught_up,
-    "checkpoint_saved": lambda e, _: f"outer step {e['outer_step']} saved to {e['path']}",
+    "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {places.located(e['path'], state)}",
     "validated": _validated,
     "fault_injected": _fault_injected,
     "drain_started": _drain_started,

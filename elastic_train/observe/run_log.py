@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from elastic_train.events import Record, read_records
+from elastic_train.timeline import SteadyTime
 
 logger = logging.getLogger(__name__)
 
@@ -19,6 +20,7 @@ class RunLog:
     def __init__(self, run_dir: Path, *, on_event: Take, on_metrics: Take) -> None:
         self._files = ((run_dir / "events.jsonl", on_event), (run_dir / "metrics.jsonl", on_metrics))
         self._offsets = [0, 0]
+        self._time = SteadyTime()
 
     def read(self) -> bool:
         """Pass all new records to the callbacks, events first. Return whether there were any."""
@@ -32,8 +34,8 @@ class RunLog:
                 self._offsets[which] = after
                 for record in records:
                     try:
-                        take(record)
-                    except (KeyError, TypeError, ValueError) as error:
+                        take(self._time.shifted(record, path.name))
+                    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError) as error:
                         # A damaged record, or one of another program, must not hide all that follow.
                         logger.warning("%s: skipped a record that is malformed: %r", path, error)
         return news

@@ -16,9 +16,11 @@ from rich.text import Text
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.observe import table
+from elastic_train.observe import places, table, vocabulary
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.summary import recovery_lines, summary_lines
+from elastic_train.observe.terminal import Output, printable
+from elastic_train.run_records import ReplicaView
 from elastic_train.run_state import RunState
 
 _HINT = "give the folder of a run, for example outputs/latest"
@@ -55,18 +57,18 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     if as_json:
         console.print(Text(json.dumps(as_dict(run_state, controller, now))), soft_wrap=True)
         return
+    Output.under(console)
+    is_gone = is_abandoned(run_state, controller)
+    lines = table.whereabouts(run_state)
     if run_state.ended_t is not None:
-        for line in summary_lines(run_state):
-            console.print(Text(line), soft_wrap=True)
-        console.print(table.replicas(run_state, None))
-        return
-    console.print(table.heading(run_state, now))
-    console.print(Text(whether_alive(controller)), soft_wrap=True)
-    console.print(table.progress(run_state, now))
-    console.print(table.replicas(run_state, now))
-    for recovery in run_state.recoveries:
-        for line in recovery_lines(recovery, run_state):
-            console.print(Text(line), soft_wrap=True)
+        console.print(Text("\n".join(summary_lines(run_state))), soft_wrap=True)
+    else:
+        console.print(table.heading(run_state, now, is_abandoned=is_gone), soft_wrap=True)
+        console.print(Text(whether_alive(controller)), soft_wrap=True)
+        console.print(table.progress(run_state, now))
+        lines += [line for recovery in run_state.recoveries for line in recovery_lines(recovery, run_state)]
+    console.print(table.replicas(run_state, now, width=console.width, is_abandoned=is_gone))
+    console.print(Text("\n".join(lines)), soft_wrap=True)
 
 
 def find_run(path: Path) -> Path:
@@ -83,6 +85,7 @@ def find_run(path: Path) -> Path:
 def read_run_state(run_dir: Path) -> RunState:
     """Read the whole log of a run folder. Raise EnvironmentProblem if it has no event."""
     run_state = RunState()
+    run_state.found_in = str(run_dir)
     RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics).read()
     if run_state.started_t is None:
         raise EnvironmentProblem(f"{run_dir}: the log is still empty; try again in a moment, or {_HINT}")
@@ -93,7 +96,7 @@ def read_controller(run_dir: Path) -> Controller | None:
     """Return the controller process and whether it is alive; None if the folder names none."""
     path = run_dir / "controller.json"
     try:
-        fields = json.loads(path.read_text())
+        fields = json.loads(path.read_text(encoding="utf-8"))
         pid, host = int(fields["pid"]), fields.get("host", "")
         written = path.stat().st_mtime
     except (OSError, ValueError, KeyError, TypeError):
@@ -105,7 +108,12 @@ def read_controller(run_dir: Path) -> Controller | None:
 def lasts_until(run_state: RunState, controller: Controller | None, clock: Clock) -> float | None:
     """Return the current time for a live run; None if it has ended or its controller is gone."""
     is_over = run_state.ended_t is not None or controller is None or controller.is_gone
-    return None if is_over else clock.now()
+    return None if is_over else clock.now() + run_state.clock_offset_s
+
+
+def is_abandoned(run_state: RunState, controller: Controller | None) -> bool:
+    """Return whether the controller is gone although the log has no end."""
+    return run_state.ended_t is None and controller is not None and controller.is_gone
 
 
 def as_dict(run_state: RunState, controller: Controller | None, now: float | None = None) -> dict[str, Any]:
@@ -115,11 +123,18 @@ def as_dict(run_state: RunState, controller: Controller | None, now: float | Non
 
 def present(run_state: RunState, controller: Controller | None, now: float | None) -> dict[str, Any]:
     """Return the part of the status that does not grow with the run."""
+    is_gone = is_abandoned(run_state, controller)
+    first_loss, last_loss = run_state.losses or (None, None)
     status: dict[str, Any] = plain(
         {
             "status": run_state.status,
+            "condition": vocabulary.run_condition(run_state, is_abandoned=is_gone),
             "name": run_state.name,
             "run_dir": run_state.run_dir,
+            "folder": places.folder(run_state),
+            "started_t": run_state.started_t,
+            "training_t": run_state.training_t,
+            "first_step": run_state.first_step,
             "controller": None if controller is None else dataclasses.asdict(controller),
             "steps": run_state.steps,
             "procs_per_replica": run_state.procs_per_replica,
@@ -127,24 +142,35 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "outer_step": run_state.outer_step,
             "first_loss": run_state.first_loss,
             "loss": run_state.last_loss,
+            "first_interval_loss": first_loss,
+            "interval_loss": last_loss,
             "validation_loss": None if run_state.validation is None else run_state.validation.loss,
             "tokens_committed": run_state.tokens_committed,
             "tokens_in_model": run_state.tokens_in_model,
             "tokens_planned": run_state.tokens_planned,
+            "tokens_per_s": run_state.tokens_per_s,
             "wall_s": run_state.wall_s(now),
             "time_left_s": run_state.time_left_s(now),
             "efficiency": run_state.efficiency(now),
+            "shares": run_state.shares(now),
+            "taking_part": vocabulary.members_now(run_state),
             "quorum": None if run_state.quorum is None else dataclasses.asdict(run_state.quorum),
-            "replicas": [
-                dataclasses.asdict(view) | {"seconds": run_state.buckets(slot, now)}
-                for slot, view in run_state.replicas.items()
-            ],
+            "replicas": [_replica(view, run_state, now, is_gone) for view in run_state.replicas.values()],
             "waited": {what: dataclasses.asdict(waited) for what, waited in run_state.waited.items()},
             "retired": run_state.retired,
             "checkpoint": None if run_state.checkpoint is None else dataclasses.asdict(run_state.checkpoint),
         }
     )
     return status
+
+
+def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone: bool) -> dict[str, Any]:
+    return dataclasses.asdict(view) | {
+        "condition": vocabulary.condition(view, run_state, is_abandoned=is_gone)._asdict(),
+        "log": places.log_of(view),
+        "seconds": run_state.buckets(view.slot, now),
+        "starting_s": run_state.activities(view.slot, now)["start"],
+    }
 
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
@@ -178,5 +204,5 @@ def whether_alive(controller: Controller | None) -> str:
     if controller is None:
         return "the run has not ended, and its folder names no controller"
     if not controller.is_gone:
-        return f"controller: pid {controller.pid}" + ("" if controller.alive else f" on {controller.host}")
+        return f"controller: pid {controller.pid}" + ("" if controller.alive else printable(f" on {controller.host}"))
     return f"the controller (process {controller.pid}) is gone: the run ended without a result"

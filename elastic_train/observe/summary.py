@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 import statistics
 from pathlib import Path
 
-from elastic_train.observe import messages
+from elastic_train.observe import messages, places
+from elastic_train.observe.terminal import printable
+from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
 from elastic_train.recovery_times import Recovery
 from elastic_train.run_state import RunState
-from elastic_train.timeline import BUCKETS
 
 # With more recoveries, the first lines of the summary would scroll off the screen.
 _RECOVERIES_SHOWN = 10
@@ -16,13 +18,14 @@ _RECOVERIES_SHOWN = 10
 
 def summary_lines(run_state: RunState) -> list[str]:
     """Summarize the run, one sentence per line."""
-    return [
+    lines = [
         *_outcome(run_state),
         *messages.waited(run_state),
         *_recoveries(run_state),
         *_retired(run_state),
         *_places(run_state),
     ]
+    return [printable(line) for line in lines]
 
 
 def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
@@ -30,14 +33,14 @@ def recovery_lines(recovery: Recovery, run_state: RunState) -> list[str]:
     injected = f" (injected: {recovery.fault})" if recovery.fault else ""
     lines = [f"{messages.failure_message(recovery)}{injected}"]
     if recovery.stacks:
-        lines.append(f"  stack traces: {Path(run_state.run_dir) / recovery.stacks}")
+        lines.append(f"  stack traces: {Path(places.folder(run_state)) / recovery.stacks}")
     if recovery.t_healed is not None:
         lines.append(f"  state from {messages.origin(recovery.source, recovery.donors)}{_transfer(recovery)}")
-    reached = ", ".join(f"{name} {messages.seconds(after)}" for name, after in recovery.phases().items())
+    reached = ", ".join(f"{PHASES[name]} {messages.seconds(after)}" for name, after in recovery.phases().items())
     how = ", in its standby" if recovery.standby else ""
     lines.append(f"  after its failure{how}: {reached}")
     lines.append(f"  cost: {_cost(recovery, run_state)}")
-    return lines
+    return [printable(line) for line in lines]
 
 
 def _outcome(run_state: RunState) -> list[str]:
@@ -50,21 +53,34 @@ def _outcome(run_state: RunState) -> list[str]:
     ]
     if shown := messages.tokens_in_model(run_state):
         lines.append(shown)
-    if run_state.first_loss is not None and run_state.last_loss is not None:
-        lines.append(f"loss {run_state.first_loss:.4f} -> {run_state.last_loss:.4f}")
+    if run_state.losses is not None:
+        first_loss, last_loss = run_state.losses
+        lines.append(
+            f"loss {first_loss:.4f} -> {last_loss:.4f}" if first_loss != last_loss else f"loss {last_loss:.4f}"
+        )
     validations = run_state.validations
     if validations:
         first, last = validations[0], validations[-1]
         since = f"{first.loss:.4f} -> " if len(validations) > 1 else ""
         lines.append(f"validation loss {since}{last.loss:.4f} (outer step {last.outer_step})")
-    efficiency = run_state.efficiency()
-    if efficiency is not None:
-        spent = [run_state.buckets(slot) for slot in run_state.replicas]
-        total = sum(sum(buckets.values()) for buckets in spent)
-        shares = {name: sum(buckets[name] for buckets in spent) / total for name in BUCKETS if name != "train"}
-        rest = ", ".join(f"{name} {share:.1%}" for name, share in shares.items())
-        lines.append(f"{efficiency:.1%} of the replicas' time went into training steps ({rest})")
-    return lines
+    if figures := messages.training_figures(run_state):
+        lines.append(figures)
+    return [*lines, *_times(run_state)]
+
+
+def _times(run_state: RunState) -> list[str]:
+    if run_state.started_t is None:
+        return []
+    started, shares = f"started {messages.date_and_time(run_state.started_t)}", run_state.shares()
+    if run_state.training_t is None or not shares:
+        return [started]
+    # What would print as 0.0% is left out, so that a healthy run does not mention downtime.
+    rest = [f"{ACTIVITIES[name]} {share:.1%}" for name, share in shares.items() if name != "train" and share >= 0.0005]
+    return [
+        f"{started}; training began after {messages.seconds(run_state.training_t - run_state.started_t)}",
+        f"since then {shares['train']:.1%} of the replicas' time went into training"
+        + (f" ({', '.join(rest)})" if rest else ""),
+    ]
 
 
 def _recoveries(run_state: RunState) -> list[str]:
@@ -128,9 +144,10 @@ def _retired(run_state: RunState) -> list[str]:
 
 def _places(run_state: RunState) -> list[str]:
     lines = []
-    if run_state.run_dir:
-        lines.append(f"log: {Path(run_state.run_dir) / 'events.jsonl'}")
-        lines.append(f"for charts: elastic-train report {run_state.run_dir}")
-    if run_state.checkpoint is not None:
-        lines.append(f"last checkpoint: {run_state.checkpoint.path} (outer step {run_state.checkpoint.outer_step})")
+    if folder := places.folder(run_state):
+        lines.append(f"log: {Path(folder) / 'events.jsonl'}")
+        lines.append(f"for charts: elastic-train report {shlex.quote(folder)}")
+    if (checkpoint := run_state.checkpoint) is not None:
+        path = places.located(checkpoint.path, run_state)
+        lines.append(f"last checkpoint: {path} (outer step {checkpoint.outer_step})")
     return lines

@@ -2,118 +2,137 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from pathlib import Path
 
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from elastic_train.lifecycle import ReplicaState
-from elastic_train.observe import messages
+from elastic_train.observe import messages, places, vocabulary
+from elastic_train.observe.palette import TERMINAL
+from elastic_train.observe.terminal import printable
 from elastic_train.run_records import ReplicaView
 from elastic_train.run_state import RunState
-
-_STYLES = {
-    ReplicaState.PENDING: "dim",
-    ReplicaState.STARTING: "yellow",
-    ReplicaState.JOINING: "cyan",
-    ReplicaState.HEALING: "magenta",
-    ReplicaState.RUNNING: "green",
-    ReplicaState.DRAINING: "yellow",
-    ReplicaState.BACKOFF: "red",
-    ReplicaState.SUCCEEDED: "bold green",
-    ReplicaState.STOPPED: "dim",
-    ReplicaState.FAILED: "bold red",
-}
 
 # The bar and the figures beside it fit 80 columns.
 _BAR = 24
 
-# Name and minimum width. Together they fit an 80-column terminal.
-_COLUMNS = {
-    "replica": 7,
-    "state": 9,
-    "restarts": 8,
-    "step": 5,
-    "loss": 6,
-    "tokens/s": 8,
-    "quorum": 6,
-    "outer": 5,
-    "waited": 6,
-    "last sync": 10,
-}
+_WIDTH = 80
+_LEFT = ("state", "host")
+_ESSENTIAL = 6
+"""This many columns are always shown. The others follow while the terminal has room."""
+
+_STARTING = "the replicas import PyTorch and build the model; this can take a minute"
 
 
-def heading(run_state: RunState, now: float | None) -> Text:
+def heading(run_state: RunState, now: float | None, *, is_abandoned: bool = False) -> Text:
     """Describe the run in one line."""
-    parts = [f"{run_state.name or 'run'} {run_state.status}", messages.seconds(run_state.wall_s(now))]
-    efficiency = run_state.efficiency(now)
-    if efficiency is not None:
-        parts.append(f"efficiency {efficiency:.0%}")
-    if run_state.recoveries:
-        parts.append(f"{len(run_state.recoveries)} failed")
+    status = vocabulary.run_condition(run_state, is_abandoned=is_abandoned)
+    parts = [f"{run_state.name or 'run'} {status}", messages.seconds(run_state.wall_s(now))]
+    if members := vocabulary.taking_part(run_state, is_abandoned=is_abandoned):
+        parts.append(members)
+    if failures := len(run_state.recoveries):
+        parts.append(f"{failures} {'failure' if failures == 1 else 'failures'}")
+    if shares := run_state.shares(now):
+        parts.append(f"efficiency {shares['train']:.0%}")
     if run_state.validation is not None:
         parts.append(f"validation loss {run_state.validation.loss:.4f}")
-    if run_state.quorum is not None:
-        parts.append(f"{len(run_state.quorum.participants)} of {len(run_state.replicas)} replicas take part")
-    return Text("  ".join(parts), style="bold", no_wrap=True, overflow="ellipsis")
+    return Text(printable("  ".join(parts)), style="bold", no_wrap=True, overflow="ellipsis")
 
 
 def progress(run_state: RunState, now: float | None) -> RenderableType:
-    """Render a bar over the nominal steps, the time left, and the tokens in the model."""
+    """Render a bar over the nominal steps, the time left, the tokens in the model, and the training's figures."""
     count = Text(
         f"step {run_state.inner_step}/{run_state.steps or '?'}  outer step {run_state.outer_step}", no_wrap=True
     )
     left_s = run_state.time_left_s(now)
-    if left_s is not None:
+    if left_s is not None and now is not None:
         count.append(f"  about {messages.approximate(left_s)} left")
-    tokens = Text(messages.tokens_in_model(run_state), no_wrap=True)
+    lines = [messages.tokens_in_model(run_state), messages.training_figures(run_state)]
+    if run_state.losses is not None:
+        lines[1] = ", ".join(filter(None, [f"loss {run_state.losses[1]:.4f}", lines[1]]))
+    if now is not None and run_state.training_t is None and any(view.pids for view in run_state.replicas.values()):
+        lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
+    if run_state.started_t is not None:
+        lines.append(f"started {messages.date_and_time(run_state.started_t)}")
+    figures = Text("\n".join(filter(None, lines)), no_wrap=True, overflow="ellipsis")
     if not run_state.steps:
-        return Group(count, tokens)
+        return Group(count, figures)
     row = Table.grid(padding=(0, 2))
     row.add_row(
         ProgressBar(total=run_state.steps, completed=min(run_state.inner_step, run_state.steps), width=_BAR), count
     )
-    return Group(row, tokens)
+    return Group(row, figures)
 
 
-def replicas(run_state: RunState, now: float | None, limit: int | None = None) -> RenderableType:
+def replicas(
+    run_state: RunState, now: float | None, limit: int | None = None, *, width: int = _WIDTH, is_abandoned: bool = False
+) -> RenderableType:
     """Render a row per replica, then the waits. If only `limit` lines fit, prefer replicas that are not training."""
-    waits = [Text(line, style="yellow") for line in messages.waits(run_state, now)]
+    waits = [Text(line, style=TERMINAL["wait"]) for line in messages.waits(run_state, now)]
     if limit is not None:
         for line in waits:
             line.no_wrap, line.overflow = True, "ellipsis"
         waits = waits[: max(1, limit // 2)]
         limit -= len(waits)
     views = list(run_state.replicas.values())
+    conditions = {view.slot: vocabulary.condition(view, run_state, is_abandoned=is_abandoned) for view in views}
     shown = views
     if limit is not None and len(views) > limit:
-        troubled_first = sorted(
-            views, key=lambda view: (view.state is ReplicaState.RUNNING and not view.waits, view.slot)
-        )
+        troubled_first = sorted(views, key=lambda view: (conditions[view.slot].ink in ("train", "good"), view.slot))
         shown = sorted(troubled_first[: max(1, limit)], key=lambda view: view.slot)
-    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="dim")
-    for name, width in _COLUMNS.items():
-        table.add_column(name, justify="left" if name == "state" else "right", no_wrap=True, min_width=width)
-    for view in shown:
-        table.add_row(*_cells(view, run_state, now))
+    rows = [_cells(view, conditions[view.slot], now) for view in shown]
+    names = _fitting(rows, width)
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
+    for name in names:
+        table.add_column(name, justify="left" if name in _LEFT else "right", no_wrap=True)
+    for row in rows:
+        table.add_row(*(row[name] for name in names))
     more = [] if len(shown) == len(views) else [Text(f"and {len(views) - len(shown)} more", style="dim")]
     return Group(table, *more, *waits)
 
 
-def _cells(view: ReplicaView, run_state: RunState, now: float | None) -> Sequence[str | Text]:
-    quorum = run_state.quorum if run_state.quorum is not None and view.slot in run_state.quorum.participants else None
+def whereabouts(run_state: RunState) -> list[str]:
+    """Name the hosts, the processes and the log of each replica."""
+    folder = Path(places.folder(run_state))
+    return [
+        printable(
+            f"replica {slot}: host {places.listed(view.hosts)}, pid {places.listed(view.pids)}, "
+            f"log {folder / places.log_of(view)}"
+        )
+        for slot, view in run_state.replicas.items()
+    ]
+
+
+def _fitting(rows: list[dict[str, Text]], width: int) -> list[str]:
+    """Return the names of the columns that fit."""
+    names, used = list[str](), -2
+    for name in rows[0] if rows else ():
+        used += 2 + max(len(name), *(row[name].cell_len for row in rows))
+        if used > width and len(names) >= _ESSENTIAL:
+            break
+        names.append(name)
+    return names
+
+
+def _cells(view: ReplicaView, condition: vocabulary.ReplicaCondition, now: float | None) -> dict[str, Text]:
+    """Return a replica's cells by column, the most important first."""
     sync = view.last_sync
-    return (
-        str(view.slot),
-        Text(view.state, style="yellow" if view.waits else _STYLES[view.state]),
-        str(view.incarnation),
-        str(view.step or "-"),
-        "-" if view.loss is None else f"{view.loss:.4f}",
-        "-" if view.tps is None else f"{view.tps:,.0f}",
-        "-" if quorum is None else str(quorum.quorum_id),
-        str(view.outer_step or "-"),
-        "-" if sync is None else messages.seconds(sync.wait_s),
-        "-" if sync is None or now is None else f"{messages.seconds(max(0.0, now - sync.t))} ago",
-    )
+    cells = {
+        "restarts": str(view.incarnation),
+        "step": str(view.step or "-"),
+        "loss": "-" if view.loss is None else f"{view.loss:.4f}",
+        vocabulary.RATE: "-" if view.tokens_per_s is None or condition.ink == "down" else f"{view.tokens_per_s:,.0f}",
+        "host": printable(places.listed(view.hosts, 1)),
+        "pid": places.listed(view.pids, 1),
+    }
+    if now is not None:
+        cells["last sync"] = "-" if sync is None else f"{messages.seconds(now - sync.t)} ago"
+    cells |= {
+        "waited": "-" if sync is None else messages.seconds(sync.wait_s),
+        "outer": str(view.outer_step or "-"),
+        "grad norm": "-" if view.grad_norm is None else f"{view.grad_norm:.3g}",
+    }
+    named = {"replica": Text(str(view.slot)), "state": Text(condition.word, style=TERMINAL[condition.ink])}
+    return named | {name: Text(cell) for name, cell in cells.items()}

@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 
 from elastic_train.events import LineFile
 from elastic_train.observe.dashboard.beside_run import WithDashboard
+from elastic_train.observe.vocabulary import ACTIVITIES
 from elastic_train.orchestrator.run_folder import RunFolder
 from scripts.screenshot import dashboard
 from scripts.testbed.chromium import NoChromium, chromium
@@ -71,6 +72,11 @@ def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: 
         expect(page.locator("#lanes")).to_have_attribute("aria-label", re.compile("What 3 replicas did .*now: 0"))
         expect(page.locator("#recoveries li")).to_contain_text("killed by SIGKILL")
         assert colours(page) > 3
+        expect(page.locator("#replicas tr").nth(1)).to_contain_text("node-1101")
+        expect(page.locator("#legend li")).to_have_text(list(ACTIVITIES.values()))
+        # Replica 0 is down between its steps at 7 s and the end; the others have a value there.
+        loss = page.locator(".chart").first
+        expect(loss.locator(".legend b")).to_have_text(["–", "6.000", "6.000", "–"])  # noqa: RUF001 - the page's dash
         assert "token" not in page.url
 
         log = LineFile(run_dir / "events.jsonl")

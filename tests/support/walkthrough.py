@@ -74,6 +74,7 @@ def events() -> list[Record]:
         )
     ]
     for r in replicas:
+        log.append(event(0.1, "allocation_granted", r, hosts=[f"node-{r}"]))
         log += states(0.1, r, 0, "PENDING", "STARTING")
         log.append(event(0.5, "procs_started", r, pids=[100 + r], standby=False))
     for r in replicas:

@@ -23,6 +23,7 @@ from prometheus_client.exposition import choose_encoder
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.fault_spec import KINDS, POINTS
+from elastic_train.observe import palette, vocabulary
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.page_state import Message, PageState
 from elastic_train.observe.dashboard.prometheus import registry_of
@@ -162,6 +163,8 @@ class Dashboard:
         app.add_routes(
             [
                 web.get("/", self._page),
+                web.get("/palette.css", _palette),
+                web.get("/vocabulary.js", _vocabulary),
                 web.get("/healthz", self._health),
                 web.get("/metrics", self._metrics),
                 web.get("/api/status", self._status),
@@ -253,6 +256,22 @@ class Dashboard:
         self._page_state.read()
         self._subscribers.broadcast_changes()
         self._subscribers.dismiss()
+
+
+async def _palette(_: web.Request) -> web.StreamResponse:
+    light, dark = palette.variables(dark=False), palette.variables(dark=True)
+    return web.Response(text=f':root {{ {light} }}\n:root[data-theme="dark"] {{ {dark} }}\n', content_type="text/css")
+
+
+async def _vocabulary(_: web.Request) -> web.StreamResponse:
+    shared = {
+        "ACTIVITIES": vocabulary.ACTIVITIES,
+        "PHASES": vocabulary.PHASES,
+        "RATE": vocabulary.RATE,
+        "CURVES": palette.CURVES,
+    }
+    text = "".join(f"export const {name} = {json.dumps(value)};\n" for name, value in shared.items())
+    return web.Response(text=text, content_type="text/javascript")
 
 
 async def _add_headers(_: web.Request, response: web.StreamResponse) -> None:

@@ -37,7 +37,8 @@ class WithDashboard(LiveView):
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            text=True,
+            encoding="utf-8",
+            errors="replace",
             start_new_session=True,
         )
         threading.Thread(target=self._print_address, args=(server,), name="dashboard", daemon=True).start()

@@ -19,8 +19,8 @@ _NAMED = 8
 
 _AWAY = {
     ReplicaState.PENDING: "waits for hosts",
-    ReplicaState.STARTING: "starts",
-    ReplicaState.HEALING: "fetches its state",
+    ReplicaState.STARTING: "is starting",
+    ReplicaState.HEALING: "is fetching state",
     ReplicaState.BACKOFF: "is about to restart",
 }
 
@@ -99,7 +99,7 @@ def _status(
 ) -> QuorumStatus:
     slot, quorum = view.slot, history.run_state.quorum
     if view.state.is_end:
-        text = "trained to the end" if view.state is ReplicaState.SUCCEEDED else "no longer takes part"
+        text = "trained to the end" if view.finished else "no longer takes part"
         return QuorumStatus(replica=slot, part="ended", text=text)
     if view.state in _AWAY:
         stretches = history.run_state.stretches(slot)

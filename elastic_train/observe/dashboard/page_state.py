@@ -15,7 +15,7 @@ from elastic_train.clock import Clock
 from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.observe.dashboard.next_quorum import next_quorum
 from elastic_train.observe.dashboard.series import LaneNews, Lanes, Rows, Series
-from elastic_train.observe.history import Commit, LoggedStep, RunHistory, active
+from elastic_train.observe.history import FIGURES, Commit, LoggedStep, RunHistory, active
 from elastic_train.observe.status import Controller, as_dict, lasts_until, past, present, read_controller
 
 Message = dict[str, Any]
@@ -42,7 +42,8 @@ class PageState:
         self._log = self.history.log_of(run_dir)
         self._config = _config_of(run_dir)
         self._controller: Controller | None = None
-        self._losses, self._rates, self._syncs = Series(), Series(), Series()
+        self._curves = {name: Series() for name in FIGURES}
+        self._syncs = Series()
         self._lanes = Lanes()
         self._logged: dict[int, int] = {}
         """How many of the logged steps of each replica are in the series."""
@@ -73,8 +74,7 @@ class PageState:
         start = self._start
         for slot, steps in self.history.steps.items():
             for step in steps[self._logged.get(slot, 0) :]:
-                self._losses.add(step.t - start, {slot: step.loss})
-                self._rates.add(step.t - start, {slot: step.tps})
+                _add(self._curves, slot, step, start)
             self._logged[slot] = len(steps)
         self._take_commits(start)
         message = self._present()
@@ -110,11 +110,10 @@ class PageState:
     def window(self, since: float, until: float) -> Message:
         """Return the curves and lanes between two times, at the highest resolution that can be drawn."""
         start, history = self._start, self.history
-        losses, rates, syncs = Series(), Series(), Series()
+        curves, syncs = {name: Series() for name in FIGURES}, Series()
         for slot, steps in history.steps.items():
             for step in _between(steps, start + since, start + until):
-                losses.add(step.t - start, {slot: step.loss})
-                rates.add(step.t - start, {slot: step.tps})
+                _add(curves, slot, step, start)
         for commit in _between(history.commits, start + since, start + until):
             syncs.add(commit.t - start, _columns(commit))
         lanes = {
@@ -127,8 +126,7 @@ class PageState:
         }
         return {
             "lanes": _lanes(Lanes().news(lanes, start)),
-            "loss": _rows(losses.whole()),
-            "tps": _rows(rates.whole()),
+            **{name: _rows(series.whole()) for name, series in curves.items()},
             "syncs": _rows(syncs.whole()),
         }
 
@@ -138,12 +136,13 @@ class PageState:
 
     @property
     def _series(self) -> Sequence[tuple[str, Series]]:
-        return (("loss", self._losses), ("tps", self._rates), ("syncs", self._syncs))
+        return (*self._curves.items(), ("syncs", self._syncs))
 
     def _present(self) -> Message:
         run_state, now = self.history.run_state, self.now
         return {
             "start": self._start,
+            "clock_shifts": self.history.clock_shifts[-SHOWN:],
             "wall_s": run_state.wall_s(now),
             "lives": now is not None,
             "run": present(run_state, self._controller, now),
@@ -190,6 +189,11 @@ def _config_of(run_dir: Path) -> RunConfig | None:
         return load_config(run_dir / "config.toml", {}, {}).config
     except ConfigError:
         return None
+
+
+def _add(curves: Mapping[str, Series], slot: int, step: LoggedStep, start: float) -> None:
+    for name, series in curves.items():
+        series.add(step.t - start, {slot: getattr(step, name)})
 
 
 def _rows(rows: Rows) -> Message:

@@ -24,6 +24,8 @@ _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "step": ("Nominal inner step that the replica has reached", lambda view: view.step),
     "loss": ("Loss at the replica's last logged step", lambda view: view.loss),
     "grad_norm": ("Gradient norm at the replica's last logged step", lambda view: view.grad_norm),
+    "learning_rate": ("Learning rate at the replica's last logged step", lambda view: view.lr),
+    "memory_bytes": ("Peak memory of the replica's logging rank", lambda view: view.memory_bytes),
     "waiting": ("1 while the replica waits for something external", lambda view: float(bool(view.waits))),
     "tokens_per_second": ("Throughput of one rank, as torchtitan counts", lambda view: view.tps),
 }
@@ -71,6 +73,13 @@ class RunCollector(Collector):
         yield _gauge("tokens", "Tokens in committed outer steps", run_state.tokens_committed)
         yield _gauge("model_tokens", "Tokens in the model, also from before a resume", run_state.tokens_in_model)
         yield _gauge("planned_tokens", "Tokens of all steps if no replica fails", run_state.tokens_planned)
+        yield _gauge("tokens_per_second", "Committed tokens per second since training began", run_state.tokens_per_s)
+        yield _gauge("interval_loss", "Mean loss of the last interval", (run_state.losses or (None, None))[1])
+        yield _gauge(
+            "training_ratio",
+            "Share of the replicas' time that went into inner steps, since training began",
+            run_state.shares(now).get("train"),
+        )
         yield _gauge("loss", "Mean over the replicas at the last logged step", run_state.last_loss)
         yield _gauge(
             "efficiency_ratio", "Share of the replicas' time that went into inner steps", run_state.efficiency(now)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from elastic_train.observe.history import RunHistory, active
-from elastic_train.timeline import BUCKETS, Stretch
+from elastic_train.timeline import BUCKETS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,9 @@ class Figures:
     failures: int
     """Of replicas, whatever the cause."""
     efficiency: float | None
-    """The share of all replicas' time that went into inner steps."""
+    """The share of all replicas' time that went into inner steps, the start included."""
+    shares: Mapping[str, float]
+    """Of all replicas' time since training began, by activity."""
     buckets: Mapping[str, float]
     """Where the time of all replicas went, in seconds."""
     starting_s: float
@@ -68,6 +70,8 @@ class Figures:
     """The same, with those before the run was resumed."""
     tokens_planned: int | None
     """Of all steps, if no replica fails."""
+    tokens_per_s: float | None
+    """Committed, from the beginning of training to the last sync."""
     tokens_a_minute: float | None
     bytes_per_token: float | None
     """Sent by all replicas for the outer syncs, per committed token."""
@@ -97,8 +101,9 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         faults=len(run_state.faults),
         failures=len(run_state.recoveries),
         efficiency=run_state.efficiency(now),
+        shares=run_state.shares(now),
         buckets={bucket: sum(buckets[bucket] for buckets in spent) for bucket in BUCKETS},
-        starting_s=sum(starting_of(run_state.stretches(slot, now)) for slot in run_state.replicas),
+        starting_s=sum(run_state.activities(slot, now)["start"] for slot in run_state.replicas),
         unaccounted_s=max((abs(seconds - run_state.wall_s(now)) for seconds in drawn), default=0.0),
         participants_mean=sum(count * share for count, share in shares.items()) if shares else None,
         participants_least=min(shares, default=None),
@@ -109,17 +114,13 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         tokens=tokens,
         tokens_in_model=run_state.tokens_in_model,
         tokens_planned=run_state.tokens_planned,
+        tokens_per_s=run_state.tokens_per_s,
         tokens_a_minute=60 * tokens / span.seconds if span.seconds > 0 else None,
         bytes_per_token=sum(commit.bytes for commit in commits) / tokens if tokens else None,
         recovered=spread(recovery.recovered_s for recovery in run_state.recoveries),
         phases=spreads([recovery.phases() for recovery in run_state.recoveries]),
         survivor_wait_s=max(waits, default=None),
     )
-
-
-def starting_of(stretches: Sequence[Stretch]) -> float:
-    """Return the seconds that a replica's first start took."""
-    return stretches[0].seconds if stretches and stretches[0].bucket == "down" else 0.0
 
 
 def training_span(history: RunHistory, now: float | None = None) -> Span:

@@ -7,7 +7,6 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -20,14 +19,15 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.observe import messages
+from elastic_train.observe import messages, palette, places, vocabulary
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
 from elastic_train.observe.report.reported_run import Run, with_distinct_labels
-from elastic_train.observe.report.style import INKS, Picture
+from elastic_train.observe.report.style import Picture
+from elastic_train.observe.terminal import printable
+from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.recovery_times import Recovery
-from elastic_train.timeline import BUCKETS
 
 # Sections that do not define the training: output paths, injected faults and monitoring.
 _NO_TRAINING = ("job", "faults", "metrics", "checkpoint", "dashboard")
@@ -71,17 +71,17 @@ def published(runs: Sequence[Run]) -> list[Row]:
 def tiles(runs: Sequence[Run]) -> list[Tile]:
     """Return the headline figures of the first run."""
     mine, replicas = runs[0].figures, len(runs[0].history.run_state.replicas)
-    reference = next((run.figures for run in runs[1:] if run.ink == "reference"), None)
+    reference = next((run.figures for run in runs[1:] if run.is_reference), None)
 
     def tile(name: str, value: Callable[[Figures], str], *, compared: bool = True) -> Tile:
         beside = f"{value(reference)} without failures" if compared and reference is not None else ""
         return Tile(value=value(mine), name=name, beside=beside)
 
     shown = [
-        tile("of the time went into training", lambda f: _number(f.efficiency, ".0%")),
+        tile("loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
+        tile(RATE, lambda f: _number(f.tokens_per_s, ",.0f")),
+        tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
         tile(f"of {replicas} replicas took part, on average", lambda f: _number(f.participants_mean, ".2f")),
-        tile("tokens trained per minute", lambda f: _number(f.tokens_a_minute, ",.0f")),
-        tile("of the outer syncs needed no retry", lambda f: _number(f.committed_share, ".0%"), compared=False),
     ]
     if mine.failures:
         back = tile(
@@ -103,9 +103,23 @@ def setup(run: Run) -> str:
     return ", ".join(parts)
 
 
+def facts(run: Run) -> str:
+    """Describe when and where the run trained, on how many tokens, and at which learning rate."""
+    run_state = run.history.run_state
+    parts = [f"Started {messages.date_and_time(run.start)}"]
+    if hosts := tuple(dict.fromkeys(host for view in run_state.replicas.values() for host in view.hosts)):
+        parts[0] += f" on {places.listed(hosts)}"
+    if run_state.training_t is not None:
+        parts.append(f"training began after {messages.seconds(run_state.training_t - run.start)}")
+    parts.append(messages.tokens_in_model(run_state))
+    if "lr" in run.settings.get("optimizer", {}):
+        parts.append(f"peak learning rate {run.settings['optimizer']['lr']}")
+    return "; ".join(filter(None, parts))
+
+
 def recovery(figures: Figures) -> list[tuple[str, str, str]]:
     """Return each recovery phase with its median and worst time."""
-    return [(name, _seconds(spread.median_s), _seconds(spread.worst_s)) for name, spread in figures.phases.items()]
+    return [(PHASES[name], _seconds(each.median_s), _seconds(each.worst_s)) for name, each in figures.phases.items()]
 
 
 def differences(runs: Sequence[Run]) -> list[Row]:
@@ -146,8 +160,13 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
     ("Loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
     ("Loss on held-out data", "of the global model", lambda f: _number(f.held_out_loss, ".4f")),
     (
-        "Training efficiency",
-        "share of all replicas' time that went into inner steps, the start of the run included",
+        "Efficiency",
+        "share of all replicas' time that went into inner steps, since training began",
+        lambda f: _number(f.shares.get("train"), ".1%"),
+    ),
+    (
+        "Efficiency with the start",
+        "the same over the whole run",
         lambda f: _number(f.efficiency, ".1%"),
     ),
     (
@@ -156,9 +175,9 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
         lambda f: messages.tokens(f.tokens_in_model, f.tokens_planned) if f.tokens_in_model else _NONE,
     ),
     (
-        "Tokens a minute",
-        "committed to the global model, while the run trained",
-        lambda f: _number(f.tokens_a_minute, ",.0f"),
+        RATE.capitalize(),
+        "trained into the model by all replicas, from the beginning of training to the last sync",
+        lambda f: _number(f.tokens_per_s, ",.0f"),
     ),
     (
         "Committed syncs",
@@ -194,7 +213,9 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
 def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float) -> str:
     """Render the page of the first run, compared with the others; `made_at` is in unix seconds."""
     run = runs[0]
-    environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
+    environment = Environment(
+        autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, finalize=_without_controls
+    )
     template = environment.from_string(files(__package__).joinpath("page.html").read_text(encoding="utf-8"))
     run_state = run.history.run_state
     shown = slowest(run_state.recoveries)
@@ -202,32 +223,57 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         run=run,
         runs=runs,
         title=run_state.name or run.folder.name,
-        light={name: colours[0] for name, colours in INKS.items()},
-        dark={name: colours[1] for name, colours in INKS.items()},
-        # The template inserts these unescaped: matplotlib has escaped all text.
-        pictures={name: re.sub(r">\s+<", "><", picture.svg) for name, picture in pictures.items()},
+        light=palette.variables(dark=False),
+        dark=palette.variables(dark=True),
+        pictures={name: (_inline(each.svg), _inline(each.narrow_svg)) for name, each in pictures.items()},
+        facts=facts(run),
+        replicas=[_replica(slot, run) for slot in run_state.replicas],
         tiles=tiles(runs),
         setup=setup(run),
         min_step_s=run.settings.get("debug", {}).get("min_step_s", 0),
         published=published(runs),
         phases=recovery(run.figures),
         differences=differences(runs),
-        buckets=BUCKETS,
-        spent={slot: run_state.buckets(slot, run.now) for slot in run_state.replicas},
+        activities=ACTIVITIES,
+        spent={slot: run_state.activities(slot, run.now) for slot in run_state.replicas},
         adds_up=run.figures.unaccounted_s < _ROUNDING_S,
         waits=[*messages.waits(run_state, run.now), *messages.waited(run_state)],
         failures=[_failure(recovery, run) for recovery in shown],
         failed=len(run_state.recoveries),
         seconds=messages.seconds,
-        made=datetime.fromtimestamp(made_at, UTC).strftime("%Y-%m-%d %H:%M UTC"),
+        made=messages.date_and_time(made_at),
         version=__version__,
     )
+
+
+def _inline(svg: str) -> str:
+    """Return a picture that the template inserts unescaped: matplotlib has escaped all text."""
+    return re.sub(r">\s+<", "><", svg)
+
+
+def _without_controls(value: object) -> object:
+    is_markup = hasattr(value, "__html__")
+    return printable(str(value)) if isinstance(value, str | Path) and not is_markup else value
+
+
+def _replica(slot: int, run: Run) -> dict[str, object]:
+    run_state = run.history.run_state
+    view = run_state.replicas[slot]
+    return {
+        "slot": slot,
+        "condition": vocabulary.condition(view, run_state, is_abandoned=run.is_abandoned),
+        "restarts": view.incarnation,
+        "hosts": places.listed(view.hosts),
+        "pids": places.listed(view.pids),
+        "log": places.log_of(view),
+    }
 
 
 def _failure(recovery: Recovery, run: Run) -> dict[str, str]:
     back = recovery.recovered_s
     return {
         "at": messages.seconds(recovery.t_origin - run.start),
+        "clock": messages.time_of_day(run.history.clock_t(recovery.t_origin)),
         "what": messages.failure_message(recovery),
         "fault": recovery.fault,
         "state": "" if recovery.t_healed is None else messages.origin(recovery.source, recovery.donors),
@@ -247,7 +293,7 @@ class Written:
 def report(run_dirs: Sequence[Path], as_json: bool = False, *, clock: Clock | None = None) -> None:
     """Write the report of the first run, compared with the others, and print its path. May raise EnvironmentProblem."""
     written = write(run_dirs, clock or SystemClock())
-    click.echo(json.dumps(as_dict(written)) if as_json else f"report: {written.page}")
+    click.echo(json.dumps(as_dict(written)) if as_json else printable(f"report: {written.page}"))
 
 
 def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
@@ -261,12 +307,15 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
     }
     if runs[0].history.run_state.recoveries:
         drawn["recoveries"] = pictures.recoveries(runs[0])
+    # This one is on the page only: programs rely on the list of files.
+    curves = pictures.training(runs[0])
+    page = render(runs, drawn if curves is None else drawn | {"training": curves}, clock.now())
     folder = runs[0].folder / FOLDER
     try:
         folder.mkdir(exist_ok=True)
         for name, picture in drawn.items():
             write_atomically(folder / f"{name}.png", picture.png)
-        write_atomically(folder / "index.html", render(runs, drawn, clock.now()).encode())
+        write_atomically(folder / "index.html", page.encode())
     except OSError as error:
         raise EnvironmentProblem(f"{folder}: the report cannot be written: {error.strerror}") from error
     return Written(page=folder / "index.html", pictures=[folder / f"{name}.png" for name in drawn], runs=runs)
@@ -279,7 +328,7 @@ def as_dict(written: Written) -> dict[str, Any]:
             "page": str(written.page),
             "pictures": [str(path) for path in written.pictures],
             "runs": [
-                {"folder": str(run.folder), "name": run.name, "is_reference": run.ink == "reference"}
+                {"folder": str(run.folder), "name": run.name, "is_reference": run.is_reference}
                 | dataclasses.asdict(run.figures)
                 for run in written.runs
             ],

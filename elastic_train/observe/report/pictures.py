@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
@@ -16,10 +17,12 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
 from elastic_train.observe import messages
-from elastic_train.observe.history import RunHistory, active
-from elastic_train.observe.report.figures import starting_of, training_span
+from elastic_train.observe.history import Commit, RunHistory, active
+from elastic_train.observe.palette import CURVES
+from elastic_train.observe.report.figures import training_span
 from elastic_train.observe.report.reported_run import Run
-from elastic_train.observe.report.style import Picture, TimeUnit, legend, light, panels, picture
+from elastic_train.observe.report.style import Picture, TimeUnit, is_narrow, legend, light, panels, picture
+from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.recovery_times import Recovery
 from elastic_train.timeline import Stretch
 
@@ -32,6 +35,8 @@ POINTS = 800
 # These buckets show in a lane's column however short they were. Otherwise the longest one shows.
 _NEVER_HIDDEN = ("down", "heal")
 
+_LABEL_PX = 32
+"""The width that a share needs for its number."""
 _RECOVERIES_SHOWN = 24
 _EVALUATIONS_SHOWN = 60
 _FAILURES_RULED = 60
@@ -39,25 +44,10 @@ _FAILURES_RULED = 60
 _BARS_KEPT = 3000
 """Above this the lanes are rasterized, because each bar adds text to the SVG."""
 
-PHASES = (
-    "detected",
-    "processes up",
-    "trainers built",
-    "state received",
-    "first step",
-    "member of a quorum",
-)
-"""In their usual order, which also assigns their colours."""
-
-_SPENT = {
-    "start": "starting",
-    "train": "training",
-    "wait": "waiting",
-    "sync": "syncing",
-    "heal": "fetching its state",
-    "down": "down after a failure",
-}
-"""Labels of the time buckets. The start of the run is separate from downtime after failures."""
+_PANELS = {"tps": RATE, "lr": "learning rate", "grad_norm": "gradient norm", "memory_bytes": "memory, GB"}
+"""The titles of the logged figures that are drawn for each replica."""
+_LONG_WAIT = 0.015
+"""A wait of this share of the run interrupts a replica's curves, as downtime does."""
 
 
 class Loss(NamedTuple):
@@ -83,13 +73,50 @@ def step_losses(history: RunHistory) -> list[Loss]:
 
 def interval_losses(history: RunHistory) -> list[Loss]:
     """Return the mean over interval and participants for each outer step, at the middle of the interval."""
-    steps, times = [0, *(c.inner_step for c in history.commits)], [c.t for c in history.commits]
-    times.insert(0, training_span(history).start)
+    return _at_middles(history.commits, history.run_state.first_step, training_span(history).start)
+
+
+def _at_middles(commits: Sequence[Commit], first_step: int, first_t: float) -> list[Loss]:
+    steps, times = [first_step, *(c.inner_step for c in commits)], [first_t, *(c.t for c in commits)]
     return [
         Loss((steps[place] + c.inner_step) / 2, (times[place] + c.t) / 2, c.loss)
-        for place, c in enumerate(history.commits)
+        for place, c in enumerate(commits)
         if c.loss is not None
     ]
+
+
+def earlier_losses(run: Run) -> list[Loss]:
+    """Return the interval losses from before the run was resumed. Their times mean nothing in this run."""
+    if not run.earlier:
+        return []
+    first = run.earlier[0]
+    return _at_middles(run.earlier, first.inner_step - first.inner_step // max(1, first.outer_step), first.t)
+
+
+def interrupted(curve: Sequence[tuple[float, float]], gaps: Sequence[float]) -> list[list[tuple[float, float]]]:
+    """Split (time, value) pairs into the parts between `gaps`, which are times in ascending order."""
+    parts: dict[int, list[tuple[float, float]]] = {}
+    for point in curve:
+        parts.setdefault(bisect_right(gaps, point[0]), []).append(point)
+    return list(parts.values())
+
+
+def replica_curve(run: Run, slot: int, name: str) -> list[tuple[float, float]]:
+    """Return a logged figure of a replica by unix time, downsampled, with NaN where the replica was away."""
+    logged = [(each.t, value) for each in run.history.steps.get(slot, ()) if (value := getattr(each, name)) is not None]
+    long_s = max(1.0, _LONG_WAIT * run.figures.wall_s)
+    gaps = [
+        (each.start + each.end) / 2
+        for each in run.history.run_state.stretches(slot, run.now)
+        if each.bucket in _NEVER_HIDDEN or (each.bucket == "wait" and each.seconds >= long_s)
+    ]
+    size, curve = -(-len(logged) // POINTS), list[tuple[float, float]]()
+    for part in interrupted(logged, gaps):
+        for first in range(0, len(part), size):
+            times, values = zip(*part[first : first + size], strict=True)
+            curve.append((sum(times) / len(times), sum(values) / len(values)))
+        curve.append((part[-1][0], math.nan))
+    return curve
 
 
 def held_out_losses(history: RunHistory) -> list[Loss]:
@@ -139,28 +166,63 @@ def losses(runs: Sequence[Run]) -> Picture:
     """Draw the loss of each run by step and by time."""
 
     def paint(figure: Figure) -> None:
-        by_step, by_time = panels(figure, 1, 2, top=0.3, sharey=True)
-        draw_losses(by_step, by_time, runs)
+        by_step, *by_time = panels(figure, 1, 1 if is_narrow(figure) else 2, top=0.3, sharey=True)
+        draw_losses(by_step, next(iter(by_time), None), runs)
 
-    return picture(3.3, paint)
+    return _picture(3.3, paint)
+
+
+def training(run: Run) -> Picture | None:
+    """Draw throughput, learning rate, gradient norm and memory of each replica; None if none was logged."""
+    slots = list(run.history.run_state.replicas)
+    curves = {name: {slot: replica_curve(run, slot, name) for slot in slots} for name in _PANELS}
+    curves = {name: by_slot for name, by_slot in curves.items() if any(by_slot.values())}
+    if not curves:
+        return None
+    unit = TimeUnit.for_span(run.figures.wall_s)
+    scales = {"tps": run.history.run_state.procs_per_replica, "memory_bytes": 1e-9}
+    is_many = len(slots) > CURVES
+    colours = {slot: light("run" if is_many else f"curve-{place}") for place, slot in enumerate(slots)}
+
+    def paint(figure: Figure) -> None:
+        stacked = panels(figure, len(curves), 1, top=0.55)
+        for axes, (name, by_slot) in zip(stacked, curves.items(), strict=True):
+            for slot, curve in by_slot.items():
+                times = [(t - run.start) / unit.seconds for t, _ in curve]
+                values = [value * scales.get(name, 1) for _, value in curve]
+                axes.plot(times, values, color=colours[slot], lw=1, alpha=0.3 if is_many else 0.8, rasterized=is_many)
+            axes.set(title=_PANELS[name], xlim=(0, run.figures.wall_s / unit.seconds or 1), ylim=(0, None))
+            axes.yaxis.set_major_locator(MaxNLocator(nbins=3))
+            axes.yaxis.set_major_formatter(lambda value, _: messages.amount(value) if value >= 1000 else f"{value:.3g}")
+            axes.tick_params(labelbottom=axes is stacked[-1])
+        stacked[-1].set(xlabel=f"{unit.name} since the start")
+        labels = {slots[0]: "each replica"} if is_many else {slot: f"replica {slot}" for slot in slots}
+        entries = [Line2D([], [], color=colours[slot], lw=2, label=label) for slot, label in labels.items()]
+        legend(stacked[0], entries, gap=0.3)
+
+    return _picture(0.7 + 1.2 * len(curves), paint)
+
+
+def _picture(height: float, paint: Callable[[Figure], None]) -> Picture:
+    return picture(height, paint, also_narrow=True)
 
 
 def participants(run: Run) -> Picture:
     """Draw the number of training replicas over time, and the failures."""
-    return picture(2.1, lambda figure: draw_participants(panels(figure, 1, 1, top=0.42)[0], run))
+    return _picture(2.1, lambda figure: draw_participants(panels(figure, 1, 1, top=0.42)[0], run))
 
 
 def lanes(run: Run) -> Picture:
     """Draw each replica's timeline as a lane."""
     count = len(run.history.run_state.replicas)
     height = min(0.3, 7.0 / max(1, count))
-    return picture(0.78 + height * count, lambda figure: _draw_lanes(panels(figure, 1, 1, top=0.3)[0], run))
+    return _picture(0.78 + height * count, lambda figure: _draw_lanes(panels(figure, 1, 1, top=0.3)[0], run))
 
 
 def shares(runs: Sequence[Run]) -> Picture:
     """Draw where the replicas' time went, one bar per run."""
     height = 0.55 * len(runs)
-    return picture(0.35 + height, lambda figure: _draw_shares(panels(figure, 1, 1, top=0.3, bottom=0.05)[0], runs))
+    return _picture(0.35 + height, lambda figure: _draw_shares(panels(figure, 1, 1, top=0.3, bottom=0.05)[0], runs))
 
 
 def recoveries(run: Run) -> Picture:
@@ -170,7 +232,7 @@ def recoveries(run: Run) -> Picture:
     def paint(figure: Figure) -> None:
         _draw_recoveries(panels(figure, 1, 1, top=0.34, left=1.5)[0], shown)
 
-    return picture(0.85 + 0.27 * len(shown), paint)
+    return _picture(0.85 + 0.27 * len(shown), paint)
 
 
 def slowest(recoveries: Sequence[Recovery], most: int = _RECOVERIES_SHOWN) -> list[Recovery]:
@@ -186,25 +248,24 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
     # The run that the report is about lies above the others.
     for depth, run in enumerate(reversed(runs), start=3):
         began = training_span(run.history, run.now).start
+        outages = [t for t, count in active(run.history, run.now) if not count]
         for curve in _curves(run, with_steps=run is runs[0]):
-            steps = [point.step for point in curve.points]
-            times = [(point.t - began) / unit.seconds for point in curve.points]
-            for axes, across in ((by_step, steps), (by_time, times)):
-                if axes is not None:
-                    axes.plot(
-                        across,
-                        [point.loss for point in curve.points],
-                        color=light(run.ink),
-                        lw=curve.width,
-                        alpha=curve.strength,
-                        marker=curve.marker,
-                        ms=3.5,
-                        zorder=depth if curve.strength == 1 else 2,
-                    )
+            look: dict[str, Any] = {"color": light(run.ink), "lw": curve.width, "alpha": curve.strength, "ms": 3.5}
+            look |= {"marker": curve.marker, "zorder": depth if curve.strength == 1 else 2}
+            by_step.plot([point.step for point in curve.points], [point.loss for point in curve.points], **look)
+            for part in interrupted([(point.t, point.loss) for point in curve.points], outages):
+                if by_time is not None:
+                    by_time.plot([(t - began) / unit.seconds for t, _ in part], [loss for _, loss in part], **look)
+        if earlier := thinned(earlier_losses(run)):
+            joined = [*earlier, *interval_losses(run.history)[:1]]
+            by_step.plot([p.step for p in joined], [p.loss for p in joined], color=light(run.ink), lw=1.4, ls=":")
+    if any(run.earlier for run in runs):
+        entries.append(Line2D([], [], color=light("muted"), lw=1.4, ls=":", label="before it was resumed"))
     if any(run.history.run_state.validations for run in runs):
         entries.append(Line2D([], [], color=light("muted"), lw=0.8, marker="o", ms=3.5, label="on held-out data"))
     by_step.set(xlabel="inner step", ylabel="loss")
     by_step.xaxis.set_major_formatter("{x:,.0f}")
+    by_step.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
     if by_time is not None:
         by_time.set(xlabel=f"{unit.name} since training began")
     legend(by_step, entries)
@@ -271,13 +332,14 @@ def failed_at(run: Run) -> list[float]:
 def _draw_lanes(axes: Axes, run: Run) -> None:
     unit = TimeUnit.for_span(run.figures.wall_s)
     slots = list(run.history.run_state.replicas)
-    bars: dict[str, list[tuple[int, float, float]]] = {bucket: [] for bucket in _SPENT}
+    bars: dict[str, list[tuple[int, float, float]]] = {bucket: [] for bucket in ACTIVITIES}
     for place, slot in enumerate(slots):
         stretches = run.history.run_state.stretches(slot, run.now)
-        begun = run.start + starting_of(stretches)
-        for stretch in lane(stretches, run.start, run.end):
-            bucket = "start" if stretch.bucket == "down" and stretch.start < begun else stretch.bucket
-            bars[bucket].append((place, stretch.start - run.start, stretch.seconds))
+        begun = run.start + run.history.run_state.activities(slot, run.now)["start"]
+        bars["start"].append((place, 0.0, begun - run.start))
+        later = [each._replace(start=max(begun, each.start)) for each in stretches if each.end > begun + 1e-3]
+        for stretch in lane(later, run.start, run.end):
+            bars[stretch.bucket].append((place, stretch.start - run.start, stretch.seconds))
     many = sum(len(those) for those in bars.values()) > _BARS_KEPT
     for bucket, those in bars.items():
         axes.barh(
@@ -306,11 +368,11 @@ def _draw_shares(axes: Axes, runs: Sequence[Run]) -> None:
         buckets, starting_s = run.figures.buckets, run.figures.starting_s
         spent = {"start": starting_s, **buckets, "down": buckets["down"] - starting_s}
         total, left = sum(spent.values()) or 1.0, 0.0
-        for bucket in _SPENT:
+        for bucket in ACTIVITIES:
             share = spent[bucket] / total
             axes.barh(place, share, left=left, height=0.5, color=light(bucket), lw=0)
-            if share > 0.035:
-                colour = light("on-deep" if bucket in ("down", "heal") else "on-pale")
+            if share * axes.bbox.width > _LABEL_PX:
+                colour = light("paper" if bucket == "sync" else "on-deep" if bucket in _NEVER_HIDDEN else "on-pale")
                 axes.text(left + share / 2, place, f"{share:.0%}", ha="center", va="center_baseline", color=colour)
             left += share
         axes.text(0, place - 0.32, run.name, color=light("muted"), va="bottom")
@@ -320,7 +382,7 @@ def _draw_shares(axes: Axes, runs: Sequence[Run]) -> None:
 
 
 def _buckets() -> list[Patch]:
-    return [Patch(color=light(bucket), lw=0, label=label) for bucket, label in _SPENT.items()]
+    return [Patch(color=light(bucket), lw=0, label=label) for bucket, label in ACTIVITIES.items()]
 
 
 def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
@@ -328,17 +390,20 @@ def _draw_recoveries(axes: Axes, shown: Sequence[Recovery]) -> None:
     for place, recovery in enumerate(shown):
         left = 0.0
         for name, after in recovery.phases().items():
-            ink = light(f"phase-{PHASES.index(name) + 1}")
+            ink = light(f"phase-{list(PHASES).index(name) + 1}")
             axes.barh(place, after - left, left=left, height=0.66, color=ink, lw=0)
             left = max(left, after)
         longest = max(longest, left)
         label = messages.seconds(left) if recovery.recovered_s is not None else f"{messages.seconds(left)}, not back"
         axes.annotate(label, (left, place), (5, 0), textcoords="offset points", va="center", color=light("muted"))
+    # The label of the longest bar must fit too.
+    letters = 8 if all(recovery.recovered_s is not None for recovery in shown) else 18
+    room = 1 / max(0.3, 1 - 7.5 * letters / axes.bbox.width)
     axes.set_yticks(range(len(shown)), [_which(recovery) for recovery in shown])
     axes.grid(visible=False, axis="y")
     axes.grid(visible=True, axis="x")
-    axes.set(xlabel="seconds since the failure", ylim=(len(shown) - 0.4, -0.6), xlim=(0, 1.12 * longest or 1))
-    legend(axes, [Patch(color=light(f"phase-{n}"), lw=0, label=name) for n, name in enumerate(PHASES, start=1)])
+    axes.set(xlabel="seconds since the failure", ylim=(len(shown) - 0.4, -0.6), xlim=(0, room * longest or 1))
+    legend(axes, [Patch(color=light(f"phase-{n}"), lw=0, label=name) for n, name in enumerate(PHASES.values(), 1)])
 
 
 def _which(recovery: Recovery) -> str:

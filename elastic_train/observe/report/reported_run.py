@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -10,11 +11,15 @@ from typing import Any, Self
 
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.observe import messages
-from elastic_train.observe.history import RunHistory
+from elastic_train.observe import messages, vocabulary
+from elastic_train.observe.history import Commit, RunHistory
 from elastic_train.observe.report.figures import Figures, figures_of
-from elastic_train.observe.status import Controller, find_run, lasts_until, read_controller, whether_alive
+from elastic_train.observe.status import Controller, find_run, is_abandoned, lasts_until, read_controller, whether_alive
+from elastic_train.observe.terminal import printable
 from elastic_train.run_state import RunState
+
+_CHECKPOINT_DEPTH = 3
+"""How many folders above a checkpoint the log of its run is looked for."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +37,12 @@ class Run:
     """Its status in a sentence or two."""
     now: float | None
     """The current time if the run is live."""
+    is_abandoned: bool = False
+    """Whether its controller is gone although its log has no end."""
+    is_reference: bool = False
+    """Whether it is the run without failures that the others are compared with."""
+    earlier: Sequence[Commit] = ()
+    """The outer steps of the runs that it was resumed from, as far as their logs are still there."""
 
     @classmethod
     def read(cls, path: Path, clock: Clock) -> Self:
@@ -44,13 +55,15 @@ class Run:
         now = lasts_until(history.run_state, controller, clock)
         return cls(
             folder=folder,
-            name=folder.name,
+            name=printable(folder.name),
             ink="run",
             history=history,
             figures=figures_of(history, now),
             settings=_settings(folder),
             standing=_standing(history.run_state, controller, now),
             now=now,
+            is_abandoned=is_abandoned(history.run_state, controller),
+            earlier=_earlier(history, folder),
         )
 
     @property
@@ -70,26 +83,50 @@ class Run:
 
 
 def with_distinct_labels(runs: Sequence[Run]) -> list[Run]:
-    """Give each run a distinct name and colour. The first without failures is the reference for those with some."""
+    """Give each run a distinct name and colour. The first without failures is the reference for those with some.
+
+    The report is about the first run, so that one has the main colour even if it is the reference.
+    """
     names = [run.name for run in runs]
     all_calm = all(run.is_calm for run in runs)
     calm = next((index for index, run in enumerate(runs) if run.is_calm and not all_calm), None)
     labelled, others = [], 0
     for index, run in enumerate(runs):
-        name = run.name if names.count(run.name) == 1 else str(run.folder)
-        if index == calm:
-            labelled.append(replace(run, name=f"{name}, without failures", ink="reference"))
-        elif index == 0 or (index == 1 and calm == 0):
-            labelled.append(replace(run, name=name, ink="run"))
+        name = run.name if names.count(run.name) == 1 else printable(str(run.folder))
+        if index in (0, calm):
+            ink = "reference" if index else "run"
         else:
-            labelled.append(replace(run, name=name, ink=f"other-{others % 3 + 1}"))
+            ink = f"other-{others % 3 + 1}"
             others += 1
+        name += ", without failures" if index == calm else ""
+        labelled.append(replace(run, name=name, ink=ink, is_reference=index == calm))
     return labelled
+
+
+def _earlier(history: RunHistory, folder: Path) -> list[Commit]:
+    """Follow the checkpoints that were resumed from, each to the log of the run that wrote it."""
+    commits, seen = list[Commit](), {folder}
+    while (checkpoint := history.run_state.resumed_from) is not None:
+        above = Path(checkpoint.path).parents[:_CHECKPOINT_DEPTH]
+        before = next((each for each in above if os.path.isfile(each / "events.jsonl")), None)
+        if before is None or before in seen:
+            break
+        seen.add(before)
+        try:
+            history = RunHistory.of(before)
+        except OSError:
+            break
+        until = commits[0].outer_step - 1 if commits else checkpoint.outer_step
+        commits[:0] = [commit for commit in history.commits if commit.outer_step <= until]
+    return commits
 
 
 def _standing(run_state: RunState, controller: Controller | None, now: float | None) -> str:
     steps = f"{run_state.inner_step}{'' if run_state.steps is None else f' of {run_state.steps}'} inner steps"
-    text = f"{run_state.status}, {steps}, {run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s(now))}"
+    status = vocabulary.run_condition(run_state, is_abandoned=is_abandoned(run_state, controller))
+    if run_state.first_step:
+        steps += f" (resumed at step {run_state.first_step})"
+    text = f"{status}, {steps}, {run_state.outer_step} outer steps, {messages.seconds(run_state.wall_s(now))}"
     if run_state.cause:
         text += f": {messages.cause(run_state.cause)}"
     return text if run_state.ended_t is not None else f"{text}; {whether_alive(controller)}"
@@ -97,6 +134,6 @@ def _standing(run_state: RunState, controller: Controller | None, now: float | N
 
 def _settings(folder: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads((folder / "config.toml").read_text())
+        return tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return {}

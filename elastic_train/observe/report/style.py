@@ -1,14 +1,13 @@
-"""The style of the report's charts: light and dark colours, sizes, and embedding in the page.
+"""The style of the report's charts: sizes, fonts, and embedding in the page.
 
-The colours of one chart stay distinct under all three kinds of colour blindness. Charts are drawn in the light colours.
-The page replaces these with CSS variables, so each light colour must be unique.
+Charts are drawn in the palette's light colours. The page replaces these with CSS variables.
 """
 
 from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from io import BytesIO, StringIO
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,43 +18,20 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.transforms import ScaledTranslation
 
+from elastic_train.observe.palette import INKS
+
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.typing import RcKeyType
 
-INKS: Mapping[str, tuple[str, str]] = {
-    "text": ("#1f2429", "#e8e8e4"),
-    "muted": ("#636b74", "#a0a29f"),
-    "rule": ("#e3e6e9", "#343635"),
-    "paper": ("#ffffff", "#181a1b"),
-    # Runs: the one that the report is about, the one without failures, further ones.
-    "run": ("#1b6ca8", "#5fb0e8"),
-    "reference": ("#8b939b", "#8c9196"),
-    "other-1": ("#c26a10", "#f0a04b"),
-    "other-2": ("#7a3e8f", "#c493d6"),
-    "other-3": ("#12805f", "#4cc39c"),
-    "failure": ("#cf452d", "#f0705a"),
-    # Where time goes.
-    "start": ("#d5dade", "#7c8387"),
-    "on-pale": ("#1e2328", "#14171a"),
-    "on-deep": ("#fefefe", "#fdfdfd"),
-    "train": ("#9cc3e0", "#4f86ad"),
-    "wait": ("#f0c35a", "#e8bd58"),
-    "sync": ("#1f5f93", "#b9dcf5"),
-    "heal": ("#1b9e77", "#2fb98f"),
-    "down": ("#d0442c", "#dc5a42"),
-    # Recovery phases, in order.
-    "phase-1": ("#b23a26", "#c54a35"),
-    "phase-2": ("#e5814a", "#e78a56"),
-    "phase-3": ("#f3c66f", "#f0c874"),
-    "phase-4": ("#a8d0c4", "#a3cbbf"),
-    "phase-5": ("#6aa5cf", "#6ea9d3"),
-    "phase-6": ("#2a5f96", "#3f79b5"),
-}
-
 _NAMES = {light: name for name, (light, _) in INKS.items()}
 
 _WIDTH = 9.6
+_NARROW = 4.2
+"""The width of a chart for a phone, in inches."""
+_LEGEND_ROWS = 0.36
+"""What a narrow chart has more above its axes, so that the legend can take three rows."""
+_LEGEND_LETTERS = 50
 _LEFT, _RIGHT = 0.62, 0.18
 """Margins in inches. They are the same in all charts, so that the time axes line up."""
 
@@ -115,6 +91,8 @@ class Picture:
     png: bytes
     svg: str
     """Without namespace or colours: it belongs inside HTML that defines the variables of `INKS`."""
+    narrow_svg: str = ""
+    """The same for a narrow page, if it was asked for."""
 
 
 class TimeUnit(NamedTuple):
@@ -130,19 +108,35 @@ class TimeUnit(NamedTuple):
         return cls("minutes", 60.0) if seconds < 3 * 3600 else cls("hours", 3600.0)
 
 
-def picture(height: float, paint: Callable[[Figure], None]) -> Picture:
+def picture(height: float, paint: Callable[[Figure], None], *, also_narrow: bool = False) -> Picture:
     """Call `paint` on an empty figure, `height` inches high, and return the result."""
     with mpl.rc_context(_STYLE), warnings.catch_warnings():
         # A run's name may have letters that the font lacks; the page shows them all the same.
         warnings.filterwarnings("ignore", message="Glyph ")
         figure = Figure(figsize=(_WIDTH, height))
         paint(figure)
-        png, svg = BytesIO(), StringIO()
+        png = BytesIO()
         figure.savefig(png, format="png", dpi=160)
-        figure.patch.set_visible(False)
-        nothing = dict.fromkeys(("Creator", "Date", "Format", "Type"))
-        figure.savefig(svg, format="svg", dpi=160, metadata=nothing)
-    return Picture(png=png.getvalue(), svg=as_variables(_for_page(svg.getvalue())))
+        svg, narrow_svg = _as_svg(figure), ""
+        if also_narrow:
+            # Other ids: the page hides one of the two, and a browser ignores the clip paths of a hidden picture.
+            mpl.rcParams["svg.hashsalt"] = "narrow"
+            figure = Figure(figsize=(_NARROW, height + _LEGEND_ROWS))
+            paint(figure)
+            narrow_svg = _as_svg(figure)
+    return Picture(png=png.getvalue(), svg=svg, narrow_svg=narrow_svg)
+
+
+def is_narrow(figure: Figure) -> bool:
+    """Return whether the figure is the one for a narrow page."""
+    return figure.get_figwidth() < _WIDTH
+
+
+def _as_svg(figure: Figure) -> str:
+    svg = StringIO()
+    figure.patch.set_visible(False)
+    figure.savefig(svg, format="svg", dpi=160, metadata=dict.fromkeys(("Creator", "Date", "Format", "Type")))
+    return as_variables(_for_page(svg.getvalue()))
 
 
 def panels(
@@ -157,6 +151,7 @@ def panels(
 ) -> list[Axes]:
     """Create a grid of axes with margins in inches, and return them row by row."""
     width, height = figure.get_size_inches()
+    top += _LEGEND_ROWS if is_narrow(figure) else 0.0
     grid = figure.add_gridspec(
         rows,
         columns,
@@ -172,15 +167,21 @@ def panels(
 
 
 def legend(axes: Axes, entries: Sequence[Line2D | Patch], gap: float = 0.08) -> None:
-    """Draw a one-line legend, `gap` inches above the axes."""
+    """Draw a legend `gap` inches above the axes: in one line, or in as many as a narrow figure needs."""
+    figure, columns, left = axes.get_figure(root=True), len(entries), 0.0
+    if figure is not None and is_narrow(figure):
+        columns = max(1, _LEGEND_LETTERS // (5 + max(len(str(entry.get_label())) for entry in entries)))
+        place = axes.get_position()
+        left = -place.x0 / place.width
     axes.legend(
         handles=entries,
-        ncols=len(entries),
+        ncols=columns,
         loc="lower left",
-        bbox_to_anchor=(0, 1),
+        bbox_to_anchor=(left, 1),
         bbox_transform=axes.transAxes + ScaledTranslation(0, gap, axes.figure.dpi_scale_trans),
         borderpad=0,
         columnspacing=1.6,
+        labelspacing=0.3,
     )
 
 

@@ -48,9 +48,9 @@ def test_a_replica_is_active_from_when_it_trains_until_it_is_down(history: RunHi
 
 def test_a_quorum_is_told_once_and_steps_are_kept_by_replica(history: RunHistory) -> None:
     assert [h.text for h in history.event_messages if h.event == "quorum_changed"] == [
-        "quorum #1: replicas 0 1 2",
-        "quorum #2: replicas 1 2",
-        "quorum #3: replicas 0 1 2",
+        "3 of 3 replicas take part",
+        "2 of 3 replicas take part, without replica 0",
+        "3 of 3 replicas take part",
     ]
     assert [(s.step, s.loss) for s in history.steps[0]] == [(1, 8.0), (20, 7.0), (60, 5.4)]
 

@@ -1,7 +1,9 @@
 """The live view shows the run, gives the terminal back and never harms what it shows."""
 
+import errno
 import io
 import logging
+import os
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ from elastic_train.events import Record
 from elastic_train.observe import messages, table
 from elastic_train.observe.live import LiveView, step_line
 from tests.support import walkthrough
+from tests.support.consoles import written_to
 from tests.support.walkthrough import START, event, events, metrics, metrics_records, states
 
 SHOW_CURSOR, HIDE_CURSOR = "\x1b[?25h", "\x1b[?25l"
@@ -26,8 +29,7 @@ def terminal() -> Console:
 
 
 def output(console: Console) -> str:
-    assert isinstance(console.file, io.StringIO)
-    return console.file.getvalue()
+    return written_to(console)
 
 
 def frame(view: LiveView) -> str:
@@ -47,18 +49,21 @@ def walk_through(view: LiveView, upto: float = 99.0) -> None:
 
 def test_without_a_terminal_there_are_plain_lines() -> None:
     console = plain_console()
-    with LiveView(notes=["sync_steps is read as diloco.sync_every"], console=console) as view:
+    with LiveView(notes=["sync_steps is read as diloco.sync_every"], console=console, clock=ManualClock(START)) as view:
         walk_through(view)
     text = output(console)
     assert "\x1b" not in text
-    lines = text.splitlines()
-    assert lines[:2] == [
-        "note: sync_steps is read as diloco.sync_every",
+    times, lines = zip(*(line.split(" ", 1) for line in text.splitlines()), strict=True)
+    assert set(times) <= {messages.time_of_day(START + second) for second in range(15)}
+    assert times[-1] == messages.time_of_day(START + 14)
+    assert list(lines[:2]) == [
+        "           note: sync_steps is read as diloco.sync_every",
         "    0.0 s  run started with 3 replicas",
     ]
     for line in [
-        "replica 1  step:  1  loss:  8.10000  grad_norm:  1.2500  tps: 1,234",
-        "replica 2  outer step:  1  with replicas 0 1 2  waited: 0.20 s  reduced: 0.10 s",
+        "    0.5 s  replica 1 is starting on node-1, pid 101: it imports PyTorch and builds the model",
+        "    5.2 s  replica 1  step:  1  loss:  8.10000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234",
+        "    7.0 s  replica 2  outer step:  1  with replicas 0 1 2  waited: 0.20 s  reduced: 0.10 s",
         "    6.7 s  replica 0 has a standby, made in 1.50 s",
         "    8.0 s  fault injected: kill in replica 0 rank 0 at point step",
         "    8.2 s  replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
@@ -68,7 +73,8 @@ def test_without_a_terminal_there_are_plain_lines() -> None:
         "   11.6 s  replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
         "   11.8 s  replica 0 trains again at step 41, 3.80 s after its failure",
         "   12.9 s  replica 0 rejoined the quorum, 4.90 s after its failure",
-        "   12.9 s  quorum #3: replicas 0 1 2",
+        "    9.9 s  2 of 3 replicas take part, without replica 0",
+        "   12.9 s  3 of 3 replicas take part",
         "   14.0 s  run succeeded",
     ]:
         assert lines.count(line) == 1, line
@@ -82,8 +88,10 @@ def test_a_terminal_shows_every_replica_and_what_happened() -> None:
     shown = [line.split() for line in frame(view).splitlines()]
     assert shown[0][:2] == ["tiny", "running"]
     assert "step 41/60  outer step 2" in frame(view)
-    assert ["0", "JOINING", "1", "41", "-", "-", "-", "2", "0.20", "s", "5.00", "s", "ago"] in shown
-    assert ["1", "RUNNING", "0", "40", "6.0000", "1,234", "2", "2", "1.50", "s", "2.00", "s", "ago"] in shown
+    rows = [" ".join(words) for words in shown]
+    assert "0 joining 1 41 - - node-0 200 5.00 s ago 0.20 s 2 -" in rows
+    assert "1 training 0 40 6.0000 1,234 node-1 101 2.00 s ago 1.50 s 2 1.25" in rows
+    assert "100 tokens/s, learning rate 0.001, gradient norm 1.25" in frame(view)
     assert "trains again at step 41" in frame(view)
 
 
@@ -93,9 +101,9 @@ def test_the_terminal_is_given_back_with_the_last_view_on_it() -> None:
         assert HIDE_CURSOR in output(console)
         walk_through(view)
     text = output(console)
-    assert text.startswith("note: something to know")
+    assert text.splitlines()[0].endswith("  note: something to know")
     assert text.rindex(SHOW_CURSOR) > text.rindex(HIDE_CURSOR)
-    assert text.count("SUCCEEDED") >= 3
+    assert text.count("finished") >= 3
     view.stop()
     assert output(console) == text
 
@@ -111,7 +119,7 @@ def test_a_dumb_terminal_gets_plain_lines() -> None:
     console = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "dumb"})
     with LiveView(console=console) as view:
         view.on_metrics(metrics(1.0, 0, 3, 2.5))
-    assert output(console).startswith("replica 0  step:  3  loss:  2.50000")
+    assert "0.0 s  replica 0  step:  3  loss:  2.50000" in output(console)
 
 
 def test_what_it_cannot_read_is_logged_once_and_does_no_harm(caplog: pytest.LogCaptureFixture) -> None:
@@ -128,7 +136,7 @@ def test_what_it_cannot_read_is_logged_once_and_does_no_harm(caplog: pytest.LogC
 def test_a_view_that_cannot_be_drawn_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(*_: Any) -> None:
+    def broken(*_: Any, **__: Any) -> None:
         raise RuntimeError("no ink")
 
     monkeypatch.setattr(table, "heading", broken)
@@ -138,32 +146,67 @@ def test_a_view_that_cannot_be_drawn_is_logged_once(
     assert "no ink" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("problem", "complaints"), [(OSError("disk full"), 1), (SystemExit(1), 0)], ids=["disk full", "reader gone"]
-)
+@pytest.mark.parametrize("is_terminal", [False, True])
+@pytest.mark.parametrize(("code", "has_reader"), [(errno.ENOSPC, True), (errno.EPIPE, False), (errno.EIO, False)])
 def test_a_console_that_fails_does_no_harm(
-    problem: BaseException, complaints: int, caplog: pytest.LogCaptureFixture
+    code: int, has_reader: bool, is_terminal: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Failing(io.StringIO):
         def write(self, _: str) -> int:
-            raise problem
+            raise OSError(code, os.strerror(code))
 
-    with LiveView(console=Console(file=Failing()), notes=["x"]) as view:
+    console = Console(file=Failing(), force_terminal=is_terminal, _environ={"TERM": "xterm"})
+    with LiveView(console=console, notes=["x"]) as view:
         walk_through(view)
-    assert len(caplog.records) == complaints
-    assert view.run_state.status == "succeeded"
+    view.conclude(["the end"])
+    assert not caplog.records
+    assert (view.run_state.status, view.has_reader) == ("succeeded", has_reader)
+
+
+@pytest.mark.parametrize("gone", ["terminal", "pipe", "disk"])
+def test_nothing_is_left_to_fail_at_exit(gone: str) -> None:
+    """Python flushes its output at exit, and exits with 120 if that fails."""
+    reader, writer = os.openpty() if gone == "terminal" else os.pipe()
+    with open(writer, "w", encoding="utf-8") as lost, open("/dev/full", "w", encoding="utf-8") as full:
+        view = LiveView(console=Console(file=full if gone == "disk" else lost, _environ={"TERM": "xterm"}))
+        os.close(reader)
+        with view:
+            walk_through(view)
+        view.conclude(["the end"])
+        print("more", file=full if gone == "disk" else lost, flush=True)
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_a_legacy_locale_gets_what_it_can_show(is_terminal: bool, caplog: pytest.LogCaptureFixture) -> None:
+    raw = io.BytesIO()
+    file = io.TextIOWrapper(raw, encoding="latin-1")
+    with LiveView(console=Console(file=file, force_terminal=is_terminal, _environ={"TERM": "xterm"})) as view:
+        view.on_event(event(0.0, "run_started", replicas=1, steps=5))
+        view.on_event(event(1.0, "note", text="Größe 训练 " + "and so on " * 20))
+    assert "Größe ?? and so on" in raw.getvalue().decode("latin-1")
+    assert not caplog.records
+
+
+def test_a_start_does_not_read_as_a_failure() -> None:
+    view = LiveView(console=terminal(), clock=ManualClock(START + 3.0))
+    walk_through(view, upto=3.0)
+    shown = frame(view)
+    assert shown.startswith("tiny starting  3.00 s\n")
+    assert "the replicas import PyTorch" in shown
+    assert [row.split()[1] for row in shown.splitlines() if " node-" in row and "pid" not in row] == ["starting"] * 3
+    assert "down" not in shown
 
 
 def test_a_small_screen_shows_those_in_trouble() -> None:
-    view = LiveView(console=Console(file=io.StringIO(), width=110, height=21))
+    view = LiveView(console=Console(file=io.StringIO(), width=110, height=23))
     view.on_event(event(0.0, "run_started", replicas=30))
     for slot in range(30):
         path = ["JOINING", "RUNNING", "BACKOFF"] if slot == 29 else ["JOINING", "RUNNING"]
         for each in states(1.0, slot, 0, *path):
             view.on_event(each)
     text = frame(view)
-    assert text.count("RUNNING") == 4
-    assert "BACKOFF" in text
+    assert text.count("training") == 4
+    assert "29  down" in text
     assert "and 25 more" in text
 
 
@@ -186,7 +229,7 @@ def test_it_shows_what_replicas_wait_for_and_since_when() -> None:
         view.on_event(event(5.0, "wait_started", slot, rank=0, what="the data hub", reason="HTTP 503 " * 30))
     clock.advance(25.0)
     assert "replicas 0 1 wait for the data hub, for 20.0 s now: HTTP 503" in frame(view)
-    assert frame(view).count("RUNNING") == 2
+    assert frame(view).count("waiting") == 2
     for slot in range(2):
         view.on_event(event(26.0, "wait_ended", slot, rank=0, what="the data hub", duration_s=26.0))
     assert "wait for the data hub" not in frame(view)
@@ -194,7 +237,7 @@ def test_it_shows_what_replicas_wait_for_and_since_when() -> None:
 
 def test_a_loss_that_is_no_number_is_shown_as_such() -> None:
     assert step_line(metrics(1.0, 0, 3, None)) == (
-        "replica 0  step:  3  loss:      nan  grad_norm:  1.2500  tps: 1,234"
+        "replica 0  step:  3  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
     )
 
 
@@ -235,7 +278,7 @@ def test_every_event_can_be_told() -> None:
         "control": {"request": "inject", "rank": 0, "kind": "kill"},
         "note": {"text": "t"},
     }
-    untold = {"procs_started", "first_step"}
+    untold = {"first_step"}
     for name in messages.SHOWN_EVENTS:
         each = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
         run_state.apply(each)
@@ -265,4 +308,4 @@ def test_progress_elsewhere_is_a_line_every_few_seconds() -> None:
     for percent in range(11):
         view.progress(f"data: {percent} % of a text that is longer than the console")
         clock.advance(1.0)
-    assert [line.split()[1] for line in output(view.console).splitlines()] == ["0", "5", "10"]
+    assert [line.split()[2] for line in output(view.console).splitlines()] == ["0", "5", "10"]

@@ -14,13 +14,13 @@ from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import status
 from tests.support import walkthrough
+from tests.support.consoles import written_to
 
 
 def shown(run_dir: Path, as_json: bool = False) -> str:
     console = Console(file=io.StringIO(), width=80)
     status.show(run_dir, as_json, console=console, clock=ManualClock(walkthrough.START + 12.0))
-    assert isinstance(console.file, io.StringIO)
-    return console.file.getvalue()
+    return written_to(console)
 
 
 def dead_pid() -> int:
@@ -38,10 +38,11 @@ def test_a_living_run(run_dir: Path) -> None:
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
     text = shown(run_dir)
-    assert text.startswith("tiny running  12.0 s  efficiency 37%  1 failed  2 of 3 replicas take part")
+    assert text.startswith("tiny running  12.0 s  2 of 3 replicas take part  1 failure  efficiency 63%")
     assert f"controller: pid {os.getpid()}" in text
     rows = [line.split() for line in text.splitlines()]
-    assert ["1", "RUNNING", "0", "40", "6.0000", "1,234", "2", "2", "1.50", "s", "2.00", "s", "ago"] in rows
+    assert ["1", "training", "0", "40", "6.0000", "1,234", "node-1", "101", "2.00", "s", "ago"] in rows
+    assert f"replica 1: host node-1, pid 101, log {run_dir}/logs/replica_1/rank_0.log" in text
     assert "killed by SIGKILL" in text
 
 
@@ -51,7 +52,7 @@ def test_a_finished_run_is_summed_up(run_dir: Path) -> None:
     text = shown(run_dir)
     assert text.startswith("run tiny succeeded: 60 of 60 steps")
     assert "is gone" not in text
-    assert text.count("SUCCEEDED") == 3
+    assert text.count("  finished  ") == 3
 
 
 def test_a_run_whose_controller_was_killed_says_so(run_dir: Path) -> None:
@@ -60,7 +61,8 @@ def test_a_run_whose_controller_was_killed_says_so(run_dir: Path) -> None:
     name_controller(run_dir, pid)
     text = shown(run_dir)
     assert f"the controller (process {pid}) is gone" in text
-    assert text.startswith("tiny running  11.8 s")
+    assert text.startswith("tiny controller gone  11.8 s")
+    assert text.count("  unknown  ") == 3
 
 
 def test_a_number_that_a_later_process_got_is_not_the_controller(run_dir: Path) -> None:
@@ -96,6 +98,16 @@ def test_links_and_folders_of_runs_are_followed(tmp_path: Path) -> None:
     expected = shown(tmp_path / "outputs" / "run-1")
     assert shown(tmp_path / "outputs" / "latest") == expected
     assert shown(tmp_path / "outputs") == expected
+
+
+def test_a_moved_folder_is_named_where_it_is(tmp_path: Path) -> None:
+    folder = walkthrough.write(tmp_path / "moved here")
+    text = shown(folder)
+    assert "outputs/tiny" not in text
+    assert f"elastic-train report '{folder}'" in text
+    assert f"last checkpoint: {folder}/last" in text
+    told = json.loads(shown(folder, as_json=True))
+    assert (told["run_dir"], told["folder"]) == ("outputs/tiny", str(folder))
 
 
 def test_a_missing_folder_is_one_line_that_says_what_to_do(tmp_path: Path) -> None:

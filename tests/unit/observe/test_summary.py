@@ -5,7 +5,7 @@ import pytest
 from elastic_train.observe import messages
 from elastic_train.observe.summary import summary_lines
 from elastic_train.run_state import RunState
-from tests.support.walkthrough import event, events, metrics_records, states
+from tests.support.walkthrough import START, event, events, metrics_records, states
 
 
 def test_the_walk_through_in_words() -> None:
@@ -16,12 +16,15 @@ def test_the_walk_through_in_words() -> None:
         "run tiny succeeded: 60 of 60 steps, 3 outer steps, 14.0 s",
         "800 of 900 tokens (88 %) are in the model",
         "loss 8.1000 -> 5.2500",
-        "41.2% of the replicas' time went into training steps (wait 19.7%, sync 1.9%, heal 1.4%, down 35.7%)",
+        "100 tokens/s, learning rate 0.001, gradient norm 1.25",
+        f"started {messages.date_and_time(START)}; training began after 5.00 s",
+        "since then 64.1% of the replicas' time went into training "
+        "(waiting 19.6%, syncing 3.0%, fetching state 2.2%, down 11.1%)",
         "1 failure:",
         "  replica 0 rank 0 failed at step 25: killed by SIGKILL (injected: 0.0@25:kill)",
         "    state from replica 1, 12.3 MB in 0.50 s",
         "    after its failure, in its standby: detected 0.20 s, processes up 0.50 s, trainers built 3.00 s, "
-        "state received 3.60 s, first step 3.80 s, member of a quorum 4.90 s",
+        "state received 3.60 s, first step 3.80 s, averaging again 4.90 s",
         "    cost: replica 0 down for 3.80 s, 9.0% of the replicas' time; "
         "others waited at most 1.50 s at a sync without it; "
         "others waited 0.05 s at the sync in which it joined",
@@ -53,6 +56,7 @@ def test_a_run_that_ended_at_once_has_a_summary() -> None:
     lines = summary_lines(RunState.of([event(0.0, "run_finished", status="failed", cause="config_error")]))
     assert lines == [
         "run failed (the configuration is wrong): 0 steps, 0 outer steps, 0.00 s",
+        f"started {messages.date_and_time(START)}",
         "nothing failed",
     ]
 

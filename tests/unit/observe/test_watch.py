@@ -1,5 +1,6 @@
 """`watch` follows a run that another terminal drives, to its end."""
 
+import errno
 import io
 import json
 import os
@@ -12,6 +13,7 @@ from elastic_train.clock import ManualClock
 from elastic_train.events import LineFile
 from elastic_train.observe.live import watch
 from tests.support import walkthrough
+from tests.support.consoles import written_to
 from tests.support.walkthrough import START
 from tests.unit.observe.test_status import dead_pid, name_controller
 
@@ -19,8 +21,7 @@ from tests.unit.observe.test_status import dead_pid, name_controller
 def watched(run_dir: Path) -> tuple[bool, str]:
     console = Console(file=io.StringIO(), width=100)
     ended = watch(run_dir, console=console, clock=ManualClock(START + 12.0))
-    assert isinstance(console.file, io.StringIO)
-    return ended, console.file.getvalue()
+    return ended, written_to(console)
 
 
 def test_a_run_that_is_over_is_told_to_its_end(run_dir: Path) -> None:
@@ -63,20 +64,15 @@ def test_a_controller_on_another_machine_is_not_looked_for_here(run_dir: Path) -
     assert watched(run_dir)[0]
 
 
-class Deaf(Console):
-    """Its reader is gone. What rich does then, without turning off the standard output of the tests."""
+class Deaf(io.StringIO):
+    """Its reader is gone."""
 
-    def print(self, *_: object, **__: object) -> None:
-        if not self.quiet:
-            self.on_broken_pipe()
-
-    def on_broken_pipe(self) -> None:
-        self.quiet = True
-        raise SystemExit(1)
+    def write(self, _: str) -> int:
+        raise OSError(errno.EPIPE, "Broken pipe")
 
 
 def test_it_ends_when_its_output_has_no_reader(run_dir: Path) -> None:
     """As in `watch | head`, of a run that goes on."""
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, os.getpid())
-    assert watch(run_dir, console=Deaf(file=io.StringIO()), clock=ManualClock(START + 12.0))
+    assert watch(run_dir, console=Console(file=Deaf()), clock=ManualClock(START + 12.0))

@@ -4,7 +4,7 @@ import { Charts } from "./charts.js";
 import { Control } from "./control.js";
 import { Lanes } from "./lanes.js";
 import { Model } from "./model.js";
-import { drawFeed, drawPhases, drawRecoveries, drawReplicas, drawRun, drawTimes } from "./panels.js";
+import { drawColumns, drawFeed, drawPhases, drawRecoveries, drawReplicas, drawRun, drawTimes } from "./panels.js";
 import { Range } from "./range.js";
 import { watchTheme } from "./theme.js";
 
@@ -69,7 +69,7 @@ function listen() {
   });
   source.addEventListener("news", (event) => receive(event, false));
   source.addEventListener("error", () => {
-    link.textContent = model.lives ? "The dashboard does not answer; retrying" : "The dashboard has ended";
+    link.textContent = model.lives || !model.run ? "The dashboard does not answer; retrying" : "The dashboard has ended";
   });
 }
 
@@ -94,6 +94,7 @@ function offerRanges() {
 watchTheme(recolour);
 lanes.recolour();
 drawPhases();
+drawColumns();
 offerRanges();
 document.getElementById("more").addEventListener("click", () => {
   showsAll = true;

@@ -1,19 +1,19 @@
 // Figures over the same time as the lanes above them.
 
-import { count, moment, seconds, short, size } from "./format.js";
+import { CURVES, RATE } from "/vocabulary.js";
+import { count, moment, seconds, short, significant, size, timeOfDay } from "./format.js";
 
-const MANY = 8; // replicas that have a curve each; of more the lowest and the highest are drawn
 const RIGHT = 10;
+const LONG_WAIT = 0.015; // a wait of this share of the shown time interrupts a curve, as downtime does
 
 // Columns of the outer steps.
 const LOSS = 1, PARTICIPANTS = 2, WAIT = 3, REDUCE = 4, BYTES = 5;
 
-const isMany = (table) => table.columns.length - 1 > MANY;
+// Of more replicas than have a colour, the lowest and the highest values are drawn.
+const isMany = (table) => table.columns.length - 1 > CURVES;
 
-// Return the curves of all replicas, or only their upper and lower envelope if there are many.
-function bundle(table) {
-  if (!isMany(table)) return table.columns;
-  const [times, ...columns] = table.columns, low = [], high = [];
+function envelope([times, ...columns]) {
+  const low = [], high = [];
   times.forEach((_, row) => {
     let least = Infinity, most = -Infinity;
     // A cell of time may have two rows, the second of which is not complete.
@@ -28,83 +28,104 @@ function bundle(table) {
     low.push(least === Infinity ? null : least);
     high.push(most === -Infinity ? null : most);
   });
-  return [times, high, low];
+  return [high, low];
 }
 
-function strands(table, colours) {
-  if (isMany(table)) return ["highest", "lowest"].map((label) => ({ label, stroke: colours["curve-0"], alpha: 0.7, width: 1 }));
-  return table.columns.slice(1).map((_, slot) => ({ label: `replica ${slot}`, stroke: colours[`curve-${slot}`], alpha: 0.65, width: 1.25 }));
+// One curve as [times, values], with a null at each of `gaps` (ascending times): there uPlot interrupts the line.
+function curve(times, values = [], gaps = []) {
+  const at = [], known = [];
+  let next = 0;
+  const interruptUntil = (t) => {
+    const first = next;
+    while (next < gaps.length && gaps[next] < t) next += 1;
+    if (next === first || !at.length) return;
+    at.push(Math.max(gaps[first], at.at(-1) + 1e-4));
+    known.push(null);
+  };
+  times.forEach((t, row) => {
+    if ((values[row] ?? null) === null) return;
+    interruptUntil(t);
+    at.push(t);
+    known.push(values[row]);
+  });
+  interruptUntil(Infinity);
+  return [at, known];
+}
+
+// The curves of a figure that each replica logs.
+function ofReplicas(model, name, [from, to]) {
+  const table = model.shown[name], [times, ...columns] = table.columns;
+  if (isMany(table)) {
+    return envelope(table.columns).map((values, index) => ({
+      label: index ? "lowest" : "highest", ink: "curve-0", alpha: 0.7, width: 1, isBand: true, data: curve(times, values, model.outages),
+    }));
+  }
+  const longWait = Math.max(1, LONG_WAIT * (to - from));
+  return columns.map((values, slot) => ({
+    label: `replica ${slot}`, ink: `curve-${slot}`, alpha: 0.7, width: 1.25, data: curve(times, values, model.absences(slot, longWait)),
+  }));
+}
+
+function ofSyncs(model, column) {
+  const { columns } = model.shown.syncs;
+  return curve(columns[0], columns[column], model.outages);
+}
+
+function heldOut({ validations, start }) {
+  const data = curve(validations.map((each) => each.t - start), validations.map((each) => each.loss));
+  return validations.length ? [{ label: "held out", ink: "other-2", width: 2, dots: true, data }] : [];
 }
 
 const CHARTS = [
   {
     title: "Loss",
     height: 190,
-    data: (model) => joined(bundle(model.shown.loss), [model.shown.syncs.columns[0], model.shown.syncs.columns[LOSS] ?? []], [
-      model.validations.map((each) => each.t - model.start),
-      model.validations.map((each) => each.loss),
-    ]),
-    series: (model, colours) => [
-      ...strands(model.shown.loss, colours),
-      { label: "all", stroke: colours.ink, width: 2.25 },
-      { label: "held out", stroke: colours["curve-1"], width: 2, points: true },
+    lines: (model, span) => [
+      ...ofReplicas(model, "loss", span),
+      { label: "interval mean", ink: "text", width: 2.25, data: ofSyncs(model, LOSS) },
+      ...heldOut(model),
     ],
-    axis: (value) => value.toFixed(value < 10 ? 1 : 0),
-    caption: (values) => {
-      const all = values.at(-2), heldOut = values.at(-1), parts = [spread(values.slice(0, -2), (value) => value.toFixed(3))];
-      if (all !== null) parts.push(`over all, at the last sync: ${all.toFixed(4)}`);
-      if (heldOut !== null) parts.push(`on held-out data: ${heldOut.toFixed(4)}`);
-      return parts.filter(Boolean).join("; ");
-    },
-    isBundle: (model) => isMany(model.shown.loss),
-    idle: (model) => `${isMany(model.shown.loss) ? "between the lowest and the highest" : "of each replica"}, and over all of them (thick)${model.validations.length ? "; on held-out data (dots)" : ""}`,
+    axis: (value) => String(+value.toFixed(3)),
+    value: (value) => value.toFixed(3),
+    fromZero: false,
   },
   {
-    title: "Tokens per second",
-    height: 120,
-    data: (model) => bundle(model.shown.tps),
-    series: (model, colours) => strands(model.shown.tps, colours),
+    title: RATE[0].toUpperCase() + RATE.slice(1),
+    height: 110,
+    // The log has the rate of one rank.
+    lines: (model, span) => ofReplicas(model, "tps", span).map(({ data: [times, values], ...line }) => (
+      { ...line, data: [times, values.map((value) => value && value * model.run.procs_per_replica)] }
+    )),
     axis: short,
-    caption: (values) => spread(values, count),
-    isBundle: (model) => isMany(model.shown.tps),
-    idle: () => "of one rank of each replica",
-    zero: true,
+    value: count,
   },
+  { title: "Learning rate", height: 84, lines: (model, span) => ofReplicas(model, "lr", span), axis: significant, isOptional: true },
+  { title: "Gradient norm", height: 84, lines: (model, span) => ofReplicas(model, "grad_norm", span), axis: significant, isOptional: true },
+  { title: "Memory", height: 84, lines: (model, span) => ofReplicas(model, "memory_bytes", span), axis: size, isOptional: true },
   {
-    title: "Replicas taking part",
-    height: 96,
-    data: (model) => joined(upTo(model.active.columns, model.now), [model.shown.syncs.columns[0], model.shown.syncs.columns[PARTICIPANTS] ?? []]),
-    series: (_, colours) => [
-      { label: "active", stroke: colours.accent, fill: colours.track, width: 1.5, stepped: true },
-      { label: "in the sync", stroke: colours.ink, width: 0, points: true },
+    title: "Replicas that take part",
+    height: 84,
+    lines: (model) => [
+      { label: "training", ink: "run", fill: "track", width: 1.5, stepped: true, data: curve(...upTo(model.active.columns, model.now)) },
+      { label: "in a sync", ink: "text", width: 0, dots: true, data: ofSyncs(model, PARTICIPANTS) },
     ],
     axis: (value) => (Number.isInteger(value) ? String(value) : ""),
-    caption: ([there, synced]) => `${there ?? "–"} active${synced === null ? "" : `, ${synced} in the last sync`}`,
-    idle: () => "active replicas; dots: syncs (zoom in)",
-    zero: true,
   },
   {
     title: "Outer sync",
-    height: 120,
-    data: (model) => [0, WAIT, REDUCE].map((column) => model.shown.syncs.columns[column] ?? []),
-    series: (_, colours) => [
-      { label: "wait", stroke: colours["curve-1"], width: 1.25 },
-      { label: "reduction", stroke: colours["curve-0"], width: 1.5 },
+    height: 96,
+    lines: (model) => [
+      { label: "longest wait", ink: "other-1", width: 1.25, data: ofSyncs(model, WAIT) },
+      { label: "syncing", ink: "sync", width: 1.5, data: ofSyncs(model, REDUCE) },
     ],
     axis: (value) => `${+value.toFixed(2)} s`,
-    caption: ([wait, reduce]) => (reduce === null ? "" : `waited ${seconds(wait ?? 0)}, reduced in ${seconds(reduce)}`),
-    idle: () => "longest wait for the others (orange), and exchange (blue)",
-    zero: true,
+    value: seconds,
   },
   {
     title: "Bytes per sync",
-    height: 112,
-    data: (model) => [0, BYTES].map((column) => model.shown.syncs.columns[column] ?? []),
-    series: (_, colours) => [{ label: "sent", stroke: colours["curve-2"], width: 1.5 }],
+    height: 100,
+    lines: (model) => [{ label: "sent by all replicas", ink: "sync", width: 1.5, data: ofSyncs(model, BYTES) }],
     axis: size,
-    caption: ([sent]) => (sent === null ? "" : `${size(sent)} sent by all replicas`),
-    idle: () => "sent by all replicas together",
-    zero: true,
     isLast: true,
   },
 ];
@@ -132,11 +153,7 @@ export class Charts {
     place.replaceChildren();
     this.#sight.disconnect();
     for (const { plot } of this.#drawn) plot.destroy();
-    const style = getComputedStyle(document.documentElement), colours = {};
-    for (const name of ["ink", "muted", "line", "track", "accent", ...Array.from({ length: MANY }, (_, index) => `curve-${index}`)]) {
-      colours[name] = style.getPropertyValue(`--${name}`).trim();
-    }
-    this.#drawn = CHARTS.map((chart) => new Chart(chart, place, this.#model, this.#range, colours));
+    this.#drawn = CHARTS.map((chart) => new Chart(chart, place, this.#model, this.#range));
     for (const chart of this.#drawn) this.#sight.observe(chart.place);
   }
 
@@ -153,27 +170,28 @@ class Chart {
   #chart;
   #model;
   #range;
-  #caption;
+  #moment;
+  #values;
+  #lines;
+  #pointed = null;
   #isSeen = true;
 
-  constructor(chart, place, model, range, colours) {
+  constructor(chart, place, model, range) {
     this.#chart = chart;
     this.#model = model;
     this.#range = range;
     this.place = place.appendChild(document.createElement("div"));
     this.place.className = "chart";
-    const title = this.place.appendChild(document.createElement("h3"));
-    title.append(chart.title, " ");
-    this.#caption = title.appendChild(document.createElement("span"));
-    this.#caption.textContent = chart.idle(model);
+    this.#lines = chart.lines(model, range.of(model));
+    this.place.hidden = Boolean(chart.isOptional) && !this.#lines.length;
+    this.#makeHead();
     const gutter = parseFloat(style("--gutter"));
-    const grid = { stroke: colours.line, width: 1 };
+    const grid = { stroke: colour("rule"), width: 1 };
     const font = `12px ${getComputedStyle(document.body).fontFamily}`;
-    const series = chart.series(model, colours).map(({ stepped, points, ...line }) => ({
-      spanGaps: true,
-      points: { show: Boolean(points) && isSparse, size: 4, width: 0, fill: line.stroke },
+    const series = this.#lines.map(({ label, ink, fill, alpha = 1, width, stepped, dots }) => ({
+      label, alpha, width, stroke: colour(ink), fill: fill && colour(fill),
+      points: { show: Boolean(dots) && isSparse, size: 4, width: 0, fill: colour(ink) },
       ...(stepped ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}),
-      ...line,
     }));
     const options = {
       width: this.#width,
@@ -181,13 +199,13 @@ class Chart {
       padding: [6, RIGHT, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false }, drag: { x: true, y: false, setScale: false }, bind: { dblclick: () => () => range.follow(null) } },
-      scales: { x: { time: false, range: () => range.of(model) }, y: { range: (_, low, high) => limits(low, high, chart.zero) } },
+      scales: { x: { time: false, range: () => range.of(model) }, y: { range: (_, low, high) => limits(low, high, chart.fromZero ?? true) } },
       axes: [
-        { stroke: colours.muted, grid, ticks: { show: false }, font, size: chart.isLast ? 20 : 4, gap: 2, space: 110, values: (_, ticks) => (chart.isLast ? ticks.map((t) => (t ? moment(t) : "")) : []), incrs: STEPS },
-        { stroke: colours.muted, grid, ticks: { show: false }, font, size: gutter, gap: 8, space: 34, values: (_, ticks) => ticks.map(chart.axis) },
+        { stroke: colour("muted"), grid, ticks: { show: false }, font, size: chart.isLast ? 20 : 4, gap: 2, space: 110, values: (_, ticks) => (chart.isLast ? ticks.map((t) => (t ? timeOfDay(model.clock(t)) : "")) : []), incrs: STEPS },
+        { stroke: colour("muted"), grid, ticks: { show: false }, font, size: gutter, gap: 8, space: 26, values: (_, ticks) => ticks.map(chart.axis) },
       ],
       series: [{}, ...series],
-      bands: chart.isBundle?.(model) ? [{ series: [1, 2], fill: `${colours["curve-0"]}40` }] : [],
+      bands: this.#lines[0]?.isBand ? [{ series: [1, 2], fill: `${colour("curve-0")}40` }] : [],
       hooks: {
         setSelect: [
           (plot) => {
@@ -203,8 +221,35 @@ class Chart {
         ],
       },
     };
-    this.plot = new uPlot(options, chart.data(model), this.place);
+    this.plot = new uPlot(options, joined(this.#lines), this.place);
     this.plot.root.setAttribute("aria-hidden", "true");
+    this.#showValues();
+  }
+
+  // The title, and a legend with a place for each line's value.
+  #makeHead() {
+    const add = (parent, tag) => parent.appendChild(document.createElement(tag));
+    const head = add(this.place, "header"), legend = document.createElement("ul");
+    add(head, "h3").textContent = this.#chart.title;
+    legend.className = "legend";
+    head.append(legend);
+    this.#values = this.#lines.map(({ label, ink, dots }) => {
+      const item = add(legend, "li"), mark = add(item, "i");
+      mark.className = dots ? "dot" : "line";
+      mark.style.setProperty("--c", `var(--${ink})`);
+      item.append(label);
+      return add(item, "b");
+    });
+    this.#moment = add(this.place, "time");
+  }
+
+  // The values under the pointer, or else the latest ones that are shown.
+  #showValues() {
+    const t = this.#pointed, { axis, value: form = axis } = this.#chart;
+    this.#lines.forEach(({ data: [times, values] }, index) => {
+      const value = values[before(times, t ?? this.#range.of(this.#model)[1])] ?? null;
+      this.#values[index].textContent = value === null ? "–" : form(value);
+    });
   }
 
   get #width() {
@@ -217,12 +262,14 @@ class Chart {
     if (comes) this.draw();
   }
 
-  // False if there are more curves than it was made for.
+  // False if it was made for other curves.
   draw() {
-    if (!this.#isSeen) return true;
-    const data = this.#chart.data(this.#model);
-    if (data.length !== this.plot.series.length) return false;
-    this.plot.setData(data, true);
+    if (!this.#isSeen && !this.place.hidden) return true;
+    const lines = this.#chart.lines(this.#model, this.#range.of(this.#model));
+    if (lines.length !== this.#lines.length || lines[0]?.isBand !== this.#lines[0]?.isBand) return false;
+    this.#lines = lines;
+    this.plot.setData(joined(lines), true);
+    this.#showValues();
     return true;
   }
 
@@ -232,12 +279,9 @@ class Chart {
 
   // Show the values at time t, so that all charts follow the pointer together.
   point(t, source) {
-    if (t === null || t < 0) {
-      this.#caption.textContent = this.#chart.idle(this.#model);
-    } else {
-      const columns = this.plot.data, at = before(columns[0], t);
-      this.#caption.textContent = this.#chart.caption(columns.slice(1).map((column) => lastKnown(column, at))) || this.#chart.idle(this.#model);
-    }
+    this.#pointed = t === null || t < 0 ? null : t;
+    this.#showValues();
+    this.#moment.textContent = source === this && this.#pointed !== null ? `${timeOfDay(this.#model.clock(t))}, ${moment(t)} after the start` : "";
     if (source === this) return;
     this.pointing = true;
     this.plot.setCursor({ left: t === null ? -10 : this.plot.valToPos(t, "x"), top: 0 });
@@ -249,6 +293,10 @@ const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10
 
 function style(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(name);
+}
+
+function colour(ink) {
+  return style(`--${ink}`).trim();
 }
 
 // Whether there is room for a dot at each row that is shown.
@@ -263,11 +311,15 @@ function limits(low, high, zero) {
   return [low - room, high + room];
 }
 
-// Several tables over one time; one that is still empty has no values anywhere.
-function joined(...tables) {
-  const known = uPlot.join(tables.filter(([times]) => times.length));
-  let next = 1;
-  return [known[0] ?? [], ...tables.flatMap(([times, ...columns]) => columns.map(() => (times.length ? known[next++] : new Array((known[0] ?? []).length).fill(null))))];
+// The lines over one time. Where only another line has a value, a line gets `undefined`, which uPlot draws across.
+function joined(lines) {
+  const times = [...new Set(lines.flatMap(({ data }) => data[0]))].sort((a, b) => a - b);
+  const rows = new Map(times.map((t, row) => [t, row]));
+  return [times, ...lines.map(({ data: [at, values] }) => {
+    const column = new Array(times.length).fill(undefined);
+    at.forEach((t, index) => (column[rows.get(t)] = values[index]));
+    return column;
+  })];
 }
 
 // Extend the last value to the present.
@@ -283,18 +335,4 @@ function before(times, t) {
     else high = middle;
   }
   return low - 1;
-}
-
-function lastKnown(column, at) {
-  for (let index = at; index >= Math.max(0, at - 200); index -= 1) {
-    if (column[index] !== null && column[index] !== undefined) return column[index];
-  }
-  return null;
-}
-
-function spread(values, form) {
-  const known = values.filter((value) => value !== null);
-  if (!known.length) return "";
-  const low = Math.min(...known), high = Math.max(...known);
-  return low === high ? form(low) : `${form(low)} to ${form(high)}`;
 }

@@ -28,7 +28,7 @@ export class Control {
 
   get acts() {
     if (!this.#offered) return {};
-    return { "Inject…": (slot) => this.#inject(slot), "Drain": (slot) => this.#drain(slot) };
+    return { "Inject…": { act: (slot) => this.#inject(slot), isHarmful: true }, "Drain": { act: (slot) => this.#drain(slot) } };
   }
 
   async #inject(replica) {
@@ -41,13 +41,14 @@ export class Control {
     if (await this.#confirm(`Drain replica ${replica}`, text, "Drain", false)) await this.#request({ op: "drain", replica });
   }
 
-  #confirm(title, text, yes, hasFields) {
+  #confirm(title, text, yes, isFault) {
     const dialog = at("ask"), form = dialog.querySelector("form");
     at("ask-title").textContent = title;
     at("ask-text").textContent = text;
     at("ask-yes").textContent = yes;
-    at("ask-fields").hidden = !hasFields;
-    if (hasFields) {
+    at("ask-yes").classList.toggle("harmful", isFault);
+    at("ask-fields").hidden = !isFault;
+    if (isFault) {
       for (const [name, values] of Object.entries(this.#offered)) {
         form.elements[name].replaceChildren(...values.map((value) => new Option(value, value)));
       }

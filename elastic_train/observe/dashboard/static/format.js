@@ -24,6 +24,38 @@ export function moment(value) {
   return hours ? `${hours}:${pad(minutes)}:${pad(whole % 60)}` : `${minutes}:${pad(whole % 60)}`;
 }
 
+// Unix seconds in the browser's time zone: 14:03:07.
+export function timeOfDay(t) {
+  const date = new Date(t * 1000);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map(pad).join(":");
+}
+
+// The same with the date and the zone: 2026-03-01 14:03:07 GMT+1.
+export function dateAndTime(t) {
+  const date = new Date(t * 1000);
+  if (Number.isNaN(date.getTime())) return "?";
+  const zone = zones.formatToParts(date).find((part) => part.type === "timeZoneName").value;
+  return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())} ${timeOfDay(t)} ${zone}`;
+}
+
+const zones = new Intl.DateTimeFormat("en", { timeZoneName: "short" });
+
+export function percent(share) {
+  return `${(100 * share).toFixed(1)}%`;
+}
+
+// Three significant digits, for learning rates and norms: 1.25, 0.002, 3e-5.
+export function significant(value) {
+  if (value === null || value === undefined) return "–";
+  const rounded = Number(value.toPrecision(3));
+  return rounded && Math.abs(rounded) < 1e-3 ? rounded.toExponential() : String(rounded);
+}
+
+// Like `places.listed`: hosts or pids.
+export function listed(values, most = 2) {
+  return `${values.slice(0, most).join(" ")}${values.length > most ? ` +${values.length - most}` : ""}` || "–";
+}
+
 export function size(value) {
   for (const unit of ["B", "kB", "MB", "GB"]) {
     if (Math.abs(value) < 999.5) return `${unit === "B" || value >= 100 ? Math.round(value) : value.toFixed(1)}\u00a0${unit}`;
@@ -38,10 +70,14 @@ export function count(value) {
   return grouped.format(value);
 }
 
+// Like `messages.amount`: 850, 63.5 k, 1.84 M.
 export function short(value) {
-  if (value < 10_000) return count(value);
-  if (value < 1e6) return `${+(value / 1e3).toFixed(value < 1e5 ? 1 : 0)}\u00a0k`;
-  return value < 1e9 ? `${+(value / 1e6).toFixed(1)}\u00a0M` : `${+(value / 1e9).toFixed(1)}\u00a0B`;
+  if (value < 999.5) return count(value);
+  for (const unit of ["k", "M", "B"]) {
+    value /= 1000;
+    if (value < 999.5) return `${Number(value.toPrecision(3))}\u00a0${unit}`;
+  }
+  return `${Number((value / 1000).toPrecision(3))}\u00a0T`;
 }
 
 export function figure(value, digits = 4) {

@@ -1,9 +1,9 @@
 // What each replica did when: a lane for each, with its failures, and arrows from the donors of its state.
 
-import { moment, seconds } from "./format.js";
+import { ACTIVITIES } from "/vocabulary.js";
+import { moment, seconds, timeOfDay } from "./format.js";
 import { BUCKETS } from "./model.js";
 
-const NAMES = { train: "trains", wait: "waits", sync: "syncs", heal: "fetches its state", down: "is down" };
 const AXIS = 20, RIGHT = 10, ARROWS = 60;
 
 export class Lanes {
@@ -14,17 +14,15 @@ export class Lanes {
   #colours = {};
   #pointed = null;
   #drag = null;
-  #hatch = null;
 
   constructor(model, range) {
     this.#model = model;
     this.#range = range;
     const legend = document.getElementById("legend");
-    for (const bucket of BUCKETS) {
+    for (const [activity, word] of Object.entries(ACTIVITIES)) {
       const item = legend.appendChild(document.createElement("li")), mark = item.appendChild(document.createElement("i"));
-      if (bucket === "down") mark.className = "away";
-      else mark.style.setProperty("--c", `var(--${bucket})`);
-      item.append(NAMES[bucket]);
+      mark.style.setProperty("--c", `var(--${activity})`);
+      item.append(word);
     }
     this.#listen();
     range.onPoint((t) => {
@@ -36,10 +34,9 @@ export class Lanes {
 
   recolour() {
     const style = getComputedStyle(document.documentElement);
-    for (const name of [...BUCKETS, "muted", "line", "track", "ink", "paper", "accent"]) {
+    for (const name of [...Object.keys(ACTIVITIES), "muted", "rule", "text", "run"]) {
       this.#colours[name] = style.getPropertyValue(`--${name}`).trim();
     }
-    this.#hatch = hatched(this.#colours.down);
   }
 
   get gutter() {
@@ -67,19 +64,19 @@ export class Lanes {
     pen.beginPath();
     pen.rect(left, 0, right - left, height);
     pen.clip();
-    for (const [slot, lane] of model.shown.lanes) this.#drawLane(pen, lane, y(slot), pitch - gap);
+    for (const [slot, lane] of model.shown.lanes) this.#drawLane(pen, slot, lane, y(slot), pitch - gap);
     this.#drawDonors(pen);
     if (this.#pointed !== null) {
-      pen.fillStyle = this.#colours.ink;
+      pen.fillStyle = this.#colours.text;
       pen.fillRect(Math.round(x(this.#pointed)), AXIS - 4, 1, height);
     }
     if (this.#drag) {
-      pen.fillStyle = this.#colours.accent;
+      pen.fillStyle = this.#colours.run;
       pen.globalAlpha = 0.25;
       pen.fillRect(Math.min(this.#drag.x, this.#drag.at), AXIS, Math.abs(this.#drag.at - this.#drag.x), height);
     }
     pen.restore();
-    const away = model.replicas.filter((view) => !["RUNNING", "SUCCEEDED", "DRAINING"].includes(view.state));
+    const away = model.replicas.filter((view) => !model.run.taking_part.includes(view.slot));
     this.#canvas.setAttribute(
       "aria-label",
       `What ${count} replicas did from ${moment(from)} to ${moment(to)}; ${away.length ? `not training now: ${away.map((view) => view.slot).join(", ")}` : "all train"}`,
@@ -96,7 +93,7 @@ export class Lanes {
     for (let t = Math.ceil(from / step) * step; t <= to; t += step) {
       const at = x(t);
       pen.fillText(moment(t), Math.max(left + 12, Math.min(right - 14, at)), 7);
-      pen.fillStyle = this.#colours.line;
+      pen.fillStyle = this.#colours.rule;
       pen.fillRect(Math.round(at), AXIS - 4, 1, height);
       pen.fillStyle = this.#colours.muted;
     }
@@ -106,30 +103,36 @@ export class Lanes {
   }
 
   // Draw by colour: a lane may have hundreds of pieces, and changing the colour costs more than a rectangle.
-  #drawLane(pen, lane, top, height) {
+  #drawLane(pen, slot, lane, top, height) {
+    const started = this.#model.startedAt(slot);
     const { x, from, to, left, right } = this.place, last = lane.ends.length - 1;
-    const pieces = BUCKETS.map(() => []);
+    const pieces = Object.fromEntries(Object.keys(ACTIVITIES).map((activity) => [activity, []]));
+    const add = (activity, start, end) => {
+      if (end >= from && start <= to) pieces[activity].push(Math.max(left, x(start)), Math.min(right, x(end)));
+    };
     let { start } = lane;
     for (let index = 0; index <= last; index += 1) {
       const end = index === last && this.#model.lives ? Math.max(lane.ends[index], this.#model.now) : lane.ends[index];
-      if (end >= from && start <= to) pieces[lane.buckets[index]].push(Math.max(left, x(start)), Math.min(right, x(end)));
+      const bucket = BUCKETS[lane.buckets[index]];
+      if (bucket === "down" && start < started) {
+        add("start", start, Math.min(end, started));
+        // A downsampled lane may extend the start a little; only a failure makes the rest downtime.
+        if (end > started) add(this.#failedIn(slot, started, end) ? "down" : "start", started, end);
+      } else add(bucket, start, end);
       start = lane.ends[index];
     }
-    BUCKETS.forEach((bucket, number) => {
-      const edges = pieces[number], least = bucket === "down" || bucket === "heal" ? 0.75 : 0;
-      for (const colour of bucket === "down" ? [this.#colours.track, this.#hatch] : [this.#colours[bucket]]) {
-        pen.fillStyle = colour;
-        for (let index = 0; index < edges.length; index += 2) {
-          pen.fillRect(edges[index], top, Math.max(least, edges[index + 1] - edges[index]), height);
-        }
-      }
-      if (bucket !== "down") return;
-      // Mark where the replica went down, except at the start of the run.
-      pen.fillStyle = this.#colours.down;
+    for (const [activity, edges] of Object.entries(pieces)) {
+      const least = activity === "down" || activity === "heal" ? 1.5 : 0;
+      pen.fillStyle = this.#colours[activity];
       for (let index = 0; index < edges.length; index += 2) {
-        if (edges[index] > Math.max(left, x(0))) pen.fillRect(edges[index] - 0.75, top, 1.5, height);
+        pen.fillRect(edges[index], top, Math.max(least, edges[index + 1] - edges[index]), height);
       }
-    });
+    }
+  }
+
+  #failedIn(slot, since, until) {
+    const { recoveries, start } = this.#model;
+    return recoveries.some((each) => each.replica === slot && each.t_detected - start >= since - 0.01 && each.t_detected - start <= until);
   }
 
   #drawDonors(pen) {
@@ -194,11 +197,13 @@ export class Lanes {
     if (index < 0) index = lane.ends.length - 1;
     const began = index ? lane.ends[index - 1] : lane.start, name = document.createElement("b");
     name.textContent = `Replica ${slot}`;
-    const lines = [` ${NAMES[BUCKETS[lane.buckets[index]]]} for ${seconds(lane.ends[index] - began)}, from ${moment(began)}`];
+    const bucket = BUCKETS[lane.buckets[index]], activity = bucket === "down" && t < this.#model.startedAt(slot) ? "start" : bucket;
+    const since = `${timeOfDay(this.#model.clock(began))} (${moment(began)} after the start)`;
+    const lines = [`: ${ACTIVITIES[activity]} for ${seconds(lane.ends[index] - began)}, from ${since}`];
     const failure = this.#model.recoveries.find(
       (each) => each.replica === slot && Math.abs((each.t_fault ?? each.t_detected) - this.#model.start - began) < 1.5,
     );
-    if (failure && BUCKETS[lane.buckets[index]] === "down") lines.push(`. It failed at step ${failure.step}: ${failure.detail || failure.cause}.`);
+    if (failure && activity === "down") lines.push(`. It failed${failure.step === null ? "" : ` at step ${failure.step}`}: ${failure.detail || failure.cause}.`);
     this.#hint.replaceChildren(name, ...lines);
     const left = Math.min(event.offsetX + 14, this.#canvas.clientWidth - this.#hint.offsetWidth);
     this.#hint.style.transform = `translate(${Math.max(0, left)}px, ${event.offsetY + 18}px)`;
@@ -208,19 +213,4 @@ export class Lanes {
 function tick(least) {
   const steps = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400];
   return steps.find((step) => step >= least) ?? Math.ceil(least / 86400) * 86400;
-}
-
-function hatched(colour) {
-  const tile = document.createElement("canvas");
-  tile.width = tile.height = 6;
-  const pen = tile.getContext("2d");
-  pen.strokeStyle = colour;
-  pen.lineWidth = 1;
-  pen.globalAlpha = 0.55;
-  for (const shift of [-6, 0, 6]) {
-    pen.moveTo(shift, 6);
-    pen.lineTo(shift + 6, 0);
-  }
-  pen.stroke();
-  return pen.createPattern(tile, "repeat");
 }

@@ -1,6 +1,7 @@
 // The run's data from the server: the full state first, then the changes. docs/dashboard.md describes the messages.
 
 export const BUCKETS = ["train", "wait", "sync", "heal", "down"];
+const TABLES = ["loss", "tps", "grad_norm", "lr", "memory_bytes", "syncs"];
 const KEPT = 300;
 
 // Rows over time as columns, of which the first is the time: what the charts draw.
@@ -23,13 +24,14 @@ class Table {
 
 // Curves and lanes, of all the run or of a part of it.
 class Picture {
-  loss = new Table();
-  tps = new Table();
-  syncs = new Table();
   lanes = new Map();
 
+  constructor() {
+    for (const name of TABLES) this[name] = new Table();
+  }
+
   apply(message) {
-    for (const name of ["loss", "tps", "syncs"]) if (message[name]) this[name].replace(message[name]);
+    for (const name of TABLES) if (message[name]) this[name].replace(message[name]);
     for (const [slot, news] of Object.entries(message.lanes)) this.#extend(Number(slot), news);
     return this;
   }
@@ -72,7 +74,7 @@ export class Model {
       this.#whole = new Picture();
       this.happenings = [];
     }
-    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "next_quorum", "wall_s"]) {
+    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "next_quorum", "wall_s", "clock_shifts"]) {
       if (name in message) this[name] = message[name];
     }
     this.#received = performance.now();
@@ -93,6 +95,33 @@ export class Model {
   // Seconds since the start of the run, extrapolated between the server's messages.
   get now() {
     return this.wall_s + (this.lives ? (performance.now() - this.#received) / 1000 : 0);
+  }
+
+  // What the clock showed `t` seconds after the start, in unix seconds.
+  clock(t) {
+    const [, offset = 0] = this.clock_shifts.findLast(([since]) => since <= this.start + t + 0.001) ?? [];
+    return this.start + t - offset;
+  }
+
+  // Until when a replica was in its first start. Its lane has that time as "down".
+  startedAt(slot) {
+    const view = this.replicas.find((each) => each.slot === slot);
+    return view?.condition.ink === "start" ? Infinity : (view?.starting_s ?? 0);
+  }
+
+  // A time in each stretch in which a replica logged no steps: it was down, fetched state, or waited for `longWait`.
+  absences(slot, longWait) {
+    const lane = this.shown.lanes.get(slot);
+    return (lane?.ends ?? []).flatMap((end, index) => {
+      const start = lane.ends[index - 1] ?? lane.start, bucket = BUCKETS[lane.buckets[index]];
+      return bucket === "down" || bucket === "heal" || (bucket === "wait" && end - start >= longWait) ? [(start + end) / 2] : [];
+    });
+  }
+
+  // A time in each stretch in which no replica trained.
+  get outages() {
+    const [times, counts = []] = this.active.columns;
+    return times.flatMap((t, row) => (counts[row] === 0 ? [(t + (times[row + 1] ?? this.now)) / 2] : []));
   }
 
   get replicas() {

@@ -1,23 +1,14 @@
 // The text panels around the charts: run status, events, recoveries and replicas.
 
-import { count, figure, moment, replicas, approximate, seconds, short, size } from "./format.js";
-import { BUCKETS } from "./model.js";
+import { ACTIVITIES, PHASES, RATE } from "/vocabulary.js";
+import {
+  approximate, count, dateAndTime, figure, listed, moment, percent, replicas, seconds, short, size, timeOfDay,
+} from "./format.js";
 
-const PHASES = {
-  "detected": "detected",
-  "processes up": "processes up",
-  "trainers built": "trainers built",
-  "state received": "state received",
-  "first step": "first step",
-  "member of a quorum": "rejoined the quorum",
-};
-const COLOURS = {
-  RUNNING: "--curve-2", DRAINING: "--wait", SUCCEEDED: "--accent", HEALING: "--heal", JOINING: "--heal",
-  STARTING: "--wait", PENDING: "--muted", BACKOFF: "--down", FAILED: "--down", STOPPED: "--muted",
-};
 const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "fenced"]);
-const GOOD = new Set(["run_started", "run_finished", "joined", "run_restored"]);
+const GOOD = new Set(["joined", "run_restored"]);
 const FIRST = 8;
+const RATE_TITLE = RATE[0].toUpperCase() + RATE.slice(1);
 
 const at = (id) => document.getElementById(id);
 
@@ -33,16 +24,26 @@ function make(tag, text = "", className = "") {
   return element;
 }
 
+// A time of day, and below it the time since the start.
+function when(model, t) {
+  const time = make("time", timeOfDay(model.clock(t)));
+  time.title = dateAndTime(model.clock(t));
+  time.append(make("small", moment(t)));
+  return time;
+}
+
 export function drawRun(model) {
-  const { run } = model, name = run.name || "run", gone = run.status === "running" && run.controller?.alive === false;
+  const { run } = model, name = run.name || "run";
+  document.body.classList.remove("loading");
   write(at("name"), name);
-  document.title = `${name} – ${run.status}`;
-  write(at("status"), gone ? "controller gone" : run.status);
-  at("status").dataset.is = gone ? "gone" : run.status;
+  document.title = `${name} – ${run.condition}`;
+  write(at("status"), run.condition);
+  at("status").dataset.is = run.condition;
+  write(at("folder"), run.folder);
   at("bar").setAttribute("aria-valuemax", run.steps ?? 0);
   at("bar").setAttribute("aria-valuenow", run.inner_step);
   at("done").style.width = `${run.steps ? Math.min(100, (100 * run.inner_step) / run.steps) : 0}%`;
-  const steps = `Step ${count(run.inner_step)}${run.steps ? ` of ${count(run.steps)}` : ""}, outer step ${count(run.outer_step)}`;
+  const steps = `Step ${count(run.inner_step)}${run.steps ? ` of ${count(run.steps)}` : ""}, outer step ${count(run.outer_step)}${run.first_step ? ` (resumed at step ${count(run.first_step)})` : ""}`;
   write(at("steps"), `${steps}${tokens(run)}`);
   write(at("quorum"), model.next_quorum.text);
   drawTimes(model);
@@ -53,7 +54,7 @@ export function drawTimes(model) {
   const { run, now, lives } = model;
   drawStandings(model);
   const left = lives && run.time_left_s !== null ? `, about ${approximate(run.time_left_s)} left` : "";
-  write(at("times"), `${seconds(now)}${left}`);
+  write(at("times"), run.started_t === null ? "" : `Started ${dateAndTime(run.started_t)}, ${lives ? "running for" : "ran for"} ${seconds(now)}${left}`);
 }
 
 // Round down, so that 100 % means complete.
@@ -74,22 +75,20 @@ function drawStandings({ next_quorum, start, now }) {
   });
 }
 
-function drawFigures({ run, failures, recoveries, wall_s }) {
-  const isOver = run.status !== "running" && run.status !== "starting";
-  const here = run.replicas.filter((view) => view.state === "RUNNING" || view.state === "DRAINING");
-  const now = here.reduce((sum, view) => sum + (view.tps ?? 0), 0) * run.procs_per_replica;
-  const rate = isOver ? run.tokens_committed / wall_s : now;
+function drawFigures({ run, failures, recoveries, start }) {
+  const isOver = run.condition !== "running" && run.condition !== "starting", isStarting = run.training_t === null;
   const took = recoveries.map((each) => each.phases["first step"]).filter((value) => value !== undefined).sort((a, b) => a - b);
-  const total = run.replicas.flatMap((view) => Object.values(view.seconds)).reduce((sum, value) => sum + value, 0);
-  const down = run.replicas.reduce((sum, view) => sum + view.seconds.down, 0);
-  const members = run.quorum?.participants ?? [];
+  const members = isOver ? (run.quorum?.participants ?? []) : run.taking_part;
+  const absent = run.replicas.map((view) => view.slot).filter((slot) => !members.includes(slot));
+  const before = isOver ? "training never began" : ACTIVITIES.start;
+  const median = (took[took.length >> 1] + took[(took.length - 1) >> 1]) / 2;
   const figures = [
-    ["Loss", figure(run.loss), run.first_loss === null ? "" : `from ${figure(run.first_loss)}`],
-    ["Training efficiency", run.efficiency === null ? "–" : `${(100 * run.efficiency).toFixed(1)} %`, total ? `${((100 * down) / total).toFixed(1)} % starting or down` : ""],
-    [isOver ? "Replicas at the end" : "Replicas training", `${isOver ? members.length : here.length}`, run.quorum ? `quorum #${run.quorum.quorum_id}: ${replicas(members)}` : "no quorum yet", ` of ${run.replicas.length}`],
-    [isOver ? "Tokens per second, mean" : "Tokens per second", rate ? short(rate) : "–", `${short(run.tokens_committed)} committed`],
+    ["Loss", figure(run.interval_loss), run.interval_loss === null ? "" : `${run.outer_step ? "mean of the last interval" : "of the last step"}, from ${figure(run.first_interval_loss, 2)}`],
+    [RATE_TITLE, run.tokens_per_s === null ? "–" : count(run.tokens_per_s), run.tokens_per_s === null ? "known after the first sync" : "trained into the model"],
+    ["Efficiency", "train" in run.shares ? percent(run.shares.train) : "–", isStarting ? before : `since training began at ${moment(run.training_t - start)}`],
+    [isOver ? "Replicas in the last sync" : "Replicas that take part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${run.replicas.length}`],
     ["Outer steps", count(run.outer_step), lastSync(run)],
-    ["Failures", count(failures), took.length ? `typically back in ${seconds(took[took.length >> 1])}` : "none so far"],
+    ["Failures", count(failures), took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : ""],
   ];
   const list = at("figures");
   figures.forEach(([name, value, note, of = ""], index) => {
@@ -111,7 +110,8 @@ function lastSync(run) {
   return syncs.length ? `the last in ${seconds(Math.max(...syncs.map((sync) => sync.reduce_s)))}` : "";
 }
 
-export function drawFeed({ happenings }) {
+export function drawFeed(model) {
+  const { happenings } = model;
   const feed = at("feed"), atTop = feed.scrollTop < 8;
   const newest = Number(feed.firstElementChild?.dataset.seq ?? -1);
   if (newest >= 0 && !happenings.some((told) => told.seq === newest)) feed.replaceChildren();
@@ -121,7 +121,7 @@ export function drawFeed({ happenings }) {
     const item = make("li");
     item.dataset.seq = told.seq;
     item.dataset.kind = BAD.has(told.event) ? "bad" : GOOD.has(told.event) ? "good" : "";
-    item.append(make("time", moment(told.t)), make("span", told.text));
+    item.append(when(model, told.t), make("span", told.text));
     feed.prepend(item);
   }
   while (feed.children.length > 300) feed.lastElementChild.remove();
@@ -137,16 +137,16 @@ export function drawPhases() {
   });
 }
 
-export function drawRecoveries({ recoveries, start }, all) {
-  const list = at("recoveries"), latest = [...recoveries].reverse(), shown = all ? latest : latest.slice(0, FIRST);
+export function drawRecoveries(model, all) {
+  const list = at("recoveries"), latest = [...model.recoveries].reverse(), shown = all ? latest : latest.slice(0, FIRST);
   const longest = Math.max(...shown.map((each) => Math.max(0, ...Object.values(each.phases))), 1);
-  list.replaceChildren(...shown.map((each) => recovery(each, start, longest)));
+  list.replaceChildren(...shown.map((each) => recovery(each, model, longest)));
   if (!shown.length) list.append(make("li", "Nothing has failed.", "none"));
   at("more").hidden = all || latest.length <= FIRST;
   write(at("more"), `Show the last ${latest.length}`);
 }
 
-function recovery(each, start, longest) {
+function recovery(each, model, longest) {
   const item = make("li"), what = make("div", "", "what"), way = make("div", "", "way");
   const cause = each.cause === "signal" ? `killed by ${each.detail}` : each.detail || each.cause.replaceAll("_", " ");
   const host = ["", "localhost"].includes(each.host) ? "" : ` on ${each.host}`;
@@ -168,45 +168,70 @@ function recovery(each, start, longest) {
   way.title = told.join("\n");
   way.setAttribute("role", "img");
   way.setAttribute("aria-label", told.join(", "));
-  const end = each.t_failed_again !== null ? "failed again" : each.phases["first step"] === undefined ? "down" : seconds(each.phases["first step"]);
+  const end = each.t_failed_again !== null ? "failed again" : each.phases["first step"] === undefined ? "not back" : seconds(each.phases["first step"]);
   const until = make("span", end, "took");
   until.title = "from the failure to the next inner step";
-  item.append(make("time", moment((each.t_fault ?? each.t_detected) - start)), what, way, until);
+  item.append(when(model, (each.t_fault ?? each.t_detected) - model.start), what, way, until);
   return item;
 }
 
-export function drawReplicas({ run, start, now, lives }, acts) {
-  const when = (t) => (lives ? `${seconds(Math.max(0, start + now - t))} ago` : `at ${moment(t - start)}`);
-  const body = at("replicas");
+// The columns of the table of replicas. A function gets a replica and the model.
+const COLUMNS = [
+  { title: "Replica", text: (view) => String(view.slot) },
+  { title: "State", kind: "text state", text: (view) => view.condition.word },
+  { title: "Host", kind: "text", text: (view) => listed(view.hosts), more: (view) => view.hosts.join(" ") },
+  { title: "Pid", text: (view) => listed(view.pids, 1), more: (view) => view.pids.join(" ") },
+  { title: "Restarts", text: (view) => String(view.incarnation) },
+  { title: "Step", text: (view) => (view.step ? count(view.step) : "–") },
+  { title: "Loss", text: (view) => figure(view.loss) },
+  { title: RATE_TITLE, text: (view) => (view.tokens_per_s === null || view.condition.ink === "down" ? "–" : count(view.tokens_per_s)) },
+  { title: "Last sync", text: ({ last_sync }, model) => (last_sync ? since(model, last_sync.t - model.start) : "–") },
+  { title: "Waited", text: ({ last_sync }) => (last_sync ? seconds(last_sync.wait_s) : "–") },
+  { title: "Log", kind: "text log", text: (view) => view.log, more: (view, { run }) => `${run.folder}/${view.log}` },
+];
+const STATE = 1, SHARES = COLUMNS.length, ACTS = SHARES + 1;
+
+function since(model, t) {
+  return model.lives ? `${seconds(Math.max(0, model.now - t))} ago` : timeOfDay(model.clock(t));
+}
+
+export function drawColumns() {
+  const heads = [...COLUMNS, { title: "Where its time went", kind: "text" }].map(({ title, kind = "" }) => make("th", title, kind));
+  for (const head of heads) head.scope = "col";
+  at("columns").prepend(...heads);
+}
+
+export function drawReplicas(model, acts) {
+  const { run } = model, body = at("replicas");
   for (const [index, view] of run.replicas.entries()) {
     const row = body.children[index] ?? body.appendChild(replicaRow(view.slot, acts));
-    const sync = view.last_sync;
-    const cells = [
-      String(view.slot), view.waits.length ? "waits" : view.state.toLowerCase(), String(view.incarnation), view.step ? count(view.step) : "–", figure(view.loss),
-      view.tps === null ? "–" : count(view.tps), sync ? when(sync.t) : "–", sync ? seconds(sync.wait_s) : "–",
-    ];
-    cells.forEach((text, column) => write(row.cells[column], text));
-    row.cells[1].style.setProperty("--c", `var(${view.waits.length ? "--wait" : COLOURS[view.state]})`);
-    row.cells[1].title = view.waits.map((wait) => `for ${wait.what}${wait.reason ? `: ${wait.reason}` : ""}`).join("\n");
-    const total = Object.values(view.seconds).reduce((sum, value) => sum + value, 0) || 1, share = row.cells[8].firstElementChild;
-    BUCKETS.forEach((bucket, number) => (share.children[number].style.width = `${(100 * view.seconds[bucket]) / total}%`));
-    share.title = BUCKETS.map((bucket) => `${bucket} ${((100 * view.seconds[bucket]) / total).toFixed(1)} %`).join(", ");
+    COLUMNS.forEach(({ text, more }, column) => {
+      write(row.cells[column], text(view, model));
+      if (more) row.cells[column].title = more(view, model);
+    });
+    row.cells[STATE].style.setProperty("--c", `var(--${view.condition.ink})`);
+    row.cells[STATE].title = view.waits.map((wait) => `for ${wait.what}${wait.reason ? `: ${wait.reason}` : ""}`).join("\n");
+    const spent = { ...view.seconds, start: view.starting_s, down: Math.max(0, view.seconds.down - view.starting_s) };
+    const total = Object.values(spent).reduce((sum, value) => sum + value, 0) || 1, share = row.cells[SHARES].firstElementChild;
+    Object.keys(ACTIVITIES).forEach((activity, number) => (share.children[number].style.width = `${(100 * spent[activity]) / total}%`));
+    share.title = Object.entries(ACTIVITIES).map(([activity, word]) => `${word} ${percent(spent[activity] / total)}`).join(", ");
     share.setAttribute("aria-label", share.title);
-    for (const button of row.cells[9].children) button.disabled = view.state !== "RUNNING" || !run.controller || run.controller.alive === false;
+    for (const button of row.cells[ACTS].children) {
+      button.hidden = !model.lives;
+      button.disabled = view.state !== "RUNNING";
+    }
   }
 }
 
 function replicaRow(slot, acts) {
   const row = make("tr");
-  for (let column = 0; column < 10; column += 1) row.append(make("td"));
-  row.cells[1].className = "text state";
-  row.cells[8].className = "text";
-  row.cells[9].className = "act";
-  const share = row.cells[8].appendChild(make("div", "", "share"));
+  for (const { title, kind = "" } of COLUMNS) row.appendChild(make("td", "", kind)).dataset.label = title;
+  row.append(make("td", "", "text"), make("td", "", "act"));
+  const share = row.cells[SHARES].appendChild(make("div", "", "share"));
   share.setAttribute("role", "img");
-  for (const bucket of BUCKETS) share.appendChild(make("i")).style.setProperty("--c", `var(--${bucket})`);
-  for (const [name, act] of Object.entries(acts)) {
-    const button = row.cells[9].appendChild(make("button", name));
+  for (const activity of Object.keys(ACTIVITIES)) share.appendChild(make("i")).style.setProperty("--c", `var(--${activity})`);
+  for (const [name, { act, isHarmful }] of Object.entries(acts)) {
+    const button = row.cells[ACTS].appendChild(make("button", name, isHarmful ? "harmful" : ""));
     button.type = "button";
     button.setAttribute("aria-label", `${name} replica ${slot}`);
     button.addEventListener("click", () => act(slot));

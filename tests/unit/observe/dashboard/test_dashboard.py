@@ -20,7 +20,7 @@ from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app
 from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
-from elastic_train.observe.history import RunHistory
+from elastic_train.observe.history import FIGURES, RunHistory
 from elastic_train.observe.status import as_dict, read_run_state
 from elastic_train.timeline import BUCKETS
 from tests.support import walkthrough
@@ -126,15 +126,15 @@ def test_the_changes_add_up_to_what_a_new_browser_gets(run_dir: Path) -> None:
         known["happenings"] += news.pop("happenings", [])
         for slot, lane in news.pop("lanes").items():
             known["lanes"][slot] = extended(known["lanes"].get(slot, []), lane)
-        for series in ("loss", "tps", "syncs"):
+        for series in (*FIGURES, "syncs"):
             if rows := news.pop(series, None):
                 kept = [row for row in known.get(series, []) if row[0] < rows["since"]]
                 known[series] = kept + rows["rows"]
         known |= news
     whole = json.loads(json.dumps(page_state.whole()))
     whole["lanes"] = {slot: extended([], lane) for slot, lane in whole["lanes"].items()}
-    whole |= {series: whole[series]["rows"] for series in ("loss", "tps", "syncs")}
-    known |= {series: [padded(row, whole[series]) for row in known[series]] for series in ("loss", "tps", "syncs")}
+    whole |= {series: whole[series]["rows"] for series in (*FIGURES, "syncs")}
+    known |= {series: [padded(row, whole[series]) for row in known.get(series, [])] for series in (*FIGURES, "syncs")}
     assert known == whole
 
 

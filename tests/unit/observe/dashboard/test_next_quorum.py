@@ -64,5 +64,5 @@ def test_too_few(run_dir: Path) -> None:
 
 def test_since_when(run_dir: Path) -> None:
     away, waits, _ = at(run_dir, 11.2, at_the_end=(1,)).replicas
-    assert (away.part, away.text) == ("away", "fetches its state")
+    assert (away.part, away.text) == ("away", "is fetching state")
     assert (waits.part, waits.since) == ("there", START + 11.2)

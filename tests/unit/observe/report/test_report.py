@@ -1,6 +1,7 @@
 """The report as it is written: a page that needs nothing else, and pictures that show something."""
 
 import json
+import math
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -10,10 +11,12 @@ from matplotlib.image import imread
 
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.events import LineFile
+from elastic_train.events import LineFile, Record
+from elastic_train.observe.palette import INKS
+from elastic_train.observe.report import pictures
 from elastic_train.observe.report.page import Written, as_dict, report, write
 from elastic_train.observe.report.reported_run import Run, with_distinct_labels
-from elastic_train.observe.report.style import INKS, picture
+from elastic_train.observe.report.style import picture
 from tests.support import walkthrough
 from tests.support.walkthrough import START
 
@@ -91,13 +94,43 @@ def test_runs_are_told_apart_by_name_and_colour(tmp_path: Path) -> None:
     calm, struck, again, other = run("calm", 7.5), run("one/run"), run("two/run"), run("calm too", 7.5)
     told = [(run.name, run.ink) for run in with_distinct_labels([calm, struck, again, other])]
     assert told == [
-        ("calm, without failures", "reference"),
-        (str(struck.folder), "run"),
-        (str(again.folder), "other-1"),
-        ("calm too", "other-2"),
+        ("calm, without failures", "run"),
+        (str(struck.folder), "other-1"),
+        (str(again.folder), "other-2"),
+        ("calm too", "other-3"),
     ]
+    assert [run.ink for run in with_distinct_labels([struck, calm])] == ["run", "reference"]
     assert [run.name for run in with_distinct_labels([calm, other])] == ["calm", "calm too"]
     assert [run.ink for run in with_distinct_labels([calm])] == ["run"]
+
+
+def test_a_curve_has_a_gap_where_its_replica_was_away(written: Written) -> None:
+    def drawn(slot: int) -> list[float | None]:
+        curve = pictures.replica_curve(written.runs[0], slot, "loss")
+        return [None if math.isnan(loss) else loss for _, loss in curve]
+
+    assert drawn(0) == [8.0, 7.0, None, 5.4, None]
+    # It waited 1.5 s of the 14 for the one that was killed.
+    assert drawn(1) == [8.1, 7.0, None, 6.0, 5.1, None]
+
+
+def test_a_resumed_run_goes_on_where_the_other_one_stopped(tmp_path: Path) -> None:
+    def write_log(name: str, outer_steps: range, *first: Record) -> Path:
+        log = LineFile(tmp_path / name / "events.jsonl")
+        for each in (walkthrough.event(0.0, "run_started", replicas=1), *first):
+            log.append(each)
+        for k in outer_steps:
+            log.append(walkthrough.sync(float(k), 0, k, [0], 0.0) | {"loss": 10.0 - k})
+        log.close()
+        return tmp_path / name
+
+    checkpoint = write_log("first", range(1, 4)) / "checkpoint" / "step-40"
+    restored = walkthrough.event(1.0, "run_restored", outer_step=2, inner_step=40, path=str(checkpoint))
+    run = Run.read(write_log("second", range(3, 5), restored), ManualClock(START))
+
+    assert [(each.step, each.loss) for each in pictures.earlier_losses(run)] == [(10, 9.0), (30, 8.0)]
+    assert [(each.step, each.loss) for each in pictures.interval_losses(run.history)] == [(50, 7.0), (70, 6.0)]
+    assert "resumed at step 40" in run.standing
 
 
 def test_pictures_show_something(written: Written) -> None:

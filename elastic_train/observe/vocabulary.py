@@ -1,0 +1,106 @@
+"""The words of the dashboard, the report and the console. Logs and JSON keep the names that programs rely on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from elastic_train.lifecycle import ReplicaState
+from elastic_train.run_records import ReplicaView
+from elastic_train.run_state import RunState
+
+RATE = "tokens/s"
+"""The unit of throughput."""
+
+ACTIVITIES: Mapping[str, str] = {
+    "start": "starting",
+    "train": "training",
+    "wait": "waiting",
+    "sync": "syncing",
+    "heal": "fetching state",
+    "down": "down",
+}
+"""What a replica spends its time on. Each key is also the name of its colour."""
+
+PHASES: Mapping[str, str] = {
+    "detected": "detected",
+    "processes up": "processes up",
+    "trainers built": "trainers built",
+    "state received": "state received",
+    "first step": "first step",
+    "member of a quorum": "averaging again",
+}
+"""The milestones of a recovery in their usual order, which also assigns their colours."""
+
+
+class ReplicaCondition(NamedTuple):
+    """How a replica is doing: a word, and the name of its colour."""
+
+    word: str
+    ink: str
+
+
+def _doing(activity: str) -> ReplicaCondition:
+    return ReplicaCondition(ACTIVITIES[activity], activity)
+
+
+_OF_STATE: Mapping[ReplicaState, ReplicaCondition] = {
+    ReplicaState.PENDING: _doing("down"),
+    ReplicaState.STARTING: _doing("down"),
+    ReplicaState.BACKOFF: _doing("down"),
+    ReplicaState.HEALING: _doing("heal"),
+    ReplicaState.JOINING: ReplicaCondition("joining", "wait"),
+    ReplicaState.RUNNING: _doing("train"),
+    ReplicaState.DRAINING: ReplicaCondition("draining", "wait"),
+    ReplicaState.SUCCEEDED: ReplicaCondition("finished", "good"),
+    ReplicaState.STOPPED: ReplicaCondition("stopped", "muted"),
+    ReplicaState.FAILED: ReplicaCondition("given up", "down"),
+}
+
+
+def condition(view: ReplicaView, run_state: RunState, *, is_abandoned: bool = False) -> ReplicaCondition:
+    """Describe a replica. `is_abandoned` says that the run's controller is gone, so the log no longer follows it."""
+    if view.state is ReplicaState.SUCCEEDED and not view.finished:
+        return ReplicaCondition("down at the end", "down")
+    if view.state.is_end:
+        return _OF_STATE[view.state]
+    if is_abandoned:
+        return ReplicaCondition("unknown", "muted")
+    if run_state.recovery(view.slot, view.incarnation + 1) is not None:
+        return _doing("down")
+    if run_state.is_starting(view.slot):
+        return _doing("start")
+    if view.state is ReplicaState.JOINING and run_state.training_t is None:
+        return _doing("wait")
+    usual = _OF_STATE[view.state]
+    return _doing("wait") if view.waits and usual.ink != "down" else usual
+
+
+def run_condition(run_state: RunState, *, is_abandoned: bool = False) -> str:
+    """Describe the run in a word or two. It is starting until a replica trains."""
+    if run_state.ended_t is not None:
+        return run_state.status
+    if is_abandoned:
+        return "controller gone"
+    return ACTIVITIES["start"] if run_state.training_t is None else run_state.status
+
+
+def taking_part(run_state: RunState, *, is_abandoned: bool = False) -> str:
+    """Return `2 of 3 replicas take part`; empty before training has begun."""
+    if run_state.training_t is None:
+        return ""
+    views = run_state.replicas.values()
+    if run_state.ended_t is not None or is_abandoned:
+        members = () if run_state.quorum is None else run_state.quorum.participants
+        return f"{len(members)} of {len(views)} replicas took part in the last sync" if members else ""
+    return f"{len(members_now(run_state))} of {len(views)} replicas take part"
+
+
+def members_now(run_state: RunState) -> list[int]:
+    """Return the replicas that are in the averaging now: they train, and have not failed."""
+    return [
+        slot
+        for slot, view in run_state.replicas.items()
+        if (view.state in (ReplicaState.RUNNING, ReplicaState.DRAINING) or view.finished)
+        and run_state.recovery(slot, view.incarnation + 1) is None
+    ]

@@ -1,0 +1,188 @@
+"""Dashboard, report and console tell of one log in the same words, colours and figures, whatever the log holds."""
+
+import asyncio
+import io
+import json
+import re
+import unicodedata
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+from rich.console import Console
+
+from elastic_train import observe
+from elastic_train.clock import ManualClock
+from elastic_train.events import LineFile, Record
+from elastic_train.observe import messages, palette, status, vocabulary
+from elastic_train.observe.dashboard.access import Access
+from elastic_train.observe.dashboard.app import make_app
+from elastic_train.observe.history import RunHistory
+from elastic_train.observe.live import LiveView
+from elastic_train.observe.report.page import render
+from elastic_train.observe.report.reported_run import Run
+from elastic_train.observe.report.style import Picture
+from elastic_train.observe.terminal import printable
+from elastic_train.run_state import RunState
+from elastic_train.timeline import BUCKETS, SteadyTime
+from tests.support import walkthrough
+from tests.support.consoles import written_to
+from tests.support.walkthrough import START, event, states
+
+CLOCK = ManualClock(START + 20)
+PACKAGE = Path(observe.__file__).parent
+PAGES = [*(PACKAGE / "dashboard" / "static").glob("*.*[sl]"), PACKAGE / "report" / "page.html"]
+
+
+def folder_of(folder: Path, events: Iterable[Record], metrics: Iterable[Record] = ()) -> Path:
+    for name, records in (("events.jsonl", events), ("metrics.jsonl", metrics)):
+        lines = LineFile(folder / name)
+        for record in records:
+            lines.append(record)
+        lines.close()
+    return folder
+
+
+def on_console(folder: Path) -> str:
+    console = Console(file=io.StringIO(), width=120)
+    status.show(folder, console=console, clock=CLOCK)
+    return written_to(console)
+
+
+def on_report(folder: Path) -> str:
+    blank = dict.fromkeys(("loss", "participants", "replicas", "time", "recoveries"), Picture(png=b"", svg=""))
+    return render([Run.read(folder, CLOCK)], blank, START)
+
+
+def served(folder: Path, *paths: str) -> list[str]:
+    async def get() -> list[str]:
+        app = make_app(folder, Access("", frozenset()), lambda *_: {}, CLOCK)
+        async with TestClient(TestServer(app)) as client:
+            return [await (await client.get(path)).text() for path in paths]
+
+    return asyncio.run(get())
+
+
+def on_dashboard(folder: Path) -> Any:
+    return json.loads(served(folder, "/api/status")[0])
+
+
+def test_loss_throughput_and_efficiency_are_the_same(tmp_path: Path) -> None:
+    log = [e | {"loss": 9.0 - e["outer_step"]} if e["event"] == "sync_committed" else e for e in walkthrough.events()]
+    folder = folder_of(tmp_path, log, walkthrough.metrics_records())
+    console, report, dashboard = on_console(folder), on_report(folder), on_dashboard(folder)
+
+    # 800 tokens from second 5 to second 13. The last single step has a loss of 5.25.
+    assert (dashboard["first_interval_loss"], dashboard["interval_loss"], dashboard["tokens_per_s"]) == (8, 6, 100)
+    assert f"{dashboard['shares']['train']:.1%}" == "64.1%"
+    assert all(text in console for text in ("loss 8.0000 -> 6.0000", "100 tokens/s", "64.1% of"))
+    assert re.findall("<strong>(.*?)</strong>", report)[:3] == ["6.0000", "100", "64.1%"]
+
+
+def test_the_rate_of_a_replica_is_that_of_all_its_ranks() -> None:
+    run_state = RunState.of([event(0.0, "run_started", replicas=1, procs_per_replica=4)])
+    run_state.apply_metrics(walkthrough.metrics(1.0, 0, 1, 2.0) | {"tps": 10.0, "memory_bytes": 2_500_000_000})
+    assert (run_state.replicas[0].tps, run_state.replicas[0].tokens_per_s) == (10, 40)
+    assert messages.training_figures(run_state).endswith("memory 2.5 GB")
+
+
+def test_a_replica_that_is_down_at_the_end_has_no_good_word(tmp_path: Path) -> None:
+    log = [each for each in walkthrough.events() if each.get("replica") != 0 or each["t"] <= START + 8.5]
+    folder = folder_of(tmp_path, [*log[:-1], *states(13.9, 0, 1, "STARTING", "SUCCEEDED"), log[-1]])
+
+    down, *others = on_dashboard(folder)["replicas"]
+    assert (down["state"], down["condition"]) == ("SUCCEEDED", {"word": "down at the end", "ink": "down"})
+    assert (down["starting_s"], down["seconds"]["down"]) == pytest.approx((4.0, 10.0))
+    assert [each["condition"]["word"] for each in others] == ["finished", "finished"]
+    assert "0  down at the end" in on_console(folder)
+    assert 'var(--down)"></span>down at the end' in on_report(folder)
+
+
+def test_each_moment_of_a_recovery_has_its_word() -> None:
+    run_state, seen = RunState(), list[vocabulary.ReplicaCondition]()
+    for each in walkthrough.events():
+        run_state.apply(each)
+        now = vocabulary.condition(run_state.replicas[0], run_state)
+        seen += [] if seen[-1:] == [now] else [now]
+    assert ", ".join(word for word, _ in seen) == (
+        "starting, waiting, training, down, joining, fetching state, joining, training, finished"
+    )
+    assert {ink for _, ink in seen} <= palette.TERMINAL.keys() <= palette.INKS.keys()
+
+
+def test_a_failure_ends_the_first_start() -> None:
+    run_state = RunState.of([event(0.0, "run_started", replicas=1), event(3.0, "failure_detected", 0, cause="hang")])
+    spent = run_state.activities(0, START + 10)
+    assert (spent["start"], spent["down"]) == (3, 7)
+
+
+def test_the_pages_have_no_colours_and_no_words_for_activities_of_their_own(tmp_path: Path) -> None:
+    sources = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    assert not re.findall(r"#[0-9a-f]{6}\b", sources)
+    assert set(re.findall(r"var\(--([a-z0-9-]+)[,)]", sources)) - {"c", "gutter"} <= palette.INKS.keys()
+    assert vocabulary.ACTIVITIES["heal"] not in sources
+    assert list(vocabulary.ACTIVITIES) == ["start", *BUCKETS]
+
+    folder = walkthrough.write(tmp_path)
+    colours, words = served(folder, "/palette.css", "/vocabulary.js")
+    assert json.dumps(vocabulary.ACTIVITIES) in words
+    for dark in (False, True):
+        assert palette.variables(dark=dark) in colours
+        assert palette.variables(dark=dark) in on_report(folder)
+
+
+HOSTILE = "a\x1b[31mb\x1b]0;title\x07c\x9b2J\x08\r\u202e\ud83dz"
+
+
+def test_printable_text_keeps_its_letters() -> None:
+    assert printable(HOSTILE) == "abc?2J? ??z"
+    assert printable("Größe 训练 [b]") == "Größe 训练 [b]"
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+def test_control_characters_are_never_passed_on(tmp_path: Path, is_over: bool) -> None:
+    log = [
+        event(0.0, "run_started", replicas=2, name=HOSTILE, run_dir=HOSTILE),
+        event(0.1, "allocation_granted", 0, hosts=[HOSTILE]),
+        event(1.0, "note", text=HOSTILE),
+        event(2.0, "wait_started", 1, what=HOSTILE, reason=HOSTILE),
+        event(3.0, "failure_detected", 0, cause="exception", error=f"x{HOSTILE[:-4]}", host=HOSTILE, record=HOSTILE),
+        event(4.0, "checkpoint_saved", outer_step=1, path=HOSTILE),
+        *([event(5.0, "run_finished", status="failed", cause=HOSTILE)] if is_over else []),
+    ]
+    folder, console = folder_of(tmp_path, log), Console(file=io.StringIO(), width=200)
+    with LiveView(console=console, notes=[HOSTILE], clock=CLOCK) as view:
+        for each in log:
+            view.on_event(each)
+        view.say(HOSTILE)
+        view.progress(HOSTILE)
+        console.print(view.render())
+    for text in (written_to(console), on_console(folder), on_report(folder)):
+        assert "abc?2J" in text
+        assert {letter for letter in text if unicodedata.category(letter).startswith("C")} == {"\n"}
+
+
+@pytest.mark.parametrize("after", [8.1, 10.5, 12.0])
+def test_a_clock_that_is_set_back_costs_only_the_time_between_two_records(tmp_path: Path, after: float) -> None:
+    def set_back(records: list[Record]) -> list[Record]:
+        return [each | {"t": each["t"] - 600} if each["t"] > START + after else each for each in records]
+
+    log = set_back(walkthrough.events())
+    history = RunHistory.of(folder_of(tmp_path, log, set_back(walkthrough.metrics_records())))
+    view = LiveView(console=Console(file=io.StringIO()))
+    for each in log:
+        view.on_event(each)
+
+    for run_state in (history.run_state, view.run_state):
+        assert run_state.wall_s() == pytest.approx(14.0, abs=1.2)
+        assert run_state.recoveries[0].recovered_s == pytest.approx(3.8, abs=1.2)
+    assert [step.t - START for step in history.steps[1]] == pytest.approx([5.2, 7, 10, 13], abs=1.2)
+    assert history.clock_t(history.event_messages[-1].t) == pytest.approx(log[-1]["t"])
+    assert written_to(view.console).splitlines()[-1].startswith(messages.time_of_day(log[-1]["t"]))
+
+
+def test_a_late_record_does_not_shift_the_others() -> None:
+    time = SteadyTime()
+    assert [time.shifted({"t": t}, "events")["t"] for t in (0, 500, 490, 100, 501, 900)] == [0, 500, 490, 500, 501, 900]
