@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import flush
@@ -62,6 +63,7 @@ class Converted:
     """The result of converting a part."""
 
     documents: int
+    text_bytes: int
     mended: int
     """Characters, or in tables texts, that no UTF-8 can hold and that were replaced."""
 
@@ -73,14 +75,15 @@ def convert(part: ConversionPart, target: Path) -> Converted:
         EnvironmentProblem: a record cannot be read; the message names it.
         OSError: a file cannot be read, or the target cannot be written.
     """
-    documents = mended = 0
+    documents = text_bytes = mended = 0
     with pa.OSFile(str(target), "wb") as file, pa.ipc.new_stream(file, SCHEMA) as stream:
         for batch, replaced in _table_batches(part) if part.kind in TABLES else _text_batches(part):
             stream.write_batch(batch)
             documents += batch.num_rows
+            text_bytes += pc.sum(pc.binary_length(batch.column(0))).as_py()
             mended += replaced
     flush(target)
-    return Converted(documents=documents, mended=mended)
+    return Converted(documents=documents, text_bytes=text_bytes, mended=mended)
 
 
 def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:

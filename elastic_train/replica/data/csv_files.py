@@ -16,7 +16,7 @@ from elastic_train.replica.data.text_files import Record
 _DELIMITERS = ",;\t|"
 _ONE_COLUMN = "\x1f"
 """The delimiter of a table with one column, whose commas belong to the text."""
-_DECLARED = re.compile(r'"?sep=(.)"?[,;\t ]*\n?', re.IGNORECASE)
+_DECLARED = re.compile(r'"?sep=([^"\n])"?[,;\t ]*\n?', re.IGNORECASE)
 """Excel's first line."""
 _HEADER_LINES = 20
 """The header is one of these first lines. Titles and comments may come before it."""

@@ -32,6 +32,7 @@ from elastic_train.replica.data.run_data import RunData, settled
 from elastic_train.replica.data.sources import Source, find_source, name_bad_encodings
 from elastic_train.replica.data.text_files import spans_lines
 from elastic_train.replica.weights.tokenizer import Tokenizer, copy_tokenizer
+from elastic_train.replica.weights.tokenizer_trial import ensure_single_file
 
 if TYPE_CHECKING:
     from elastic_train.replica.data.conversion import ConversionPart
@@ -125,6 +126,7 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
                 staging = home.with_name(f".{home.name}")
                 shutil.rmtree(staging, ignore_errors=True)
                 copy_tokenizer(folder, staging, chat_template=False)
+                ensure_single_file(staging)
                 staging.rename(home)
     return home
 
@@ -174,6 +176,12 @@ class _Preparation:
         documents = sum(result["documents"] for result in finished)
         if not documents:
             raise EnvironmentProblem(f"no documents in {self._source.path}: add some")
+        if not any(result["text_bytes"] for result in finished):
+            selection = self._source.selection
+            raise EnvironmentProblem(
+                f'{self._source.subject} has an empty "{selection.column}" in every record: set {selection.key}_column '
+                "to the one with the text"
+            )
         index = {
             "files": [file.name for file in self._source.files],
             "parts": [self._target(number).name for number, result in enumerate(finished) if result["documents"]],

@@ -119,6 +119,8 @@ def as_first_release(data: RunData) -> RunData:
     if not now.is_local:
         return data
     found = find_source(now.path, "", Selection(as_first_release=True))
+    if [file.name for file in found.files] == [file.name for file in now.files]:
+        return data
     return replace(data, training=settled(replace(found, name=now.name)))
 
 

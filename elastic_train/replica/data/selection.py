@@ -57,7 +57,9 @@ EVERYTHING = Selection()
 
 
 def listed(names: Iterable[str], most: int = _NAMED) -> str:
-    """Return the first names in one line. Control characters from a user's files are escaped."""
+    """Return the first names in one line. Those with control characters or outer blanks are quoted."""
     every = list(names)
-    shown = [(name if name.isprintable() else repr(name))[:_NAME_CHARS] for name in every[:most]]
+    shown = [
+        (name if name.isprintable() and name == name.strip() else repr(name))[:_NAME_CHARS] for name in every[:most]
+    ]
     return ", ".join(shown) + (f" and {len(every) - most} more" if len(every) > most else "")

@@ -24,7 +24,7 @@ from elastic_train.replica.data.folder_listing import list_folder
 from elastic_train.replica.data.selection import EVERYTHING, Selection, listed
 from elastic_train.replica.data.text_files import Record, read_json, read_text
 from elastic_train.replica.weights.tokenizer import Tokenizer
-from elastic_train.replica.weights.tokenizer_trial import try_tokenizer
+from elastic_train.replica.weights.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
 
@@ -199,6 +199,7 @@ def check_tokenizer(hf_assets_path: str, flavor: str = "", text: str = "") -> li
     """
     if not hf_assets_path:
         return []
+    refuse_bare_vocabulary(Path(hf_assets_path).expanduser())
     tokenizer = Tokenizer.read(hf_assets_path)
     if flavor and tokenizer.size > SHAPES[flavor].vocabulary:
         fitting = [name for name, shape in SHAPES.items() if shape.vocabulary >= tokenizer.size]

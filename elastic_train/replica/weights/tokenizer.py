@@ -13,6 +13,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -208,7 +209,13 @@ def _vocabulary(file: Path) -> Mapping[str, int]:
     if file.suffix == ".txt":
         lines = _text(file).split("\n")
         return {line.strip(): number for number, line in enumerate(lines) if line.strip()}
-    content = _json(file)
+    return _parsed_vocabulary(file, _text(file))
+
+
+@lru_cache(maxsize=1)
+def _parsed_vocabulary(file: Path, text: str) -> Mapping[str, int]:
+    """Cached, since the checks need it several times and it may have 100,000 tokens."""
+    content = _parsed(file, text)
     try:
         if file.name == _FAST:
             vocabulary = content["model"]["vocab"]
@@ -229,10 +236,12 @@ def _content(token: Any) -> str | None:
 
 def _json(file: Path) -> dict[str, Any]:
     """Return the object in a file; an empty one if there is no file."""
-    if not file.is_file():
-        return {}
+    return _parsed(file, _text(file)) if file.is_file() else {}
+
+
+def _parsed(file: Path, text: str) -> dict[str, Any]:
     try:
-        content = json.loads(_text(file))
+        content = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise EnvironmentProblem(f"{file} is not JSON ({error}): repair it, or download it again") from error
     return content if isinstance(content, dict) else {}

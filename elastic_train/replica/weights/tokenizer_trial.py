@@ -19,6 +19,27 @@ _REFUSED_LOSS = 0.25
 _NOTED_LOSS = 0.01
 
 
+def refuse_bare_vocabulary(folder: Path) -> None:
+    """Raise ``EnvironmentProblem`` for a vocabulary without merges. torchtitan looks whole documents up in it."""
+    present = {
+        name for name in ("tokenizer.json", "merges.txt", "vocab.json", "vocab.txt") if (folder / name).is_file()
+    }
+    if present and present <= {"vocab.json", "vocab.txt"}:
+        raise EnvironmentProblem(
+            f'the tokenizer in model.hf_assets_path "{folder}" has only a vocabulary, so each document would become '
+            f"one unknown token: {conversion_advice(folder)}"
+        )
+
+
+def ensure_single_file(folder: Path) -> None:
+    """Write ``tokenizer.json`` into a copy that has only vocabulary and merges.
+
+    torchtitan reads those in the locale's encoding, and takes every merge that begins with "#" for a comment.
+    """
+    if (folder / "merges.txt").is_file() and not (folder / "tokenizer.json").is_file():
+        _load(folder).save(str(folder / "tokenizer.json"))
+
+
 def try_tokenizer(folder: Path, text: str) -> list[str]:
     """Tokenize a sample of the data, and return a note if some of it is lost.
 
@@ -26,11 +47,6 @@ def try_tokenizer(folder: Path, text: str) -> list[str]:
         EnvironmentProblem: the tokenizer cannot be loaded, fails on the text, or loses more than a quarter of it.
     """
     subject = f'the tokenizer in model.hf_assets_path "{folder}"'
-    if not (folder / "tokenizer.json").is_file() and not (folder / "merges.txt").is_file():
-        raise EnvironmentProblem(
-            f"{subject} has only a vocabulary, so each document would become one unknown token: "
-            f"{conversion_advice(folder)}"
-        )
     try:
         tokenizer = _load(folder)
         encoding = tokenizer.encode(text, add_special_tokens=False)
@@ -72,7 +88,7 @@ def _unknown_id(tokenizer: tokenizers.Tokenizer) -> int | None:
 
 
 def _load(folder: Path) -> tokenizers.Tokenizer:
-    from tokenizers import Tokenizer, models, pre_tokenizers
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
     if (folder / "tokenizer.json").is_file():
         tokenizer = Tokenizer.from_str(cleaned(folder / "tokenizer.json"))
@@ -83,9 +99,10 @@ def _load(folder: Path) -> tokenizers.Tokenizer:
             lines = cleaned(folder / "vocab.txt").split("\n")
             vocabulary = {line.strip(): number for number, line in enumerate(lines) if line.strip()}
         lines = cleaned(folder / "merges.txt").split("\n") if (folder / "merges.txt").is_file() else []
-        pairs = [line.split() for line in lines if not line.startswith("#")]
+        pairs = [line.split() for line in lines if not line.startswith("#version")]
         tokenizer = Tokenizer(models.BPE(vocabulary, [(pair[0], pair[1]) for pair in pairs if len(pair) > 1]))
         tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+        tokenizer.decoder = decoders.ByteLevel()
     config = completed_config(folder)
     added = [token["content"] for token in config.get("added_tokens_decoder", {}).values() if isinstance(token, dict)]
     tokenizer.add_special_tokens([*special_tokens(config).values(), *added])

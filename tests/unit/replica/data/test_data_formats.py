@@ -2,6 +2,8 @@
 
 import bz2
 import codecs
+import contextlib
+import csv
 import gzip
 import json
 import lzma
@@ -12,13 +14,15 @@ import datasets
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.replica.data import preparation
 from elastic_train.replica.data.documents import open_documents
 from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.selection import Selection
-from elastic_train.replica.data.sources import SUFFIXES, check_dataset, check_inputs, find_source
+from elastic_train.replica.data.sources import SUFFIXES, check_dataset, check_inputs, find_source, read_records
 
 TEXTS = ['grün, "so"; 中', "two\nlines"]
 LINES = "".join(json.dumps({"id": 1, "text": text}, ensure_ascii=False) + "\n" for text in TEXTS)
@@ -100,6 +104,7 @@ def test_csv_as_spreadsheets_write_it(tmp_path: Path, content: str, texts: list[
     [
         ("a.csv", "id,text\n1,a\n2,b, and c\n", "line 3: not CSV .the row has 3 fields, and the header 2"),
         ("a.csv", 'id,text\n1,"a\n2,b\n', "line 2: not CSV"),
+        ("a.csv", "id,text\n1,\n2,\n", 'an empty "text" in every record'),
         ("a.csv", "text,text\na,b\n", '2 columns "text"'),
         ("a.csv", "id;body\n1;a\n", 'no "text" column but id, body: set training.dataset_column'),
         (
@@ -117,6 +122,35 @@ def test_csv_as_spreadsheets_write_it(tmp_path: Path, content: str, texts: list[
 def test_the_cause_is_named(tmp_path: Path, name: str, content: bytes | str, complaint: str) -> None:
     with pytest.raises(EnvironmentProblem, match=complaint):
         read(saved(tmp_path / name, content))
+
+
+PIECES = [
+    b"text",
+    b"sep=",
+    b'{"text":',
+    b"\x1f\x8b",
+    b"\xff\xfe",
+    *(bytes([byte]) for byte in b'",;\t\r\n[]{}1 \0\xfc'),
+]
+
+
+@settings(derandomize=True, max_examples=200)
+@given(pieces=st.lists(st.sampled_from(PIECES), max_size=12))
+def test_any_bytes_give_texts_or_a_sentence(tmp_path_factory: pytest.TempPathFactory, pieces: list[bytes]) -> None:
+    path = saved(tmp_path_factory.getbasetemp() / "any bytes", b"".join(pieces))
+    for kind in ("text", "json", "csv"):
+        with contextlib.suppress(EnvironmentProblem):
+            assert all(isinstance(text, str) for _, text in read_records(path, kind, Selection()))
+
+
+@settings(derandomize=True, max_examples=50)
+@given(texts=st.lists(st.text('ab,;\t"\n '), max_size=4), delimiter=st.sampled_from(",;\t|"))
+def test_csv_gives_what_was_written(tmp_path_factory: pytest.TempPathFactory, texts: list[str], delimiter: str) -> None:
+    path = tmp_path_factory.getbasetemp() / "written.csv"
+    with path.open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file, delimiter=delimiter).writerows([("id", "text"), *enumerate(texts)])
+
+    assert [text for _, text in read_records(path, "csv", Selection())] == texts
 
 
 @pytest.mark.parametrize("clean", [0, 100_000], ids=["met by the check", "met by the conversion"])

@@ -71,6 +71,15 @@ def test_it_is_tried_on_the_users_own_text(tmp_path: Path, model: models.Model, 
             check(config)
 
 
+def test_no_merge_is_taken_for_a_comment(tmp_path: Path) -> None:
+    (tmp_path / "vocab.json").write_text(json.dumps({**WORDS, "#": 5, "##": 6}))
+    (tmp_path / "merges.txt").write_text("#version: 0.2\n# #\n")
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(ENDS))
+    ranks = HuggingFaceTokenizer(tokenizer_path=str(ensure_tokenizer(Tokenizer.read(tmp_path))))
+
+    assert ranks.encode("##", add_bos=True, add_eos=True) == [2, 6, 3]
+
+
 def test_a_small_loss_is_a_note(tmp_path: Path) -> None:
     make(tmp_path)
 
@@ -82,7 +91,7 @@ def test_a_small_loss_is_a_note(tmp_path: Path) -> None:
     ("name", "content", "complaint"),
     [
         ("vocab.txt", "a\n</s>\n", "only a vocabulary.*save_pretrained"),
-        ("vocab.json", '{"a": "b"}', "no vocabulary of tokens and ids"),
+        ("tokenizer.json", '{"model": {"vocab": {"a": "b"}}}', "no vocabulary of tokens and ids"),
         ("tokenizer.json", "[]", "no vocabulary of tokens and ids"),
         ("tokenizer.json", '{"model": ', "is not JSON"),
         ("tokenizer.model", "", "a .model file is not read"),

@@ -331,10 +331,10 @@ class TestFiles:
     def test_what_is_read_of_a_folder_is_told(self, make, tmp_path: Path) -> None:
         folder = tmp_path / "data"
         folder.mkdir()
-        for name in ("a.txt", "b.txt.gz"):
+        for name in ("a.txt", "b.pdf"):
             (folder / name).write_text("12345")
         text = only(paths.judge_data(make(training__dataset=f'"{folder}"'))).text
-        assert text == f"training: {folder} (1 file, 5 B; not read: 1 file (.gz))"
+        assert text == f"training: {folder} (1 file, 5 B; not read: 1 file of another format (b.pdf))"
 
     def test_files_for_tls_that_are_missing_are_an_error(self, make, tmp_path: Path) -> None:
         names = {f"peer_ckpt__tls_{name}": f'"{tmp_path / name}"' for name in ("certificate", "key", "authority")}
