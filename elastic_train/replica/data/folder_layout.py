@@ -159,8 +159,8 @@ class _Choice:
         if present and kept.isdisjoint(present):
             raise EnvironmentProblem(f'{self._subject} has the splits {listed(present)}: set {key} to one, or "{_ALL}"')
         for split in sorted({*splits.values()} - kept):
-            others = {name for name, its in splits.items() if its != split}
-            self.keep(_named(others), f"of the split {split}" if split else "of no split")
+            staying = {name for name, its in splits.items() if its != split}
+            self.keep(_named(staying), f"of the split {split}" if split else "of no split")
         read = kept.intersection(present)
         return read.pop() if len(read) == 1 else ""
 
