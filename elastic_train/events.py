@@ -208,7 +208,7 @@ class EventLog:
 
     def __init__(self, path: Path, clock: Clock) -> None:
         """Open the log, continuing an existing one. Raise OSError if `path` cannot be written."""
-        self._seq = max((seq for record in read_all(path) if _is_count(seq := record.get("seq"))), default=0)
+        self._seq: int = max((record["seq"] for record in read_all(path) if _is_count(record.get("seq"))), default=0)
         self._file = LineFile(path)
         self._clock = clock
         self._subscribers: list[Callable[[Record], None]] = []
