@@ -285,6 +285,8 @@ class SlotRecord:
     """Whether the current incarnation has made a step. A joiner trains while it waits for its quorum."""
     waiting: dict[str, list[int | None]] = field(default_factory=dict)
     """The waiting ranks by what they wait for, in the order of their events."""
+    stopped_t: float | None = None
+    """Since when its state has been STOPPED."""
     before_training: Mapping[str, float] = field(default_factory=dict)
     """Its seconds by activity when the run's training began."""
 
@@ -298,9 +300,11 @@ class SlotRecord:
         return "wait" if bucket == "train" and self.waiting else bucket
 
     def activities(self, now: float) -> dict[str, float]:
-        """Return its seconds by bucket, with the first start ("start") apart from later downtime."""
+        """Return its seconds by bucket, with the first start ("start") and a stop ("stop") apart from downtime."""
         buckets, starting_s = self.timeline.totals(now), self.timeline.starting_s(now)
-        return {"start": starting_s, **buckets, "down": max(0.0, buckets["down"] - starting_s)}
+        down_s = max(0.0, buckets["down"] - starting_s)
+        stopped_s = 0.0 if self.stopped_t is None else min(down_s, max(0.0, now - self.stopped_t))
+        return {"start": starting_s, **buckets, "down": down_s - stopped_s, "stop": stopped_s}
 
 
 class WaitTracker:

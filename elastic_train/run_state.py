@@ -167,7 +167,7 @@ class RunState:
         return self._slots[replica].timeline.totals(self._until(now))
 
     def activities(self, replica: int, now: float | None = None) -> dict[str, float]:
-        """Return `buckets`, with the replica's first start ("start") apart from later downtime."""
+        """Return `buckets`, with the replica's first start ("start") and a stop ("stop") apart from downtime."""
         return self._slots[replica].activities(self._until(now))
 
     def is_starting(self, replica: int) -> bool:
@@ -274,7 +274,9 @@ class RunState:
         if current:
             state = ReplicaState(event["to"])
             slot.view = replace(slot.view, state=state)
+            slot.stopped_t = t if state is ReplicaState.STOPPED else None
             if state.is_end:
+                slot.timeline.end_start(t)
                 self._waits.end_all(slot, t)
             self._switch(slot, t)
 

@@ -273,7 +273,7 @@ def _heal_finished(event: Record, run_state: RunState) -> str:
 
 def _joined(event: Record, run_state: RunState) -> str:
     after = _since_failure(event, run_state)
-    again = "joined the quorum" if after is None else f"rejoined the quorum, {after}"
+    again = "has joined the averaging" if after is None else f"is averaging again, {after}"
     return f"replica {event['replica']} {again}"
 
 

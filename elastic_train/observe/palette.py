@@ -33,6 +33,7 @@ INKS: Mapping[str, tuple[str, str]] = {
     "sync": ("#1f5f93", "#b9dcf5"),
     "heal": ("#aa4499", "#c468b4"),
     "down": ("#d0442c", "#dc5a42"),
+    "stop": ("#a9b0b6", "#596064"),
     "on-pale": ("#1e2328", "#14171a"),
     "on-deep": ("#fefefe", "#fdfdfd"),
     # Recovery phases, in order.
@@ -60,6 +61,7 @@ TERMINAL: Mapping[str, str] = {
     "wait": "yellow",
     "heal": "magenta",
     "down": "red",
+    "stop": "dim",
     "good": "green",
     "muted": "dim",
 }

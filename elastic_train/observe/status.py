@@ -165,11 +165,13 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
 
 
 def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone: bool) -> dict[str, Any]:
+    spent = run_state.activities(view.slot, now)
     return dataclasses.asdict(view) | {
         "condition": vocabulary.condition(view, run_state, is_abandoned=is_gone)._asdict(),
         "log": places.log_of(view),
         "seconds": run_state.buckets(view.slot, now),
-        "starting_s": run_state.activities(view.slot, now)["start"],
+        "starting_s": spent["start"],
+        "stopped_s": spent["stop"],
     }
 
 

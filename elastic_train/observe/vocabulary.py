@@ -19,6 +19,7 @@ ACTIVITIES: Mapping[str, str] = {
     "sync": "syncing",
     "heal": "fetching state",
     "down": "down",
+    "stop": "stopped",
 }
 """What a replica spends its time on. Each key is also the name of its colour."""
 
@@ -53,7 +54,7 @@ _OF_STATE: Mapping[ReplicaState, ReplicaCondition] = {
     ReplicaState.RUNNING: _doing("train"),
     ReplicaState.DRAINING: ReplicaCondition("draining", "wait"),
     ReplicaState.SUCCEEDED: ReplicaCondition("finished", "good"),
-    ReplicaState.STOPPED: ReplicaCondition("stopped", "muted"),
+    ReplicaState.STOPPED: _doing("stop"),
     ReplicaState.FAILED: ReplicaCondition("given up", "down"),
 }
 

@@ -77,6 +77,13 @@ def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: 
         # Replica 0 is down between its steps at 7 s and the end; the others have a value there.
         loss = page.locator(".chart").first
         expect(loss.locator(".legend b")).to_have_text(["–", "6.000", "6.000", "–"])  # noqa: RUF001 - the page's dash
+        # uPlot draws across every row that is not null, so a gap is null also where only the other curve has a value.
+        gapped = """async () => {
+            const { curve, joined } = await import("/static/charts.js");
+            const lines = [curve([1, 5], [7, 6], [3]), curve([1, 2, 4, 5, 6], [7, 7, 7, 7, 7])];
+            return joined(lines.map((data) => ({ data })))[1].map(String);
+        }"""
+        assert page.evaluate(gapped) == ["7", "null", "null", "null", "6", "undefined"]
         assert "token" not in page.url
 
         log = LineFile(run_dir / "events.jsonl")

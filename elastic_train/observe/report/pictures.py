@@ -35,6 +35,7 @@ POINTS = 800
 # These buckets show in a lane's column however short they were. Otherwise the longest one shows.
 _NEVER_HIDDEN = ("down", "heal")
 
+_ROUNDING_S = 1e-4
 _LABEL_PX = 32
 """The width that a share needs for its number."""
 _RECOVERIES_SHOWN = 24
@@ -192,7 +193,7 @@ def training(run: Run) -> Picture | None:
                 values = [value * scales.get(name, 1) for _, value in curve]
                 axes.plot(times, values, color=colours[slot], lw=1, alpha=0.3 if is_many else 0.8, rasterized=is_many)
             axes.set(title=_PANELS[name], xlim=(0, run.figures.wall_s / unit.seconds or 1), ylim=(0, None))
-            axes.yaxis.set_major_locator(MaxNLocator(nbins=3))
+            axes.yaxis.set_major_locator(MaxNLocator(nbins=3, steps=[1, 2, 5, 10]))
             axes.yaxis.set_major_formatter(lambda value, _: messages.amount(value) if value >= 1000 else f"{value:.3g}")
             axes.tick_params(labelbottom=axes is stacked[-1])
         stacked[-1].set(xlabel=f"{unit.name} since the start")
@@ -335,9 +336,12 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
     bars: dict[str, list[tuple[int, float, float]]] = {bucket: [] for bucket in ACTIVITIES}
     for place, slot in enumerate(slots):
         stretches = run.history.run_state.stretches(slot, run.now)
-        begun = run.start + run.history.run_state.activities(slot, run.now)["start"]
-        bars["start"].append((place, 0.0, begun - run.start))
-        later = [each._replace(start=max(begun, each.start)) for each in stretches if each.end > begun + 1e-3]
+        spent = run.history.run_state.activities(slot, run.now)
+        begun, stopped = run.start + spent["start"], run.end - spent["stop"]
+        bars["start"].append((place, 0.0, spent["start"]))
+        bars["stop"].append((place, stopped - run.start, spent["stop"]))
+        between = [Stretch(each.bucket, max(begun, each.start), min(stopped, each.end)) for each in stretches]
+        later = [each for each in between if each.seconds > _ROUNDING_S]
         for stretch in lane(later, run.start, run.end):
             bars[stretch.bucket].append((place, stretch.start - run.start, stretch.seconds))
     many = sum(len(those) for those in bars.values()) > _BARS_KEPT
@@ -365,8 +369,9 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
 
 def _draw_shares(axes: Axes, runs: Sequence[Run]) -> None:
     for place, run in enumerate(runs):
-        buckets, starting_s = run.figures.buckets, run.figures.starting_s
-        spent = {"start": starting_s, **buckets, "down": buckets["down"] - starting_s}
+        run_state = run.history.run_state
+        each_spent = [run_state.activities(slot, run.now) for slot in run_state.replicas]
+        spent = {name: sum(each[name] for each in each_spent) for name in ACTIVITIES}
         total, left = sum(spent.values()) or 1.0, 0.0
         for bucket in ACTIVITIES:
             share = spent[bucket] / total

@@ -31,7 +31,7 @@ _NARROW = 4.2
 """The width of a chart for a phone, in inches."""
 _LEGEND_ROWS = 0.36
 """What a narrow chart has more above its axes, so that the legend can take three rows."""
-_LEGEND_LETTERS = 50
+_LEGEND_LETTERS = 58
 _LEFT, _RIGHT = 0.62, 0.18
 """Margins in inches. They are the same in all charts, so that the time axes line up."""
 
@@ -180,7 +180,7 @@ def legend(axes: Axes, entries: Sequence[Line2D | Patch], gap: float = 0.08) -> 
         bbox_to_anchor=(left, 1),
         bbox_transform=axes.transAxes + ScaledTranslation(0, gap, axes.figure.dpi_scale_trans),
         borderpad=0,
-        columnspacing=1.6,
+        columnspacing=1.6 if columns == len(entries) else 1.0,
         labelspacing=0.3,
     )
 

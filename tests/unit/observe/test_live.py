@@ -72,7 +72,7 @@ def test_without_a_terminal_there_are_plain_lines() -> None:
         "   11.1 s  replica 0 gets the state of outer step 2 from replica 1",
         "   11.6 s  replica 0 has its state from replica 1: 12.3 MB in 0.50 s",
         "   11.8 s  replica 0 trains again at step 41, 3.80 s after its failure",
-        "   12.9 s  replica 0 rejoined the quorum, 4.90 s after its failure",
+        "   12.9 s  replica 0 is averaging again, 4.90 s after its failure",
         "    9.9 s  2 of 3 replicas take part, without replica 0",
         "   12.9 s  3 of 3 replicas take part",
         "   14.0 s  run succeeded",

@@ -118,12 +118,20 @@ def test_a_failure_ends_the_first_start() -> None:
     assert (spent["start"], spent["down"]) == (3, 7)
 
 
+def test_a_stop_is_no_downtime() -> None:
+    log = [event(0.0, "run_started", replicas=1), *states(2.0, 0, 0, "JOINING", "RUNNING")]
+    log += [*states(8.0, 0, 0, "RUNNING", "STOPPED"), event(10.0, "run_finished", status="interrupted")]
+    run_state = RunState.of(log)
+    assert {name: share for name, share in run_state.shares().items() if share} == {"train": 0.75, "stop": 0.25}
+    assert run_state.buckets(0)["down"] == 4
+
+
 def test_the_pages_have_no_colours_and_no_words_for_activities_of_their_own(tmp_path: Path) -> None:
     sources = "".join(page.read_text(encoding="utf-8") for page in PAGES)
     assert not re.findall(r"#[0-9a-f]{6}\b", sources)
     assert set(re.findall(r"var\(--([a-z0-9-]+)[,)]", sources)) - {"c", "gutter"} <= palette.INKS.keys()
     assert vocabulary.ACTIVITIES["heal"] not in sources
-    assert list(vocabulary.ACTIVITIES) == ["start", *BUCKETS]
+    assert list(vocabulary.ACTIVITIES) == ["start", *BUCKETS, "stop"]
 
     folder = walkthrough.write(tmp_path)
     colours, words = served(folder, "/palette.css", "/vocabulary.js")

@@ -31,15 +31,15 @@ function envelope([times, ...columns]) {
   return [high, low];
 }
 
-// One curve as [times, values], with a null at each of `gaps` (ascending times): there uPlot interrupts the line.
-function curve(times, values = [], gaps = []) {
+// One curve as [times, values], with a null after the last value before each of `gaps` (ascending times).
+export function curve(times, values = [], gaps = []) {
   const at = [], known = [];
   let next = 0;
   const interruptUntil = (t) => {
     const first = next;
     while (next < gaps.length && gaps[next] < t) next += 1;
     if (next === first || !at.length) return;
-    at.push(Math.max(gaps[first], at.at(-1) + 1e-4));
+    at.push(at.at(-1) + 1e-4);
     known.push(null);
   };
   times.forEach((t, row) => {
@@ -247,7 +247,9 @@ class Chart {
   #showValues() {
     const t = this.#pointed, { axis, value: form = axis } = this.#chart;
     this.#lines.forEach(({ data: [times, values] }, index) => {
-      const value = values[before(times, t ?? this.#range.of(this.#model)[1])] ?? null;
+      const row = before(times, t ?? this.#range.of(this.#model)[1]);
+      // Every curve of a run that is over ends in a gap.
+      const value = values[row] ?? (t === null && !this.#model.lives ? values[row - 1] : null) ?? null;
       this.#values[index].textContent = value === null ? "–" : form(value);
     });
   }
@@ -312,12 +314,14 @@ function limits(low, high, zero) {
 }
 
 // The lines over one time. Where only another line has a value, a line gets `undefined`, which uPlot draws across.
-function joined(lines) {
+// It leaves out only the rows that are null, so a gap has to be null in all its rows.
+export function joined(lines) {
   const times = [...new Set(lines.flatMap(({ data }) => data[0]))].sort((a, b) => a - b);
   const rows = new Map(times.map((t, row) => [t, row]));
   return [times, ...lines.map(({ data: [at, values] }) => {
     const column = new Array(times.length).fill(undefined);
     at.forEach((t, index) => (column[rows.get(t)] = values[index]));
+    for (let row = 1; row < column.length; row += 1) if (column[row] === undefined && column[row - 1] === null) column[row] = null;
     return column;
   })];
 }

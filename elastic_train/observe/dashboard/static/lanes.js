@@ -104,15 +104,19 @@ export class Lanes {
 
   // Draw by colour: a lane may have hundreds of pieces, and changing the colour costs more than a rectangle.
   #drawLane(pen, slot, lane, top, height) {
-    const started = this.#model.startedAt(slot);
+    const started = this.#model.startedAt(slot), stopped = this.#model.stoppedAt(slot);
     const { x, from, to, left, right } = this.place, last = lane.ends.length - 1;
     const pieces = Object.fromEntries(Object.keys(ACTIVITIES).map((activity) => [activity, []]));
     const add = (activity, start, end) => {
-      if (end >= from && start <= to) pieces[activity].push(Math.max(left, x(start)), Math.min(right, x(end)));
+      if (end - start > 0.002 && end >= from && start <= to) pieces[activity].push(Math.max(left, x(start)), Math.min(right, x(end)));
     };
     let { start } = lane;
     for (let index = 0; index <= last; index += 1) {
-      const end = index === last && this.#model.lives ? Math.max(lane.ends[index], this.#model.now) : lane.ends[index];
+      let end = index === last && this.#model.lives ? Math.max(lane.ends[index], this.#model.now) : lane.ends[index];
+      if (end > stopped) {
+        add("stop", Math.max(start, stopped), end);
+        end = stopped;
+      }
       const bucket = BUCKETS[lane.buckets[index]];
       if (bucket === "down" && start < started) {
         add("start", start, Math.min(end, started));
@@ -197,7 +201,8 @@ export class Lanes {
     if (index < 0) index = lane.ends.length - 1;
     const began = index ? lane.ends[index - 1] : lane.start, name = document.createElement("b");
     name.textContent = `Replica ${slot}`;
-    const bucket = BUCKETS[lane.buckets[index]], activity = bucket === "down" && t < this.#model.startedAt(slot) ? "start" : bucket;
+    const bucket = BUCKETS[lane.buckets[index]], isStart = bucket === "down" && t < this.#model.startedAt(slot);
+    const activity = t >= this.#model.stoppedAt(slot) ? "stop" : isStart ? "start" : bucket;
     const since = `${timeOfDay(this.#model.clock(began))} (${moment(began)} after the start)`;
     const lines = [`: ${ACTIVITIES[activity]} for ${seconds(lane.ends[index] - began)}, from ${since}`];
     const failure = this.#model.recoveries.find(

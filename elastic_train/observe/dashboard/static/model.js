@@ -109,6 +109,12 @@ export class Model {
     return view?.condition.ink === "start" ? Infinity : (view?.starting_s ?? 0);
   }
 
+  // Since when a replica has been stopped on purpose. Its lane has that time as "down" too.
+  stoppedAt(slot) {
+    const view = this.replicas.find((each) => each.slot === slot);
+    return view?.state === "STOPPED" ? this.wall_s - view.stopped_s : Infinity;
+  }
+
   // A time in each stretch in which a replica logged no steps: it was down, fetched state, or waited for `longWait`.
   absences(slot, longWait) {
     const lane = this.shown.lanes.get(slot);

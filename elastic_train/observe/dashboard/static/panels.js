@@ -83,10 +83,10 @@ function drawFigures({ run, failures, recoveries, start }) {
   const before = isOver ? "training never began" : ACTIVITIES.start;
   const median = (took[took.length >> 1] + took[(took.length - 1) >> 1]) / 2;
   const figures = [
-    ["Loss", figure(run.interval_loss), run.interval_loss === null ? "" : `${run.outer_step ? "mean of the last interval" : "of the last step"}, from ${figure(run.first_interval_loss, 2)}`],
+    ["Loss", figure(run.interval_loss), run.interval_loss === null ? "" : `${run.outer_step ? "interval mean" : "last step"}, from ${figure(run.first_interval_loss, 2)}`],
     [RATE_TITLE, run.tokens_per_s === null ? "–" : count(run.tokens_per_s), run.tokens_per_s === null ? "known after the first sync" : "trained into the model"],
     ["Efficiency", "train" in run.shares ? percent(run.shares.train) : "–", isStarting ? before : `since training began at ${moment(run.training_t - start)}`],
-    [isOver ? "Replicas in the last sync" : "Replicas that take part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${run.replicas.length}`],
+    [isOver ? "In the last sync" : "Taking part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${run.replicas.length} replicas`],
     ["Outer steps", count(run.outer_step), lastSync(run)],
     ["Failures", count(failures), took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : ""],
   ];
@@ -211,7 +211,7 @@ export function drawReplicas(model, acts) {
     });
     row.cells[STATE].style.setProperty("--c", `var(--${view.condition.ink})`);
     row.cells[STATE].title = view.waits.map((wait) => `for ${wait.what}${wait.reason ? `: ${wait.reason}` : ""}`).join("\n");
-    const spent = { ...view.seconds, start: view.starting_s, down: Math.max(0, view.seconds.down - view.starting_s) };
+    const spent = { ...view.seconds, start: view.starting_s, stop: view.stopped_s, down: Math.max(0, view.seconds.down - view.starting_s - view.stopped_s) };
     const total = Object.values(spent).reduce((sum, value) => sum + value, 0) || 1, share = row.cells[SHARES].firstElementChild;
     Object.keys(ACTIVITIES).forEach((activity, number) => (share.children[number].style.width = `${(100 * spent[activity]) / total}%`));
     share.title = Object.entries(ACTIVITIES).map(([activity, word]) => `${word} ${percent(spent[activity] / total)}`).join(", ");
