@@ -128,15 +128,10 @@ class WandbRun:
         """Run the sender, and log its notes."""
         log = self._run.folder.path / "logs" / "wandb.log"
         try:
-            with log.open("ab") as output:
-                # Its own session keeps Ctrl-C away: it still has the steps of the drain to send.
-                sender = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-P", wandb_sender.__file__),
-                    stdin=PIPE,
-                    stdout=PIPE,
-                    stderr=output,
-                    start_new_session=True,
-                )
+            # Its own session keeps Ctrl-C away: it still has the steps of the drain to send.
+            sender = await asyncio.create_subprocess_exec(
+                sys.executable, "-P", "-m", wandb_sender.__name__, log, stdin=PIPE, stdout=PIPE, start_new_session=True
+            )
         except OSError as error:
             self._note(f"Weights & Biases gets no metrics: {error}")
             return

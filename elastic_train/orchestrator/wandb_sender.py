@@ -1,7 +1,7 @@
 """The process that talks to Weights & Biases for ``wandb_run``.
 
 Its input is JSON lines: the arguments of ``wandb.init``, the rows to log, and last the run's exit code. Each line of
-its output is a note for the user.
+its output is a note for the user. Its argument is the path of its log.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
+
+from elastic_train.process_setup import redirect_output
 
 STEP = "step"
 """The x-axis. wandb's own step must never go back, but replicas differ in theirs, and a restore repeats steps."""
@@ -83,7 +86,7 @@ def _end_after_controller(ended: threading.Event) -> None:
 def main() -> None:
     # Whatever wandb prints goes to the log.
     notes = os.dup(1)
-    os.dup2(2, 1)
+    redirect_output(Path(sys.argv[1]))
 
     def note(text: str) -> None:
         os.write(notes, f"{text}\n".encode(errors="replace"))

@@ -68,9 +68,14 @@ def test_without_time_for_a_sync_what_was_trained_since_the_last_one_is_given_up
     committed = run.wait_for_event("sync_committed", END_S)
     step = committed["inner_step"]
     run.wait_until(lambda: any(record["step"] > step for record in run.metrics()), END_S)
+    in_the_way = run.run_dir / "checkpoint"
+    in_the_way.touch()
     run.process.send_signal(signal.SIGINT)
+    run.wait_for_event("note", END_S, lambda event: "The state is safe in memory" in event["text"])
+    in_the_way.unlink()
     assert run.wait(END_S) == 130, run.tail()
 
+    assert named(run, "failure_detected") == []
     (saved,) = named(run, "checkpoint_saved")
     assert Path(saved["path"]).name == f"step-{step}"
     assert facts_of(Path(saved["path"]))["state_hash"] == committed["anchor_hash"]
