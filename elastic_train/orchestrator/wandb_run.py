@@ -61,7 +61,7 @@ class WandbRun:
         if not run.config.metrics.enable_wandb:
             return
         checkpoint = run.run_attempt.checkpoint
-        identity = run_identity(run.folder.path, checkpoint and checkpoint.path, os.environ)
+        identity = run_identity(run.folder.path, checkpoint.path if checkpoint else None, os.environ)
         try:
             write_atomically(run.folder.path / WANDB_FILE, json.dumps(identity).encode())
         except OSError as error:
