@@ -84,7 +84,7 @@ def numa_node_of(device: torch.device, buses: Path = Path("/sys/bus/pci/devices"
     found: Any = torch.cuda.get_device_properties(device)
     address = f"{found.pci_domain_id:04x}:{found.pci_bus_id:02x}:{found.pci_device_id:02x}.0"
     try:
-        node = int((buses / address / "numa_node").read_text())
+        node = int((buses / address / "numa_node").read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return None
     return node if node >= 0 else None

@@ -10,6 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
+REPLICA_LIMIT = 1 << 14
+"""Replicas of a run. Readers of its log keep a record for each."""
+
 
 @dataclass(frozen=True)
 class EventType:

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from elastic_train.clock import Clock
-from elastic_train.event_types import EVENTS
+from elastic_train.event_types import EVENTS, REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +42,6 @@ _RETRY_S = 1.0
 
 LINE_LIMIT = 4 << 20
 """Bytes of a line that is read."""
-REPLICA_LIMIT = 1 << 14
-"""Replicas of a run whose log is read. Readers keep a record for each."""
 _NAMED_LINES = 5
 """Skipped lines that one read logs singly."""
 _SURROGATE = re.compile("[\ud800-\udfff]")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import signal
 import socket
 import sys
 import tempfile
@@ -22,10 +23,35 @@ _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
 _TEMPORARY_BYTES = 48
 """The path of a Unix socket has at most 107 bytes. The rest is for Monarch's names and ours."""
 
+_RELAY = """\
+import os
+os.closerange(3, 1 + max(map(int, os.listdir("/proc/self/fd"))))
+while text := os.read(0, 1 << 16):
+    try:
+        os.write(1, text)
+    except OSError:
+        pass
+"""
+"""Copies its input to a log, and drops what the disk refuses."""
+
 
 def redirect_output(path: Path) -> None:
-    """Append stdout, stderr and logging of this process to ``path``, permanently."""
-    descriptor = _open(path)
+    """Append stdout, stderr and logging of this process to ``path``, permanently.
+
+    The output passes through a relay, so that no write fails on a full disk: torchft's Rust code panics then. The relay
+    is a process, because a thread would lose the last words of a crash. It ends when its last writer has.
+    """
+    log, (source, descriptor) = _open(path), os.pipe()
+    os.posix_spawn(
+        sys.executable,
+        [sys.executable, "-I", "-S", "-c", _RELAY],
+        os.environ,
+        file_actions=[(os.POSIX_SPAWN_DUP2, source, 0), (os.POSIX_SPAWN_DUP2, log, 1)],
+        # Terminals and schedulers signal all processes at once, and a rank still writes while it drains.
+        setsigmask=signal.valid_signals(),
+    )
+    os.close(source)
+    os.close(log)
     for stream, number in ((sys.stdout, 1), (sys.stderr, 2)):
         stream.flush()
         os.dup2(descriptor, number)
@@ -44,7 +70,8 @@ def stderr_to(path: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        sys.stderr.flush()
+        with suppress(OSError):
+            sys.stderr.flush()
         os.dup2(original, 2)
         os.close(original)
 

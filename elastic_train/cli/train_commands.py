@@ -131,13 +131,15 @@ def _view(config: RunConfig) -> LiveView:
 
 
 def _show_plan(loaded: Loaded) -> int:
+    from elastic_train.tools.planning.input_notes import input_notes
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import plan_lines, plan_of
 
     config = loaded.config
+    notes = [*loaded.notes, *input_notes(config)]
     for line in plan_lines(config, plan_of(config), requests_of(config)):
         click.echo(line)
-    for note in loaded.notes:
+    for note in notes:
         click.echo(f"note: {note}")
     return 0
 

@@ -6,6 +6,7 @@ This package does not import torch, so that config errors appear at once.
 - ``scheduler_schema``: the [scheduler] section
 - ``torchtitan_schema``: torchtitan's sections
 - ``training_schema``: torchtitan's [training] and [validation] sections
+- ``training_schema``: torchtitan's [training] and [validation]
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text

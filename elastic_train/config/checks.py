@@ -19,6 +19,7 @@ from elastic_train.config.parallelism import compiles_model, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeouts
+from elastic_train.event_types import REPLICA_LIMIT
 
 # Keys that the torchft engine supports with one value only: key, value, reason.
 _FIXED_IN_TORCHFT: tuple[tuple[str, str, str], ...] = (
@@ -119,6 +120,10 @@ def _peer_ckpt(config: RunConfig) -> Iterator[Problem]:
 def _replicas(config: RunConfig) -> Iterator[Problem]:
     setting = partial(setting_text, config)
     replicas = config.orchestrator.replicas
+    if replicas > REPLICA_LIMIT:
+        yield Problem(
+            ("orchestrator.replicas",), f"{setting('orchestrator.replicas')} is above the limit of {REPLICA_LIMIT}"
+        )
     if config.lighthouse.min_replicas > replicas:
         yield Problem(
             ("lighthouse.min_replicas", "orchestrator.replicas"),

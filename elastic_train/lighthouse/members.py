@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypeVar, cast
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from elastic_train.events import REPLICA_LIMIT
+from elastic_train.event_types import REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from http import HTTPStatus
 from typing import Any, TypeGuard
 
 from elastic_train.clock import Clock, SystemClock
-from elastic_train.events import REPLICA_LIMIT
+from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
 from elastic_train.lighthouse.members import INT64, TEXT_LIMIT, DonorList, ListedDonor, Member, Membership, PeerEntry
 from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer

@@ -8,7 +8,14 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.replica.checkpoint.storage import Checkpoint, differences, valid_checkpoints
-from elastic_train.replica.data.run_data import DATA_FILE, RunData, data_of, with_files
+from elastic_train.replica.data.run_data import (
+    DATA_FILE,
+    RunData,
+    as_first_release,
+    data_of,
+    selection_changes,
+    with_files,
+)
 from elastic_train.replica.data.sources import DataFile
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 
@@ -74,7 +81,7 @@ def continued(data: RunData, checkpoint: Checkpoint) -> tuple[RunData, list[str]
     """
     stored = data_of(checkpoint.path)
     if stored is None:
-        return data, []
+        return as_first_release(data), []
     before, now = stored.training, data.training
     refusal = f"the checkpoint {checkpoint.path} is of a run with"
     if stored.tokenizer is not None and data.tokenizer is not None and stored.tokenizer.digest != data.tokenizer.digest:
@@ -82,6 +89,8 @@ def continued(data: RunData, checkpoint: Checkpoint) -> tuple[RunData, list[str]
             f"{refusal} another tokenizer than {data.tokenizer.folder or 'the embedded one'}: set model.hf_assets_path "
             f"to the one that it had; the folder of that run has a copy in {TOKENIZER}/"
         )
+    if before.kind == now.kind and (keys := selection_changes(before, now)):
+        raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
     if not (before.is_local and before.kind == now.kind):
         if (before.kind, before.name, before.path) != (now.kind, now.name, now.path):
             names = [" at ".join(filter(None, (source.name, source.path))) for source in (before, now)]

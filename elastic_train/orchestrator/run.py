@@ -72,7 +72,7 @@ def run(
         ConfigError: the config does not match that run's checkpoint.
         EnvironmentProblem: this machine cannot run this config, or that run left no valid checkpoint.
     """
-    check_inputs(config)
+    notes = (*notes, *check_inputs(config))
     _check_accelerators(config)
     check_scheduler(config)
     _check_tls(config)

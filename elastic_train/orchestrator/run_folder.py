@@ -93,9 +93,7 @@ def create(
             raise
     except OSError as error:
         raise _unusable(folder.path, error) from error
-    with contextlib.suppress(OSError):
-        # The parent of a user's folder may not allow the link. The run does not need it.
-        _point_latest_to(folder.path)
+    point_latest(folder.path.parent, folder.path)
     return folder
 
 
@@ -183,8 +181,13 @@ def _make_unused(wanted: Path) -> Path:
             path = parent / f"{stem}-{number}"
 
 
-def _point_latest_to(path: Path) -> None:
-    """Replace the link by a rename, so that it always exists, even when two runs start at once."""
-    staging = path.parent / f".latest-{secrets.token_hex(8)}"
-    staging.symlink_to(path.name)
-    staging.rename(path.parent / "latest")
+def point_latest(folder: Path, run_dir: Path) -> None:
+    """Point ``latest`` in ``folder`` to a run below it. A rename keeps the link whole when two runs start at once."""
+    staging = folder / f".latest-{secrets.token_hex(8)}"
+    # A user's folder may not allow the link. No run needs it.
+    with contextlib.suppress(OSError):
+        staging.symlink_to(run_dir.relative_to(folder))
+        try:
+            staging.rename(folder / "latest")
+        finally:
+            staging.unlink(missing_ok=True)

@@ -19,6 +19,7 @@ from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive
 from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.segments import Offsets
 
 logger = logging.getLogger(__name__)
 
@@ -238,7 +239,7 @@ class SegmentMerger:
         self._actor_group = actor_group
         self._on_event = on_event
         self.incarnation: Incarnation | None = None
-        self.offsets = [(0, 0)]
+        self.offsets: list[Offsets] = [(0, 0)]
         """How far the segments of the present allocation were read, by host."""
         self.step = 0
         """The inner step of the last merged metrics."""

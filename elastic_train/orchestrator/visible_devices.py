@@ -87,7 +87,7 @@ def _numbered(count: int) -> tuple[str, ...]:
 def _is_gpu(node: Path) -> bool:
     """A node of the AMD driver's topology that is not a CPU has SIMD units."""
     try:
-        properties = (node / "properties").read_text().split()
+        properties = (node / "properties").read_text(encoding="utf-8").split()
     except OSError:
         return False
     found = dict(zip(properties[::2], properties[1::2], strict=False))

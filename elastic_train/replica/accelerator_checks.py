@@ -70,12 +70,12 @@ class MemoryNeed:
 
     def record(self, size: int) -> None:
         with suppress(OSError):
-            self._path.write_text(str(size))
+            self._path.write_text(str(size), encoding="utf-8")
 
     def wait(self, free: Callable[[], int], within_s: float = FREE_WITHIN_S) -> bool:
         """Wait until the recorded number of bytes is free. Return False on timeout."""
         try:
-            needed = int(self._path.read_text())
+            needed = int(self._path.read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return True
         deadline = time.monotonic() + within_s

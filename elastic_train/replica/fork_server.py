@@ -192,7 +192,7 @@ def _be_parent(rank: int, connection: socket.socket) -> NoReturn:
         os.kill(rank, signal.SIGKILL)
     _, status = os.waitpid(rank, 0)
     if (path := exit_file(rank)) is not None:
-        with suppress(OSError), path.open("r+") as file:
+        with suppress(OSError), path.open("r+", encoding="utf-8") as file:
             file.write(str(status))
     _reply(connection, status=status)
     os._exit(0)

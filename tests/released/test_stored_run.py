@@ -82,7 +82,9 @@ def given(section: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize("name", ["config.toml", *sorted(path.name for path in RELEASE.glob("configs/*.toml"))])
-def test_configs(name: str, stored_run: Path) -> None:
+def test_configs(name: str, stored_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A relative path that exists would become absolute.
+    monkeypatch.chdir(tmp_path)
     file = stored_run / name if name == "config.toml" else RELEASE / "configs" / name
 
     config = load_config(file, {}, {}).config

@@ -59,3 +59,18 @@ def test_imports_form_no_cycle():
     graphlib.TopologicalSorter(
         {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     ).prepare()
+
+
+def test_text_files_are_opened_with_an_encoding():
+    def follows_the_locale(call):
+        name = getattr(call.func, "attr", None)
+        mode = next((word.value for word in call.args[:2] if isinstance(word, ast.Constant)), None)
+        opens_text = (name or getattr(call.func, "id", None)) == "open" and re.fullmatch(r"[rwax]\+?", str(mode))
+        return (opens_text or name in ("read_text", "write_text")) and "encoding" not in {k.arg for k in call.keywords}
+
+    assert not [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in MODULES
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call) and follows_the_locale(node)
+    ]

@@ -32,6 +32,12 @@ def test_everything_that_a_process_prints_goes_to_its_log(tmp_path: Path) -> Non
     assert written.index("print first") < written.index("print second")
 
 
+def test_no_write_fails_on_a_full_disk() -> None:
+    done = finished(PRINTS + "redirect_output(path); say('long' * 20_000); say('more')", Path("/dev/full"))
+
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_errors_go_to_the_log_for_a_while(tmp_path: Path) -> None:
     log = tmp_path / "logs" / "controller.log"
     program = """

@@ -27,7 +27,7 @@ from elastic_train.orchestrator.addresses import bracketed, family_of
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, trainer_environment
 from elastic_train.orchestrator.visible_devices import find
-from elastic_train.process_setup import usable_cores
+from elastic_train.process_setup import settle_temporary_folder, usable_cores
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +71,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if given.folder and os.path.isdir(given.folder):
         os.chdir(given.folder)
     configure()
+    if note := settle_temporary_folder():
+        logger.warning("%s", note)
     accelerators = find(os.environ)
     try:
         accelerators.check(given.replicas, given.procs)

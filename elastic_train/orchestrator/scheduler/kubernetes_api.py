@@ -19,7 +19,7 @@ from elastic_train.peer_ckpt.bounded_json import parse_json
 
 MISSING = (
     'scheduler.kind = "kubernetes" needs the Kubernetes client, which is not installed: '
-    "pip install 'elastic_train[kubernetes]'"
+    "pip install 'kubernetes>=37,<38'"
 )
 
 _TIMEOUT_S = (4.0, 10.0)

@@ -5,20 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from elastic_train.config import EnvironmentProblem
-from elastic_train.orchestrator.scheduler.kubernetes_api import MISSING
+import yaml
 
 
 def to_yaml(objects: Iterable[dict[str, Any]]) -> str:
-    """Return one YAML document per object, with multi-line text as blocks.
-
-    Raises:
-        EnvironmentProblem: PyYAML is not installed.
-    """
-    try:
-        import yaml
-    except ImportError as error:
-        raise EnvironmentProblem(MISSING) from error
+    """Return one YAML document per object, with multi-line text as blocks."""
 
     class Dumper(yaml.SafeDumper):
         def ignore_aliases(self, data: Any) -> bool:

@@ -11,6 +11,7 @@ from elastic_train.config import RunConfig
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.orchestrator.scheduler.host_worker import TOKEN_VARIABLE
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRequest
+from elastic_train.process_setup import current_folder
 
 
 def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]:
@@ -27,7 +28,7 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
         "-m",
         "elastic_train.orchestrator.scheduler.host_worker",
         *way,
-        *("--folder", os.getcwd()),
+        *("--folder", current_folder()),
         *("--position", str(position)),
         *("--replicas", str(config.replicas_per_host)),
         *("--procs", str(orchestrator.procs_per_replica // orchestrator.hosts_per_replica)),

@@ -22,6 +22,7 @@ import xxhash
 
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
+from elastic_train.config.path_keys import is_same_value
 
 MANIFEST = "MANIFEST.json"
 MANIFEST_LIMIT = 8 << 20
@@ -199,7 +200,7 @@ def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: boo
     return [
         f"{key} was {origin.get(key)!r} and is {value!r}"
         for key, value in training_identity(config).items()
-        if (key not in origin or origin[key] != value) and not (by_content and key in _PATHS)
+        if (key not in origin or not is_same_value(config, key, origin[key])) and not (by_content and key in _PATHS)
     ]
 
 

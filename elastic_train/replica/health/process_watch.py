@@ -162,7 +162,7 @@ def _counters(root: Path) -> Iterator[Path]:
     """Yield files that may have the count, the narrowest first."""
     mount = root / "sys/fs/cgroup"
     with suppress(OSError):
-        for line in (root / "proc/self/cgroup").read_text().splitlines():
+        for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
             _, controllers, name = line.split(":", 2)
             group = Path(name.lstrip("/"))
             # A container may see its own cgroup at the top, and memory may be accounted only further up.
@@ -176,7 +176,7 @@ def _counters(root: Path) -> Iterator[Path]:
 
 def _kills(counter: Path) -> int | None:
     with suppress(OSError):
-        for line in counter.read_text().splitlines():
+        for line in counter.read_text(encoding="utf-8").splitlines():
             if line.startswith("oom_kill "):
                 return int(line.split()[1])
     return None

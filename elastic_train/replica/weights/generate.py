@@ -24,7 +24,7 @@ def generate(folder: Path, prompt: str, *, max_new_tokens: int, temperature: flo
         from transformers.utils.logging import disable_progress_bar
     except ImportError as error:
         raise EnvironmentProblem(
-            f"generate needs transformers, which cannot be imported ({error}): pip install 'elastic_train[generate]'"
+            f"generate needs transformers, which cannot be imported ({error}): pip install 'transformers>=5.24,<6'"
         ) from error
     disable_progress_bar()
     try:

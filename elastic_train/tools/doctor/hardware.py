@@ -122,7 +122,7 @@ def _counted(accelerators: Sequence[Accelerator]) -> Iterator[str]:
 
 def _read(file: Path) -> str:
     try:
-        return file.read_text().strip()
+        return file.read_text(encoding="utf-8").strip()
     except OSError:
         return ""
 

@@ -138,7 +138,8 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
     if loaded.config.validation.enable or _EVALUATE in chosen:
         return loaded
     training = loaded.config.training
-    data = {"dataset": training.dataset, "dataset_path": training.dataset_path}
+    keys = ("dataset", "dataset_path", "dataset_column", "dataset_split", "dataset_subset", "dataset_files")
+    data = {key: getattr(training, key) for key in keys}
     given = {"enable": True, **data, "steps": _BATCHES, "freq": training.steps}
     evaluated = load_config(path, {**chosen, **{f"validation.{k}": value_text(v) for k, v in given.items()}}, environ)
     note = (

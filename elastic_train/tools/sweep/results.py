@@ -17,10 +17,9 @@ from __future__ import annotations
 
 import json
 import math
-import secrets
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -31,6 +30,7 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem, to_toml
 from elastic_train.events import read_all
 from elastic_train.observe.history import RunHistory
+from elastic_train.orchestrator.run_folder import point_latest
 from elastic_train.timeline import BUCKETS
 from elastic_train.tools.sweep.grid import Grid, Point
 
@@ -255,14 +255,7 @@ class SweepFolder:
     def make_latest(self, run_dir: Path) -> None:
         """Point `latest` in the sweep's folder, and beside it, to a run."""
         for folder in (self.path, self.path.parent):
-            # The parent of a user's folder may not allow the link. The sweep does not need it.
-            with suppress(OSError):
-                staging = folder / f".latest-{secrets.token_hex(8)}"
-                staging.symlink_to(run_dir.relative_to(folder))
-                try:
-                    staging.rename(folder / "latest")
-                finally:
-                    staging.unlink(missing_ok=True)
+            point_latest(folder, run_dir)
 
     def _of(self, point: Point) -> Path:
         return self.path / point.name

@@ -670,3 +670,9 @@ def test_shipped_kinds_are_accepted(load):
 )
 def test_times_are_read_as_slurm_reads_them(text, seconds):
     assert time_limit_s(text) == seconds
+
+
+def test_more_replicas_than_a_log_may_have_are_refused(tmp_path):
+    (tmp_path / "run.toml").write_text("[orchestrator]\nreplicas = 16385\n")
+    with pytest.raises(ConfigError, match="above the limit of 16384"):
+        load_config(tmp_path / "run.toml", {}, {})

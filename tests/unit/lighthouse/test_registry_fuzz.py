@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.events import REPLICA_LIMIT
+from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import INT64, DonorList, Membership
 from elastic_train.lighthouse.registry import RegistryServer

@@ -1,7 +1,6 @@
 """What `elastic-train manifests` writes, against the cluster's schemas and what the controller really asks."""
 
 import re
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -115,16 +114,11 @@ def test_the_command_prints_them_or_writes_a_file_for_each(file, tmp_path, capsy
     assert files == sorted(files)
 
 
-def test_another_scheduler_and_a_missing_package_are_one_line_each(file, capsys, monkeypatch):
+def test_another_scheduler_is_refused_in_one_line(file, capsys):
     with pytest.raises(SystemExit) as ended:
         cli.main(["manifests", str(file)])
     assert ended.value.code == 2
     assert 'set scheduler.kind = "kubernetes"' in capsys.readouterr().err
-    monkeypatch.setitem(sys.modules, "yaml", None)
-    with pytest.raises(SystemExit) as ended:
-        cli.main(["manifests", str(file), *(word for key, value in FLAGS.items() for word in (f"--{key}", value))])
-    assert ended.value.code == 2
-    assert "pip install 'elastic_train[kubernetes]'" in capsys.readouterr().err
 
 
 def test_runs_with_different_names_get_different_objects(file):

@@ -320,7 +320,7 @@ def test_the_check_tells_what_is_missing(api, make, tmp_path, monkeypatch):
     with pytest.raises(EnvironmentProblem, match=r"scheduler\.kubernetes\.kubeconfig"):
         make(kubeconfig=str(tmp_path / "none")).check()
     monkeypatch.setitem(sys.modules, "kubernetes", None)
-    with pytest.raises(EnvironmentProblem, match=r"pip install 'elastic_train\[kubernetes\]'"):
+    with pytest.raises(EnvironmentProblem, match=r"pip install 'kubernetes>=37,<38'"):
         make().check()
 
 

@@ -196,6 +196,15 @@ def test_another_column_is_other_data(tmp_path: Path) -> None:
         as_first_release(now)
 
 
+def test_a_run_does_not_go_on_with_another_column(tmp_path: Path, snapshot: Checkpoint) -> None:
+    before = Source(kind="json", name="a.jsonl")
+    (snapshot.path / DATA_FILE).write_text(to_json(RunData(training=before)))
+    now = dataclasses.replace(before, selection=Selection(column="title"))
+
+    with pytest.raises(ConfigError, match="dataset_column was 'text' and is 'title'"):
+        continued(RunData(training=now), snapshot)
+
+
 def test_another_subset_on_the_hub_is_other_data() -> None:
     before = Source(kind="hub", name="org/name")
     now = dataclasses.replace(before, selection=Selection(split="train", subset="de"))
