@@ -185,7 +185,8 @@ class LiveView:
         """Return the beginning of a line: the time of day, and the seconds since the start if the run has started."""
         started_t = self.run_state.started_t
         elapsed = "" if started_t is None else f"{max(0.0, record['t'] - started_t):.1f} s"
-        return f"{messages.time_of_day(record.get('clock_t', record['t']))} {elapsed:>9}  "
+        clock_t: float = record["clock_t" if "clock_t" in record else "t"]
+        return f"{messages.time_of_day(clock_t)} {elapsed:>9}  "
 
     def _timed(self, text: str) -> None:
         now = self._clock.now()

@@ -77,6 +77,9 @@ def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: 
         # Replica 0 is down between its steps at 7 s and the end; the others have a value there.
         loss = page.locator(".chart").first
         expect(loss.locator(".legend b")).to_have_text(["–", "6.000", "6.000", "–"])  # noqa: RUF001 - the page's dash
+        loss.locator(".u-over").hover(position={"x": 1, "y": 10})
+        expect(loss.locator("time")).to_have_text(re.compile(r"\d\d:\d\d:\d\d, .* after the start"))
+        expect(loss.locator(".legend")).not_to_contain_text("6.000")
         # uPlot draws across every row that is not null, so a gap is null also where only the other curve has a value.
         gapped = """async () => {
             const { curve, joined } = await import("/static/charts.js");

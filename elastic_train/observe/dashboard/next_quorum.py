@@ -19,7 +19,7 @@ _NAMED = 8
 
 _AWAY = {
     ReplicaState.PENDING: "waits for hosts",
-    ReplicaState.STARTING: "is starting",
+    ReplicaState.STARTING: "is restarting",
     ReplicaState.HEALING: "is fetching state",
     ReplicaState.BACKOFF: "is about to restart",
 }
@@ -106,7 +106,9 @@ def _status(
         since = stretches[-1].start if stretches else history.run_state.started_t or 0.0
         silent_s = 0.0 if config is None else config.known_death_ms / 1000
         is_missed = now is not None and now - since < silent_s and quorum is not None and slot in quorum.participants
-        text = f"waits for {view.waits[0].what}" if view.waits else _AWAY[view.state]
+        is_first_start = view.state is ReplicaState.STARTING and history.run_state.is_starting(slot)
+        doing = "is starting" if is_first_start else _AWAY[view.state]
+        text = f"waits for {view.waits[0].what}" if view.waits else doing
         return QuorumStatus(replica=slot, part="missed" if is_missed else "away", text=text, since=since)
     if view.state is ReplicaState.JOINING:
         if view.step and view.incarnation:

@@ -83,7 +83,7 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
         tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
         tile(f"of {replicas} replicas took part, on average", lambda f: _number(f.participants_mean, ".2f")),
     ]
-    if mine.failures:
+    if mine.recovered.median_s is not None:
         back = tile(
             "from a failure to training again, median", lambda f: _seconds(f.recovered.median_s), compared=False
         )

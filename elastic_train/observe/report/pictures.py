@@ -194,7 +194,7 @@ def training(run: Run) -> Picture | None:
                 axes.plot(times, values, color=colours[slot], lw=1, alpha=0.3 if is_many else 0.8, rasterized=is_many)
             axes.set(title=_PANELS[name], xlim=(0, run.figures.wall_s / unit.seconds or 1), ylim=(0, None))
             axes.yaxis.set_major_locator(MaxNLocator(nbins=3, steps=[1, 2, 5, 10]))
-            axes.yaxis.set_major_formatter(lambda value, _: messages.amount(value) if value >= 1000 else f"{value:.3g}")
+            axes.yaxis.set_major_formatter(lambda y, _: messages.amount(round(y)) if y >= 1000 else f"{y:.3g}")
             axes.tick_params(labelbottom=axes is stacked[-1])
         stacked[-1].set(xlabel=f"{unit.name} since the start")
         labels = {slots[0]: "each replica"} if is_many else {slot: f"replica {slot}" for slot in slots}

@@ -201,8 +201,8 @@ class Chart {
       cursor: { y: false, points: { show: false }, drag: { x: true, y: false, setScale: false }, bind: { dblclick: () => () => range.follow(null) } },
       scales: { x: { time: false, range: () => range.of(model) }, y: { range: (_, low, high) => limits(low, high, chart.fromZero ?? true) } },
       axes: [
-        { stroke: colour("muted"), grid, ticks: { show: false }, font, size: chart.isLast ? 20 : 4, gap: 2, space: 110, values: (_, ticks) => (chart.isLast ? ticks.map((t) => (t ? timeOfDay(model.clock(t)) : "")) : []), incrs: STEPS },
-        { stroke: colour("muted"), grid, ticks: { show: false }, font, size: gutter, gap: 8, space: 26, values: (_, ticks) => ticks.map(chart.axis) },
+        { stroke: colour("muted"), grid, ticks: { show: false }, font, size: chart.isLast ? 20 : 4, gap: 2, space: 110, values: (plot, ticks) => (chart.isLast ? ticks.map((t) => (hasRoom(plot, t) ? timeOfDay(model.clock(t)) : "")) : []), incrs: STEPS },
+        { stroke: colour("muted"), grid, ticks: { show: false }, font, size: gutter, gap: 8, space: 26, values: (plot, ticks) => (plot.data[0].length ? ticks.map(chart.axis) : []) },
       ],
       series: [{}, ...series],
       bands: this.#lines[0]?.isBand ? [{ series: [1, 2], fill: `${colour("curve-0")}40` }] : [],
@@ -299,6 +299,12 @@ function style(name) {
 
 function colour(ink) {
   return style(`--${ink}`).trim();
+}
+
+// Whether a time's label fits between the edges of the chart.
+function hasRoom(plot, t) {
+  const { min, max } = plot.scales.x;
+  return t > min && ((max - t) / (max - min)) * plot.width > 24;
 }
 
 // Whether there is room for a dot at each row that is shown.
