@@ -91,6 +91,7 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
 
 def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None) -> int:
     from elastic_train.observe.summary import summary_lines
+    from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.run import run
 
     view = _view(loaded.config)
@@ -98,13 +99,13 @@ def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None)
     exported = []
     if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
         exported = _write_hf(Path(view.run_state.run_dir))
-    for line in (*summary_lines(view.run_state), *exported):
-        click.echo(line)
+    lines = [*summary_lines(view.run_state), *exported]
     if end.status != "succeeded" and view.run_state.checkpoint is not None and loaded.config.diloco.engine == "elastic":
         folder = Path(view.run_state.run_dir)
-        click.echo(f"to go on: {command_line('run', folder / 'config.toml', '--resume', folder)}")
+        lines.append(f"to go on: {command_line('run', folder / 'config.toml', '--resume', folder)}")
+    view.conclude(lines)
     if end.status == "failed":
-        click.echo(f"{PROGRAM}: {end.cause}: {end.reason}", err=True)
+        click.echo(printable(f"{PROGRAM}: {end.cause}: {end.reason}"), err=True)
     return end.exit_code
 
 

@@ -52,7 +52,7 @@ def test_whatever_happens_to_a_replica_it_comes_back_and_the_others_notice_nothi
     assert run.command("inject", "--replica", "7", "--rank", "0", "--kind", "kill").returncode != 0
     failures = {kind: recovered(run, replica, kind) for replica, kind in IN_TURN}
     status = run.command("status").stdout
-    assert "RUNNING" in status
+    assert "  training  " in status
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
 

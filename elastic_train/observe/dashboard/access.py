@@ -66,7 +66,7 @@ def _token_of(run_dir: Path) -> str:
     """Read or create the run's token; empty if the folder cannot store it, as when another user owns it."""
     path = run_dir / FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        if token := str(json.loads(path.read_text())["token"]):
+        if token := str(json.loads(path.read_bytes())["token"]):
             return token
     token = secrets.token_urlsafe(24)
     try:

@@ -87,6 +87,8 @@ class StepMetrics(MetricsProcessor):
     ) -> None:
         elapsed = time.perf_counter() - self.time_last_log
         tps = self.ntokens_since_last_log / (elapsed * self.parallel_dims.non_data_parallel_size)
+        # Read it first: torchtitan resets the peak.
+        memory_gib = self.device_memory_monitor.get_peak_stats().max_reserved_gib
         super().log(step, global_avg_loss, global_max_loss, grad_norm, extra_metrics)
         figures = {"torchtitan": self._all_figures()} if self.config.enable_wandb else {}
         if self.sink is not None:
@@ -98,6 +100,7 @@ class StepMetrics(MetricsProcessor):
                     "grad_norm": grad_norm,
                     "lr": rates[0] if rates else None,
                     "tps": round(tps, 2),
+                    "memory_bytes": round(memory_gib * 2**30),
                     **figures,
                 }
             )
