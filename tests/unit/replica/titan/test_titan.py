@@ -90,7 +90,8 @@ def test_training(on_gpu: None) -> None:
         gc_debug=True,
     )
 
-    assert_same(titan(training=ours).training, ours, without=("dataset", "dataset_path", "dataloader"))
+    of_data = tuple(field.name for field in dataclasses.fields(ours) if field.name.startswith("data"))
+    assert_same(titan(training=ours).training, ours, without=of_data)
 
 
 def test_parallelism(on_gpu: None) -> None:
