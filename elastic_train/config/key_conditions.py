@@ -216,6 +216,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "recovery.restores": KeyRule(when=_ELASTIC),
         "recovery.standbys": KeyRule(when=equals("recovery.standby", True)),
         "recovery.evaluate_hang_timeout_s": KeyRule(when=_EVALUATES),
+        "orchestrator.tls": KeyRule(when=_SCHEDULER("ssh", *_BATCH_SYSTEMS)),
         "recovery.host_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
         "recovery.isolation_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
         "faults.kinds": KeyRule(when=_RANDOM_FAULTS),

@@ -70,6 +70,10 @@ class OrchestratorConfig:
     """Address at which other hosts reach this machine. Empty: loopback if all replicas are local; with ssh the address
     that routes to the first of scheduler.hosts; else that of its host name or default route."""
 
+    tls: bool = True
+    """Authenticate and encrypt the traffic between hosts by mutual TLS, with certificates that the run makes itself.
+    Turn it off only in a closed network: any client that reaches a host can then run code there."""
+
     drain_timeout_s: NonNegative = 60.0
     """Graceful shutdown timeout: how long an interrupted run trains on to its next sync. After that it drops the steps
     since the last sync, and saves that sync's state."""
@@ -226,7 +230,8 @@ class PeerCkptConfig:
     With other schedulers each host has its own."""
 
     tls_certificate: str = ""
-    """PEM file with the TLS certificate of every process; empty: traffic between peers is not encrypted."""
+    """PEM file with a site's own TLS certificate, at the same path on every host; empty: a run on several hosts makes
+    its own (orchestrator.tls)."""
 
     tls_key: str = ""
     """PEM file with its private key."""
@@ -425,6 +430,11 @@ class RunConfig:
 
     dashboard: DashboardConfig = DashboardConfig()
     """A page that shows the run."""
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether the run has other hosts than this machine, and TLS between them."""
+        return self.orchestrator.tls and self.scheduler.kind not in ("local", "process")
 
     @property
     def replicas_per_host(self) -> int:

@@ -25,6 +25,7 @@
 - ``submit``: the controller as a SLURM job
 - ``manifests``: the controller as a Kubernetes job
 - ``addresses``: this machine's addresses, and reserved ports
+- ``certificates``: the run's certificate authority, and each host's identity
 - ``visible_devices``: divides the accelerators among replicas
 - ``monarch_env``: Monarch's environment variables
 - ``serving_process``: the main program of actor processes that survive SIGTERM

@@ -12,6 +12,8 @@ import os
 import re
 from collections.abc import Mapping, MutableMapping
 
+from elastic_train.orchestrator.addresses import bracketed
+from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_setup import limit_dns_timeout
 
 POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
@@ -47,6 +49,16 @@ def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool 
     limit_dns_timeout(environ)
     for name, value in SETTINGS.items():
         environ.setdefault(name, value)
+
+
+def use_tls(tls: Tls) -> None:
+    """Set the files with which Monarch serves and dials ``tls://`` addresses."""
+    os.environ.update(zip(("HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA"), tls.paths, strict=True))
+
+
+def monarch_address(host: str, port: int, *, tls: bool) -> str:
+    """Return the address of a worker or of the root. With ``tls``, its certificate must name ``host``."""
+    return f"{'tls' if tls else 'tcp'}://{bracketed(host)}:{port}"
 
 
 def configure_for_ranks(environ: MutableMapping[str, str] = os.environ) -> None:

@@ -19,12 +19,13 @@ from elastic_train.config.parallelism import lacking
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
-from elastic_train.orchestrator.addresses import address_problems, bracketed, lighthouse_note, own_hosts, with_addresses
+from elastic_train.orchestrator.addresses import address_problems, lighthouse_note, own_hosts, with_addresses
+from elastic_train.orchestrator.certificates import secure_controller
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.resume import continued, find_checkpoint
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
-from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
+from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to, usable_cores
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.corpus import tokenizer_folder
@@ -166,6 +167,7 @@ async def _run(
 ) -> RunResult:
     signals = ShutdownSignals()
     signals.listen()
+    root, tls_note = secure_controller(config)
     # Monarch reads its environment when it is imported.
     import monarch.actor
 
@@ -181,7 +183,7 @@ async def _run(
     log.subscribe(view.on_event)
     if config.scheduler.kind != "local":
         # Before anything else of Monarch's: other hosts must reach this process.
-        monarch.actor.enable_transport(f"tcp://{bracketed(config.orchestrator.advertise_host)}:0")
+        monarch.actor.enable_transport(root)
     scheduler = make_scheduler(config, folder.host_logs, lambda text: log.emit("note", text=text))
     context = RunContext(
         config=config,
@@ -194,7 +196,7 @@ async def _run(
         run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), checkpoint=checkpoint),
         on_metrics=[view.on_metrics],
     )
-    for note in notes:
+    for note in filter(None, (*notes, tls_note)):
         log.emit("note", text=note)
     try:
         return await OrchestrationManager(context, name).run(signals)
@@ -239,7 +241,7 @@ def _check_accelerators(config: RunConfig) -> None:
 
 
 def _check_tls(config: RunConfig) -> None:
-    tls = tls_of(config.peer_ckpt)
+    tls = Tls.of_site(config.peer_ckpt)
     try:
         if tls is not None:
             tls.check()

@@ -7,11 +7,16 @@ requests still need the run's token.
 
 from __future__ import annotations
 
+import json
+import os
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import PeerCkptConfig
+
+_VARIABLE = "ELASTIC_TRAIN_TLS"
+"""Holds the paths of this host's identity, in all its processes."""
 
 
 class TlsProblem(ValueError):
@@ -28,6 +33,18 @@ class Tls:
     """The certificate's private key, without a passphrase."""
     authority: Path
     """The authorities whose certificates are accepted."""
+
+    @classmethod
+    def of_site(cls, config: PeerCkptConfig) -> Tls | None:
+        """Return the files that the config names, if any."""
+        if not config.tls_certificate:
+            return None
+        return cls(Path(config.tls_certificate), Path(config.tls_key), Path(config.tls_authority))
+
+    @property
+    def paths(self) -> tuple[str, str, str]:
+        """Certificate, key and authority."""
+        return str(self.certificate), str(self.key), str(self.authority)
 
     def server_context(self) -> ssl.SSLContext:
         """Return a server context that requires a client certificate.
@@ -87,10 +104,19 @@ class Tls:
 
 
 def tls_of(config: PeerCkptConfig) -> Tls | None:
-    """Return the configured TLS files; None: plain text."""
-    if not config.tls_certificate:
-        return None
-    return Tls(Path(config.tls_certificate), Path(config.tls_key), Path(config.tls_authority))
+    """Return the files for registry and states: the site's, or else this host's identity; None: plain text."""
+    return Tls.of_site(config) or host_tls()
+
+
+def host_tls() -> Tls | None:
+    """Return this host's identity in a run with TLS between its hosts (``orchestrator/certificates.py``)."""
+    paths = os.environ.get(_VARIABLE)
+    return Tls(*map(Path, json.loads(paths))) if paths else None
+
+
+def set_host_tls(tls: Tls) -> None:
+    """Set ``host_tls`` for this process and its children."""
+    os.environ[_VARIABLE] = json.dumps(tls.paths)
 
 
 def _check_readable(file: Path) -> None:

@@ -6,7 +6,8 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``local``: all replicas on this machine
 - ``host_worker``: the program that runs on every other host
 - ``worker_command``: its command line and environment
-- ``worker_link``: the controller's connection to it
+- ``controller_link``: its connection to the controller
+- ``worker_link``: the controller's end of that connection
 - ``worker_scheduler``: base of schedulers that start the workers themselves
 - ``ssh``: the "ssh" and "process" schedulers
 - ``queue``: ``BatchQueue``, the interface to a batch system

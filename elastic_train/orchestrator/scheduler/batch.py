@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from monarch.job import JobState, JobTrait
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.scheduler.interface import (
     Allocation,
     Host,
@@ -39,7 +40,6 @@ from elastic_train.orchestrator.scheduler.worker_link import (
     JobWorkers,
     WorkerLink,
     WorkerRendezvous,
-    mesh_at,
     reached_at,
 )
 
@@ -93,8 +93,6 @@ class BatchJob(JobTrait):
         """The batch system's job id, once submitted."""
         self.callers: list[ConnectedWorker] = []
         """The workers on its hosts, once connected."""
-        self.ports: list[int] = []
-        """Where they listen."""
 
     def look(self) -> JobLook:
         """Poll the job's status.
@@ -117,8 +115,8 @@ class BatchJob(JobTrait):
         """Each host as a mesh of its own, under the number of its part."""
         return JobState(
             {
-                str(part): mesh_at(f"{self.request.name.replace('-', '_')}_{part}", worker.address, port)
-                for part, (worker, port) in enumerate(zip(self.callers, self.ports, strict=True))
+                str(part): worker.link.attach(f"{self.request.name.replace('-', '_')}_{part}")
+                for part, worker in enumerate(self.callers)
             }
         )
 
@@ -138,7 +136,7 @@ class BatchScheduler(Scheduler):
         self._settings = config.scheduler
         self._queue = queue
         self._note = note
-        self._rendezvous = WorkerRendezvous()
+        self._rendezvous = WorkerRendezvous(authority_of(config))
         self._opening = asyncio.Lock()
         self._failed_hosts = FailedHosts(config.scheduler.cool_down_s)
         self._mark = secrets.token_hex(_MARK_BYTES)
@@ -258,10 +256,9 @@ class BatchScheduler(Scheduler):
         try:
             await asyncio.wait(listening, timeout=self._settings.start_timeout_s)
             for worker, port in zip(callers, listening, strict=True):
-                if not port.done() or (number := port.result()) is None:
+                if not port.done() or port.result() is None:
                     self._failed_hosts.failed([worker.host], _now())
                     raise HostFailed(f"{worker.host} called, but did not start a worker: see logs/hosts")
-                job.ports.append(number)
         finally:
             for port in listening:
                 port.cancel()

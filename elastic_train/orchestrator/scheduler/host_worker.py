@@ -1,9 +1,8 @@
 """The program that runs on each host and lets the controller start processes there.
 
-Its stdin and stdout lead to the controller, through a remote shell or its own connection. Monarch's worker runs as its
-child, so it can end all processes even while Monarch is busy. It does so when stdin closes (the controller released the
-host or died), or when the heartbeats, one line a second, stop. On stdout it reports the worker's port, and finally that
-all processes have ended.
+Monarch's worker runs as its child, so it can end all processes even while Monarch is busy. It does so when its link to
+the controller closes (the controller released the host or died), or when the heartbeats, one line a second, stop. Over
+the link it gets its certificate, reports the worker's port, and finally confirms that all processes have ended.
 """
 
 from __future__ import annotations
@@ -16,38 +15,23 @@ import select
 import signal
 import socket
 import sys
-import threading
-import time
 from collections.abc import Sequence
+from pathlib import Path
 
 import psutil
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.orchestrator.addresses import bracketed, family_of
+from elastic_train.orchestrator.addresses import family_of
+from elastic_train.orchestrator.certificates import HostKey, adopt
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
-from elastic_train.orchestrator.monarch_env import configure, trainer_environment
+from elastic_train.orchestrator.monarch_env import configure, monarch_address, trainer_environment
+from elastic_train.orchestrator.scheduler.controller_link import ENDED, LISTENING, STRIKE, ControllerLink, call
 from elastic_train.orchestrator.visible_devices import find
+from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder, usable_cores
 
 logger = logging.getLogger(__name__)
 
-LISTENING = "listening"
-"""Prefix of the line with the worker's port."""
-ENDED = "ended"
-"""Output line: all processes on the host have ended."""
-STRIKE = "strike"
-"""Input line: kill everything at once and silently, like a power failure."""
-
-CALL = "call"
-"""Prefix of a connecting worker's first line: token, job, host index, address, host name."""
-TOKEN_VARIABLE = "ELASTIC_TRAIN_CALL_TOKEN"
-"""Holds the token that the worker sends."""
-
-_CALL_S = 60.0
-"""How long to retry connecting to the controller."""
-_CONNECT_S = 10.0
-_CALL_PAUSE_S = 1.0
-_LINE_BYTES = 1 << 10
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -66,6 +50,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--replicas", type=int, default=1, help="number of replicas on this host")
     parser.add_argument("--procs", type=int, default=1, help="processes per replica")
     parser.add_argument("--isolation", type=float, default=60.0, help="seconds without input after which it ends")
+    parser.add_argument("--tls", action="store_true", help="get a certificate from the controller, and require TLS")
+    parser.add_argument("--site_tls", nargs=3, type=Path, help="the site's own certificate, key and authority")
     given = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
     if given.folder and os.path.isdir(given.folder):
@@ -74,10 +60,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if note := settle_temporary_folder():
         logger.warning("%s", note)
     accelerators = find(os.environ)
+    site = Tls(*given.site_tls) if given.site_tls else None
     try:
         accelerators.check(given.replicas, given.procs)
-        address = given.address or _call(given.call, given.job, given.part_variable, given.host_variable)
-    except EnvironmentProblem as problem:
+        if site is not None:
+            site.check()
+        link, address = (
+            (ControllerLink(), given.address)
+            if given.address
+            else call(given.call, given.job, given.part_variable, given.host_variable, tls=given.tls, site=site)
+        )
+        dialled = _identity(link, address, site, given.isolation) if given.tls else address
+    except (EnvironmentProblem, TlsProblem) as problem:
         logger.error("%s", problem)
         return 1
     for name, value in host_environment(address, given.replicas, given.procs).items():
@@ -91,48 +85,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
     forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
     worker = os.fork()
     if worker == 0:
-        _work(f"tcp://{bracketed(address)}:{port}")
+        _work(monarch_address(dialled, port, tls=given.tls), link)
     with forks:
-        _send(f"{LISTENING} {port}")
-        wanted = _wait(worker, given.isolation)
+        link.send(f"{LISTENING} {port} {dialled}")
+        wanted = _wait(worker, link, given.isolation)
     _end_all_below()
-    _send(ENDED)
+    link.send(ENDED)
     return 0 if wanted else 1
 
 
-def _call(where: str, job: str, part_variable: str, host_variable: str) -> str:
-    """Connect stdin and stdout to the controller. Return the connection's local address.
+def _identity(link: ControllerLink, address: str, site: Tls | None, timeout_s: float) -> str:
+    """Get this host's certificate. Return the name to dial it by.
 
     Raises:
-        EnvironmentProblem: the controller is unreachable, or this host's index in the job is missing.
+        EnvironmentProblem: the controller sent none.
     """
-    host, _, port = where.rpartition(":")
-    part = os.environ.get(part_variable, "")
-    if part_variable and not part.isdecimal():
-        raise EnvironmentProblem(f"this host's index in its job is unknown: {part_variable} is {part!r}")
-    token = os.environ.pop(TOKEN_VARIABLE, "-")
-    name = os.environ.get(host_variable) or socket.gethostname()
-    connection = _connect(host.strip("[]"), int(port))
-    with connection:
-        address = str(connection.getsockname()[0])
-        connection.sendall(f"{CALL} {token} {job} {part or 0} {address} {name}\n".encode())
-        os.dup2(connection.fileno(), 0)
-        os.dup2(connection.fileno(), 1)
-    return address
-
-
-def _connect(host: str, port: int) -> socket.socket:
-    deadline, pause = time.monotonic() + _CALL_S, threading.Event()
-    while True:
-        try:
-            connection = socket.create_connection((host, port), timeout=_CONNECT_S)
-        except OSError as error:
-            if time.monotonic() >= deadline:
-                raise EnvironmentProblem(f"the controller is not reached at {host}, port {port}: {error}") from error
-            pause.wait(_CALL_PAUSE_S)
-        else:
-            connection.settimeout(None)
-            return connection
+    key = HostKey()
+    name, note = adopt(key.files(*link.certificates(key.public, timeout_s)), address, site)
+    if note:
+        logger.warning("%s", note)
+    return name
 
 
 def host_environment(address: str, replicas: int, procs: int) -> dict[str, str]:
@@ -154,16 +126,13 @@ def interface_of(address: str) -> str:
     )
 
 
-def _work(address: str) -> None:
+def _work(address: str, link: ControllerLink) -> None:
     """Run Monarch's worker in this process, which dies with its parent."""
     parent = os.getppid()
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
-    # stdin and stdout are reserved for the protocol with the controller.
-    os.dup2(2, 1)
-    with open(os.devnull, "rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
+    link.leave_to_parent()
     try:
         from monarch.actor import run_worker_loop_forever
 
@@ -172,13 +141,12 @@ def _work(address: str) -> None:
         os._exit(1)
 
 
-def _wait(worker: int, isolation_s: float) -> bool:
-    """Wait until stdin closes or times out (True), or the worker ends (False)."""
+def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
+    """Wait until the link closes or times out (True), or the worker ends (False)."""
     ended = os.pidfd_open(worker)
     waiting = select.poll()
-    waiting.register(0, select.POLLIN)
+    waiting.register(link, select.POLLIN)
     waiting.register(ended, select.POLLIN)
-    begun = b""
     while True:
         found = waiting.poll(isolation_s * 1000)
         if not found:
@@ -188,24 +156,17 @@ def _wait(worker: int, isolation_s: float) -> bool:
             if descriptor == ended:
                 return False
             try:
-                received = os.read(0, _LINE_BYTES)
+                lines = link.read()
+            except EOFError:
+                return True
             except OSError as error:
                 logger.error("the input broke off: %s", error)
                 return True
-            if not received:
-                return True
-            lines, begun = whole_lines(begun + received)
-            if STRIKE.encode() in lines:
+            if STRIKE in lines:
                 _kill_all_below()
                 os.kill(os.getpid(), signal.SIGKILL)
                 # The first process of a container cannot kill itself.
                 os._exit(1)
-
-
-def whole_lines(received: bytes) -> tuple[list[bytes], bytes]:
-    """Split input into its whole lines and the start of the next, which is cut at ``_LINE_BYTES``."""
-    *lines, begun = received.split(b"\n")
-    return [line.removesuffix(b"\r") for line in lines], begun[:_LINE_BYTES]
 
 
 def _end_all_below() -> None:
@@ -224,14 +185,6 @@ def _kill_all_below() -> None:
             process.kill()
         except psutil.NoSuchProcess:
             continue
-
-
-def _send(line: str) -> None:
-    try:
-        os.write(1, f"{line}\n".encode())
-    except OSError:
-        # The controller is gone.
-        return
 
 
 def _free_port(address: str) -> int:

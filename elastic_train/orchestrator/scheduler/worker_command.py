@@ -8,9 +8,11 @@ import sys
 from collections.abc import Mapping
 
 from elastic_train.config import RunConfig
+from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.monarch_env import SETTINGS
-from elastic_train.orchestrator.scheduler.host_worker import TOKEN_VARIABLE
+from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE, TOKEN_VARIABLE, as_word
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRequest
+from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_setup import current_folder
 
 
@@ -21,7 +23,7 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
         way: the arguments by which ``host_worker`` and the controller reach each other.
         position: among the replicas that share the host.
     """
-    orchestrator = config.orchestrator
+    orchestrator, site = config.orchestrator, Tls.of_site(config.peer_ckpt)
     return [
         config.scheduler.python or sys.executable,
         "-P",
@@ -33,6 +35,8 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
         *("--replicas", str(config.replicas_per_host)),
         *("--procs", str(orchestrator.procs_per_replica // orchestrator.hosts_per_replica)),
         *("--isolation", str(config.recovery.isolation_timeout_s)),
+        *(["--tls"] if config.has_tls else []),
+        *(["--site_tls", *site.paths] if config.has_tls and site is not None else []),
     ]
 
 
@@ -69,10 +73,13 @@ def job_request(
         *("--part_variable", queue.part_variable),
         *("--host_variable", queue.host_variable),
     )
+    environment = {**worker_environment(), TOKEN_VARIABLE: token}
+    if (authority := authority_of(config)) is not None:
+        environment[AUTHORITY_VARIABLE] = as_word(authority.certificate)
     return JobRequest(
         name=name,
         hosts=config.orchestrator.hosts_per_replica,
         command=tuple(command),
-        environment={**worker_environment(), TOKEN_VARIABLE: token},
+        environment=environment,
         avoid=avoid,
     )

@@ -1,7 +1,7 @@
 """The controller's connection to a host's worker, over a pipe or a socket.
 
-The controller sends heartbeats; closing the connection ends everything on the host. The worker reports its port, and
-finally that all processes have ended. A broken connection means that the host is lost.
+The controller sends heartbeats; closing the connection ends everything on the host. The worker has its key signed,
+reports its port, and finally that all processes have ended. A broken connection means that the host is lost.
 
 Workers of a batch job connect to the controller, which does not have their addresses. Their first line gives the run's
 token, the job and the host's index in it.
@@ -11,18 +11,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import hmac
 import ipaddress
 import logging
 import secrets
+import ssl
 from dataclasses import dataclass
 from typing import Any
 
 from monarch.actor import attach_to_workers
 
 from elastic_train.orchestrator.addresses import bracketed
-from elastic_train.orchestrator.scheduler.host_worker import CALL, ENDED, LISTENING, STRIKE
+from elastic_train.orchestrator.certificates import Authority
+from elastic_train.orchestrator.monarch_env import monarch_address
+from elastic_train.orchestrator.scheduler.controller_link import (
+    CALL,
+    CERTIFICATE,
+    END,
+    ENDED,
+    KEY,
+    LISTENING,
+    STRIKE,
+    as_word,
+    from_word,
+)
+from elastic_train.peer_ckpt.tls import host_tls
 
 logger = logging.getLogger(__name__)
 
@@ -39,12 +52,23 @@ _TOKEN_BYTES = 16
 class WorkerLink:
     """One worker, as long as its connection lasts."""
 
-    def __init__(self, host: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self,
+        host: str,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        address: str = "",
+        authority: Authority | None = None,
+    ) -> None:
         """Start reading, and sending heartbeats.
 
         Args:
             host: its name, for the log.
+            address: at which other hosts reach it.
+            authority: signs its key for that address; None: the run has no TLS.
         """
+        self._address = self._dialled = address
+        self._authority = authority
         self._host = host
         self._writer = writer
         self._port: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -69,6 +93,12 @@ class WorkerLink:
             over.cancel()
         return self._port.result() if self._port.done() else None
 
+    def attach(self, name: str) -> Any:
+        """Attach to the worker once ``port`` has returned one, and return its HostMesh."""
+        address = monarch_address(self._dialled, self._port.result(), tls=self._authority is not None)
+        # Monarch takes no other value here. It checks certificates by the address's scheme.
+        return attach_to_workers(name=name, ca="trust_all_connections", workers=[address])
+
     async def over(self) -> None:
         """Returns when the connection has ended."""
         await self._over.wait()
@@ -77,7 +107,10 @@ class WorkerLink:
         """End everything on the host. Return whether the host confirmed it."""
         self._beating.cancel()
         with contextlib.suppress(OSError):
-            self._writer.write_eof()
+            if self._writer.can_write_eof():
+                self._writer.write_eof()
+            elif not self._writer.is_closing():
+                self._writer.write(f"{END}\n".encode())
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._over.wait(), _END_S)
         self.close()
@@ -102,7 +135,10 @@ class WorkerLink:
         try:
             async for line in reader:
                 match line.decode(errors="replace").split():
-                    case [word, port] if word == LISTENING and _is_port(port) and not self._port.done():
+                    case [word, key] if word == KEY and self._authority is not None:
+                        self._certify(self._authority, key)
+                    case [word, port, *name] if word == LISTENING and _is_port(port) and not self._port.done():
+                        self._dialled = name[0] if name else self._address
                         self._port.set_result(int(port))
                     case [word] if word == ENDED:
                         self.has_ended = True
@@ -114,6 +150,14 @@ class WorkerLink:
             logger.error("%s sent an overlong line, so its connection ends", self._host)
         finally:
             self._over.set()
+
+    def _certify(self, authority: Authority, key: str) -> None:
+        try:
+            certificate = authority.sign(from_word(key), self._address)
+        except ValueError as error:
+            logger.error("%s sent a key that cannot be signed: %s", self._host, error)
+            return
+        self._writer.write(f"{CERTIFICATE} {as_word(certificate)} {as_word(authority.certificate)}\n".encode())
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -159,7 +203,12 @@ class JobWorkers:
 class WorkerRendezvous:
     """Listens for the workers of all jobs of a run."""
 
-    def __init__(self) -> None:
+    def __init__(self, authority: Authority | None = None) -> None:
+        """
+        Args:
+            authority: signs the workers' keys; None: the run has no TLS.
+        """
+        self._authority = authority
         self.token = secrets.token_hex(_TOKEN_BYTES)
         """Required from each worker."""
         self.port = 0
@@ -167,20 +216,26 @@ class WorkerRendezvous:
         self._server: asyncio.Server | None = None
 
     async def open(self, address: str, port: int) -> None:
-        """Listen at ``address``, or on all interfaces if it is not a local address.
+        """Listen at ``address``.
 
         Raises:
-            OSError: the port is taken.
+            OSError: the port is taken, or the address is not this machine's.
         """
-        try:
-            self._server = await asyncio.start_server(self._receive, address, port, limit=_HELLO_BYTES)
-        except OSError as error:
-            # asyncio sets no errno for this since Python 3.12.
-            if error.errno not in (errno.EADDRNOTAVAIL, None):
-                raise
-            # One address family only: with both, port 0 would give each a different port.
-            everywhere = "::" if ":" in address else "0.0.0.0"
-            self._server = await asyncio.start_server(self._receive, everywhere, port, limit=_HELLO_BYTES)
+        context = None
+        if self._authority is not None:
+            identity = host_tls()
+            assert identity is not None, "secure_controller comes first"
+            context = identity.server_context()
+            # Workers come here for their certificates. Their token admits them.
+            context.verify_mode = ssl.CERT_NONE
+        self._server = await asyncio.start_server(
+            self._receive,
+            address,
+            port,
+            limit=_HELLO_BYTES,
+            ssl=context,
+            ssl_handshake_timeout=context and _HELLO_S,
+        )
         self.port = int(self._server.sockets[0].getsockname()[1])
 
     def expect(self, job: str, size: int) -> JobWorkers:
@@ -212,7 +267,10 @@ class WorkerRendezvous:
                 if hmac.compare_digest(token.encode(), self.token.encode()) and workers and workers.wants(int(part)):
                     logger.info("%s (%s) connected for job %s", host, address, job)
                     workers.add(
-                        int(part), ConnectedWorker(host=host, address=address, link=WorkerLink(host, reader, writer))
+                        int(part),
+                        ConnectedWorker(
+                            host=host, address=address, link=WorkerLink(host, reader, writer, address, self._authority)
+                        ),
                     )
                     return
         logger.warning("rejected a connection from %s: unexpected worker, or wrong token", peer)
@@ -234,8 +292,3 @@ def _is_address(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def mesh_at(name: str, address: str, port: int) -> Any:
-    """Attach to the worker at that address, and return its HostMesh."""
-    return attach_to_workers(name=name, ca="trust_all_connections", workers=[f"tcp://{bracketed(address)}:{port}"])

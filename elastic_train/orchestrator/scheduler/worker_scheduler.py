@@ -14,8 +14,10 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from elastic_train.config import RunConfig
+from elastic_train.orchestrator.certificates import Authority, authority_of
 from elastic_train.orchestrator.scheduler.interface import (
     Allocation,
     Host,
@@ -23,7 +25,7 @@ from elastic_train.orchestrator.scheduler.interface import (
     Scheduler,
     retry_until_cancelled,
 )
-from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, mesh_at
+from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
 
 _LOG_TAIL_BYTES = 400
 """Bytes at the end of the program's log that may explain its exit."""
@@ -58,8 +60,8 @@ class RemoteWorker:
         self._process: asyncio.subprocess.Process | None = None
         self._link: WorkerLink | None = None
 
-    async def start(self, timeout_s: float) -> int:
-        """Start the worker and return its port.
+    async def start(self, timeout_s: float, address: str = "", authority: Authority | None = None) -> int:
+        """Start the worker and return its port. ``address`` and ``authority`` are as for ``WorkerLink``.
 
         Raises:
             HostFailed: it does not start.
@@ -80,7 +82,7 @@ class RemoteWorker:
             raise HostFailed(f"{self._program} {self._words[0]} cannot be started ({error.strerror})") from error
         assert process.stdout is not None
         assert process.stdin is not None
-        self._link = WorkerLink(self._host, process.stdout, process.stdin)
+        self._link = WorkerLink(self._host, process.stdout, process.stdin, address, authority)
         try:
             port = await asyncio.wait_for(self._link.port(), timeout_s)
         except TimeoutError as error:
@@ -88,6 +90,11 @@ class RemoteWorker:
         if port is None:
             raise HostFailed(f"{await self.lost()}{self._last_log_line(began)}")
         return port
+
+    def attach(self, name: str) -> Any:
+        """Return the HostMesh of the started worker."""
+        assert self._link is not None
+        return self._link.attach(name)
 
     async def lost(self) -> str:
         """Wait for the program to exit, and describe the exit."""
@@ -234,8 +241,8 @@ class WorkerScheduler(Scheduler):
         command = self._command(part, address)
         worker = RemoteWorker(part.host, command, self._logs / f"{place}.log", program=self.program)
         try:
-            port = await worker.start(self._config.scheduler.start_timeout_s)
-            mesh = mesh_at(mesh_name, address, port)
+            await worker.start(self._config.scheduler.start_timeout_s, address, authority_of(self._config))
+            mesh = worker.attach(mesh_name)
         except BaseException:
             await worker.end()
             raise

@@ -14,8 +14,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from elastic_train.config.scheduler_schema import KubernetesConfig, SkypilotConfig
+from elastic_train.orchestrator.certificates import Authority, HostKey
 from elastic_train.orchestrator.scheduler import kubernetes_api, slurm_commands
-from elastic_train.orchestrator.scheduler.host_worker import whole_lines
+from elastic_train.orchestrator.scheduler.controller_link import LINE_BYTES, as_word, whole_lines
 from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 from elastic_train.orchestrator.scheduler.kubernetes_objects import PARTS_LABEL
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, QueueUnreachable
@@ -174,11 +175,11 @@ def reader_of(content: bytes) -> asyncio.StreamReader:
 
 
 @fuzz()
-@given(damaged(b"Welcome\nlistening 4000\nended\n"))
+@given(damaged(b"Welcome\nkey " + as_word(HostKey().public).encode() + b"\nlistening 4000 node\nended\n"))
 @example(b"listening 65536\n")
 def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
     async def scene() -> int | None:
-        link = WorkerLink("host", reader_of(content), mock.Mock())
+        link = WorkerLink("host", reader_of(content), mock.Mock(), "127.0.0.1", Authority())
         await link._reading
         return await link.port()
 
@@ -202,14 +203,14 @@ def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None
 
 
 @fuzz()
-@given(st.lists(st.sampled_from([b"\n", b"stri", b"ke", b"strike\r\n", b"x" * 1024]) | st.binary(max_size=3)))
+@given(st.lists(st.sampled_from([b"\n", b"stri", b"ke", b"strike\r\n", b"x" * LINE_BYTES]) | st.binary(max_size=3)))
 @example([b"\nstri", b"ke\n"])
 def test_a_worker_finds_a_strike_however_its_input_is_split(pieces: list[bytes]) -> None:
     found, begun = list[bytes](), b""
     for piece in pieces:
         lines, begun = whole_lines(begun + piece)
         found += lines
-        assert len(begun) <= 1024
+        assert len(begun) <= LINE_BYTES
     assert found.count(b"strike") == sum(
         line in (b"strike", b"strike\r") for line in b"".join(pieces).split(b"\n")[:-1]
     )

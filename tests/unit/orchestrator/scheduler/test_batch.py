@@ -113,7 +113,9 @@ async def scheduler_of(
     queue: Scripted, notes: list[str], *, hosts: int = 1, **settings: Any
 ) -> AsyncIterator[BatchScheduler]:
     config = RunConfig(
-        orchestrator=OrchestratorConfig(procs_per_replica=hosts, hosts_per_replica=hosts, advertise_host="127.0.0.1"),
+        orchestrator=OrchestratorConfig(
+            procs_per_replica=hosts, hosts_per_replica=hosts, advertise_host="127.0.0.1", tls=False
+        ),
         scheduler=SchedulerConfig(kind="slurm", poll_s=0.01, **settings),
     )
     scheduler = BatchScheduler(config, queue, notes.append)

@@ -89,16 +89,9 @@ def test_a_part_has_one_host() -> None:
     assert [caller.host for caller in asyncio.run(scene())] == ["first"]
 
 
-def test_an_address_of_another_machine_is_served_at_every_address_of_this_one() -> None:
-    async def scene() -> int:
-        rendezvous = WorkerRendezvous()
-        await rendezvous.open("203.0.113.1", 0)
-        _, writer = await call(rendezvous, "")
-        writer.close()
-        rendezvous.close()
-        return rendezvous.port
-
-    assert asyncio.run(scene()) > 0
+def test_it_never_listens_on_all_addresses() -> None:
+    with pytest.raises(OSError, match="bind"):
+        asyncio.run(WorkerRendezvous().open("203.0.113.1", 0))
 
 
 def test_a_caller_is_told_the_address_as_a_url_has_it() -> None:

@@ -1,0 +1,183 @@
+"""A worker's connection to the controller, and the words of their protocol (``worker_link`` is the other end).
+
+Over a remote shell the connection is stdin and stdout. A worker of a batch job connects by itself, and trusts only the
+authority that its job's environment names.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+import select
+import socket
+import ssl
+import threading
+import time
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.peer_ckpt.tls import Tls
+
+CALL = "call"
+"""Prefix of a connecting worker's first line: token, job, host index, address, host name."""
+KEY = "key"
+"""Prefix of the line with the worker's public key."""
+CERTIFICATE = "certificate"
+"""Prefix of the controller's answer: the worker's certificate, and the authority's."""
+LISTENING = "listening"
+"""Prefix of the line with the worker's port, and the name to dial it by."""
+END = "end"
+"""Input line: end all processes. It stands for the end of the input, which TLS cannot signal in one direction."""
+ENDED = "ended"
+"""Output line: all processes on the host have ended."""
+STRIKE = "strike"
+"""Input line: kill everything at once and silently, like a power failure."""
+
+TOKEN_VARIABLE = "ELASTIC_TRAIN_CALL_TOKEN"
+"""Holds the token that the worker sends."""
+AUTHORITY_VARIABLE = "ELASTIC_TRAIN_AUTHORITY"
+"""Holds the certificate of the run's authority. The worker sends its token only to a holder of its certificates."""
+
+LINE_BYTES = 1 << 12
+_READ_BYTES = 1 << 16
+"""More than a TLS record, so that a read leaves nothing decrypted behind that ``poll`` would not see."""
+_CALL_S = 60.0
+"""How long to retry connecting to the controller."""
+_CONNECT_S = 10.0
+_CALL_PAUSE_S = 1.0
+
+
+class ControllerLink:
+    """Lines to and from the controller."""
+
+    def __init__(self, connection: socket.socket | None = None) -> None:
+        """
+        Args:
+            connection: None: stdin and stdout.
+        """
+        self._connection = connection
+        self._begun = b""
+        if connection is not None:
+            connection.setblocking(False)
+
+    def fileno(self) -> int:
+        """Return the descriptor to poll for input."""
+        return 0 if self._connection is None else self._connection.fileno()
+
+    def read(self) -> list[str]:
+        """Return the lines that have arrived. Call it when ``fileno`` is readable.
+
+        Raises:
+            EOFError: the controller has closed the connection.
+            OSError: it broke.
+        """
+        try:
+            received = os.read(0, _READ_BYTES) if self._connection is None else self._connection.recv(_READ_BYTES)
+        except (ssl.SSLWantReadError, BlockingIOError):
+            return []
+        if not received:
+            raise EOFError("the controller has closed the connection")
+        lines, self._begun = whole_lines(self._begun + received)
+        if END.encode() in lines:
+            raise EOFError("the controller has released this host")
+        return [line.decode(errors="replace") for line in lines]
+
+    def send(self, line: str) -> None:
+        """Send a line, unless the controller is gone."""
+        with contextlib.suppress(OSError):
+            if self._connection is None:
+                os.write(1, f"{line}\n".encode())
+            else:
+                self._connection.sendall(f"{line}\n".encode())
+
+    def certificates(self, public_key: bytes, timeout_s: float) -> tuple[bytes, bytes]:
+        """Have a key signed. Return its certificate and the authority's.
+
+        Raises:
+            EnvironmentProblem: the controller sent none.
+        """
+        self.send(f"{KEY} {as_word(public_key)}")
+        deadline = time.monotonic() + timeout_s
+        try:
+            while select.select([self], [], [], max(0.0, deadline - time.monotonic()))[0]:
+                for words in map(str.split, self.read()):
+                    if len(words) == 3 and words[0] == CERTIFICATE:
+                        return from_word(words[1]), from_word(words[2])
+        except (EOFError, OSError, ValueError) as error:
+            raise EnvironmentProblem(f"this host got no certificate: {error}") from error
+        raise EnvironmentProblem(f"this host got no certificate from the controller within {timeout_s:g} s")
+
+    def leave_to_parent(self) -> None:
+        """Close it in a fork, so that the connection ends with the process that owns it."""
+        if self._connection is not None:
+            self._connection.close()
+        os.dup2(2, 1)
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), 0)
+
+
+def call(
+    where: str, job: str, part_variable: str, host_variable: str, *, tls: bool, site: Tls | None
+) -> tuple[ControllerLink, str]:
+    """Connect to the controller at ``host:port``. Return the link and its local address.
+
+    Raises:
+        EnvironmentProblem: the controller is unreachable or not the run's, or this host's index in the job is missing.
+    """
+    host, _, port = where.rpartition(":")
+    part = os.environ.get(part_variable, "")
+    if part_variable and not part.isdecimal():
+        raise EnvironmentProblem(f"this host's index in its job is unknown: {part_variable} is {part!r}")
+    token = os.environ.pop(TOKEN_VARIABLE, "-")
+    name = os.environ.get(host_variable) or socket.gethostname()
+    connection = _connect(host.strip("[]"), int(port), _trusting(site) if tls else None)
+    address = str(connection.getsockname()[0])
+    link = ControllerLink(connection)
+    link.send(f"{CALL} {token} {job} {part or 0} {address} {name}")
+    return link, address
+
+
+def _trusting(site: Tls | None) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    try:
+        authority = from_word(os.environ.pop(AUTHORITY_VARIABLE))
+        context.load_verify_locations(None if site is None else site.authority, cadata=authority)
+    except (KeyError, ValueError) as error:
+        raise EnvironmentProblem(
+            f"{AUTHORITY_VARIABLE} holds no certificate: the job's environment must reach this host"
+        ) from error
+    return context
+
+
+def _connect(host: str, port: int, context: ssl.SSLContext | None) -> socket.socket:
+    deadline, pause = time.monotonic() + _CALL_S, threading.Event()
+    while True:
+        try:
+            connection = socket.create_connection((host, port), timeout=_CONNECT_S)
+            return connection if context is None else context.wrap_socket(connection)
+        except ssl.SSLCertVerificationError as error:
+            raise EnvironmentProblem(
+                f"the server at {host}, port {port} is not this run's controller: {error.verify_message}"
+            ) from error
+        except OSError as error:
+            if time.monotonic() >= deadline:
+                raise EnvironmentProblem(f"the controller is not reached at {host}, port {port}: {error}") from error
+            pause.wait(_CALL_PAUSE_S)
+
+
+def whole_lines(received: bytes) -> tuple[list[bytes], bytes]:
+    """Split input into its whole lines and the start of the next, which is cut at ``LINE_BYTES``."""
+    *lines, begun = received.split(b"\n")
+    return [line.removesuffix(b"\r") for line in lines], begun[:LINE_BYTES]
+
+
+def as_word(content: bytes) -> str:
+    """Encode bytes as one word of a line."""
+    return base64.b64encode(content).decode()
+
+
+def from_word(word: str) -> bytes:
+    """Undo ``as_word``, or raise ``ValueError``."""
+    return base64.b64decode(word, validate=True)
