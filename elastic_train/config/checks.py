@@ -28,7 +28,6 @@ _FIXED_IN_TORCHFT: tuple[tuple[str, str, str], ...] = (
     ("diloco.compression", "none", "does not compress"),
     ("diloco.anchor_device", "host", "keeps its anchor on the host"),
     ("peer_ckpt.transport", "http", "takes a state inside the quorum, by torchft's own transport"),
-    ("peer_ckpt.tls_certificate", "", "sends states by torchft's own transport, which does not encrypt"),
 )
 
 _ITS_OWN_HOST = "would end this machine, the controller with it: it takes a scheduler.kind that gives other hosts"

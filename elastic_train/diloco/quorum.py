@@ -42,9 +42,27 @@ _WAIT, _GO, _CATCH_UP, _GIVE_UP = range(4)
 _FIRST_PAUSE_S = 0.002
 _LONGEST_PAUSE_S = 0.05
 
+_NAMED_IDS = 4
+_ID_CHARACTERS = 80
+
 
 class QuorumFailed(RuntimeError):
     """The quorum request or the group's set-up failed. The caller must request another quorum."""
+
+
+class StrangerInQuorum(QuorumFailed):
+    """The quorum has a member that is not of this run.
+
+    The replicas cannot leave it out: the Lighthouse has counted it, and may have chosen its store and its step.
+    """
+
+    def __init__(self, *replica_ids: str) -> None:
+        # The ids are a stranger's text.
+        named = ", ".join(ascii(replica_id[:_ID_CHARACTERS]) for replica_id in replica_ids[:_NAMED_IDS])
+        super().__init__(
+            f"the quorum includes {named}, which this run did not start: stop that client, or give this run a "
+            "Lighthouse of its own"
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -323,9 +341,12 @@ def await_members(
         ended: returns those of some replica ids whose processes are known to have ended.
 
     Raises:
-        QuorumFailed: a member has ended, or did not call in time.
+        QuorumFailed: a member is of another run, has ended, or did not call in time.
         OSError, DistError: the store is gone.
     """
+    run = formed.replica_ids[formed.rank].partition(":")[2]
+    if strangers := [member for member in formed.replica_ids if member.partition(":")[2] != run]:
+        raise StrangerInQuorum(*strangers)
     deadline = time.monotonic() + timeout_s
     host, _, port = store_address.rpartition(":")
     # torch would retry a refused connection until the timeout.

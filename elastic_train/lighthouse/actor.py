@@ -1,4 +1,4 @@
-"""The actor that runs torchft's Lighthouse, the registry, and the heartbeat relay between them."""
+"""The actor that runs torchft's Lighthouse, its gate, the registry, and the heartbeat relay."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader
 from pathlib import Path
 from types import ModuleType
@@ -20,6 +21,8 @@ import psutil
 from monarch.actor import Actor, concurrent_endpoint
 
 from elastic_train.config import RunConfig
+from elastic_train.lighthouse.forwarding import LOOPBACK
+from elastic_train.lighthouse.gate import Gate, gate_tls
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.tls import Tls
@@ -59,11 +62,12 @@ class LighthouseActor(Actor):
     If ``lighthouse.address`` names an external Lighthouse, only the registry is started.
     """
 
-    def __init__(self, config: RunConfig, token: str, tls: Tls | None, log: Path) -> None:
+    def __init__(self, config: RunConfig, token: str, tls: Tls | None, log: Path, page_token: str = "") -> None:
         """
         Args:
             token: required in each request to the registry.
             tls: how the registry is reached; None: in plain text.
+            page_token: required to end a replica from the Lighthouse's page, if there is a gate.
         """
         redirect_output(log)
         self._config = config.lighthouse
@@ -71,6 +75,10 @@ class LighthouseActor(Actor):
         self._relay: HeartbeatRelay | None = None
         self._token = token
         self._tls = tls
+        self._gate_tls = gate_tls(config.lighthouse)
+        self._page_token = page_token
+        self._gate: Gate | None = None
+        self._strangers: asyncio.Queue[str] = asyncio.Queue()
         self._server: Any = None
         self._registry: RegistryServer | None = None
 
@@ -87,9 +95,23 @@ class LighthouseActor(Actor):
         """
         config = self._config
         self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
-        lighthouse = config.address or self._start_lighthouse(ports.lighthouse)
+        if self._gate_tls is None:
+            lighthouse = direct = config.address or _url(
+                config.host, self._start_lighthouse(config.host, ports.lighthouse)
+            )
+        else:
+            inner = self._start_lighthouse(LOOPBACK, 0)
+            self._gate = Gate(
+                config.host,
+                ports.lighthouse,
+                lighthouse_port=inner,
+                tls=self._gate_tls,
+                token=self._page_token,
+                on_stranger=partial(asyncio.get_running_loop().call_soon_threadsafe, self._strangers.put_nowait),
+            )
+            lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
         if self._timeout_ms < config.heartbeat_timeout_ms:
-            self._relay = HeartbeatRelay(lighthouse, self._registry.alive)
+            self._relay = HeartbeatRelay(direct, self._registry.alive)
         process = (os.getpid(), psutil.Process().create_time())
         return Listening(lighthouse=lighthouse, registry=self._registry.url, process=process)
 
@@ -99,8 +121,15 @@ class LighthouseActor(Actor):
         await asyncio.Event().wait()
 
     @concurrent_endpoint
+    async def stranger(self) -> str:
+        """Wait until the gate refuses a client at a new address, and return that address."""
+        return await self._strangers.get()
+
+    @concurrent_endpoint
     async def shut_down(self) -> None:
         """Stop listening."""
+        if self._gate is not None:
+            self._gate.close()
         if self._relay is not None:
             self._relay.close()
         if self._registry is not None:
@@ -108,16 +137,21 @@ class LighthouseActor(Actor):
         if self._server is not None:
             self._server.shutdown()
 
-    def _start_lighthouse(self, port: int) -> str:
+    def _start_lighthouse(self, host: str, port: int) -> int:
+        """Start torchft's server, and return its port."""
         config = self._config
         self._server = load_native().LighthouseServer(
-            bind=f"{config.host}:{port}",
+            bind=f"{host}:{port}",
             min_replicas=config.min_replicas,
             join_timeout_ms=config.join_timeout_ms,
             quorum_tick_ms=config.quorum_tick_ms,
             heartbeat_timeout_ms=self._timeout_ms,
         )
-        return f"http://{config.host}:{self._server.address().rpartition(':')[2]}"
+        return int(self._server.address().rpartition(":")[2])
+
+
+def _url(host: str, port: int) -> str:
+    return f"http://{host}:{port}"
 
 
 class HeartbeatRelay:

@@ -1,12 +1,13 @@
 """Starts and watches the process of the Lighthouse and the registry, and restarts it at the same address.
 
-Replicas only notice a longer wait at a sync. So a restart preserves all they rely on: the addresses, the token, and the
-registry's ended incarnations and retired slots.
+Replicas only notice a longer wait at a sync. So a restart preserves all they rely on: the addresses, the tokens, and
+the registry's ended incarnations and retired slots.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import secrets
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
 from elastic_train.futures import result, within
 from elastic_train.lighthouse.actor import LighthouseActor, Listening, Ports
+from elastic_train.lighthouse.gate import MOST_STRANGERS, gate_tls
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.orchestrator.addresses import ReservedPort
@@ -48,10 +50,13 @@ _LARGEST_EXPONENT = 64
 class LighthouseProcess:
     """The controller's handle on one process that serves the Lighthouse and the registry."""
 
-    def __init__(self, run: RunContext, host: Host, number: int) -> None:
+    def __init__(
+        self, run: RunContext, host: Host, number: int, page_token: str, on_stranger: Callable[[str], None]
+    ) -> None:
         """
         Args:
             number: of restarts before this process.
+            on_stranger: called with each address that the gate refuses.
         """
         self._run = run
         self._mesh = host.mesh.spawn_procs(
@@ -64,7 +69,10 @@ class LighthouseProcess:
             run.token,
             tls_of(run.config.peer_ckpt),
             run.folder.lighthouse_log,
+            page_token,
         )
+        self._on_stranger = on_stranger
+        self._reporting: asyncio.Task[None] | None = None
         self._watch: ProcessWatch | None = None
 
     async def start(self, ports: Ports, membership: Membership) -> Listening:
@@ -91,7 +99,15 @@ class LighthouseProcess:
                 "set lighthouse.port to a free port, or to 0 for any"
             ) from error
         self._watch = ProcessWatch(listening.process)
+        if gate_tls(settings) is not None:
+            self._reporting = asyncio.ensure_future(self._report_strangers())
         return listening
+
+    async def _report_strangers(self) -> None:
+        # The call fails when the process dies, which ``ended`` reports.
+        with contextlib.suppress(Exception):
+            while True:
+                self._on_stranger(await result(self._actor.stranger.call_one()))
 
     async def ended(self) -> ProcessEnd:
         """Wait until the process is gone. Return how it ended, according to the kernel or Monarch."""
@@ -119,6 +135,8 @@ class LighthouseProcess:
 
     async def stop(self) -> None:
         """Stop the process if it is alive, and close its watch."""
+        if self._reporting is not None:
+            self._reporting.cancel()
         if self._watch is None or not self._watch.ended:
             await within(_STOP_S, self._actor.shut_down.call_one(), "the Lighthouse does not stop")
         await within(_STOP_S, self._mesh.stop("it is done with"), "the Lighthouse's process does not end")
@@ -160,6 +178,7 @@ class LighthouseSupervisor:
         self._spent = 0
         """Losses that still count."""
         self._stopping: set[asyncio.Task[None]] = set()
+        self._strangers: set[str] = set()
         run.log.subscribe(self._apply_event)
 
     async def start(self) -> None:
@@ -170,13 +189,29 @@ class LighthouseSupervisor:
         """
         run = self._run
         run.token = secrets.token_hex(_TOKEN_BYTES)
+        page_token = secrets.token_hex(_TOKEN_BYTES)
         self._ports = self._hold_ports()
         if self._make is None:
             host = this_machine(run.config.lighthouse.host)
-            self._make = lambda number: LighthouseProcess(run, host, number)
+            self._make = lambda number: LighthouseProcess(run, host, number, page_token, self.note_stranger)
         listening = await self._start(Membership())
         run.lighthouse, run.registry = listening.lighthouse, listening.registry
         self._ports = Ports(lighthouse=_port_of(listening.lighthouse), registry=_port_of(listening.registry))
+        if gate_tls(run.config.lighthouse) is not None:
+            try:
+                run.folder.announce_lighthouse(run.lighthouse, page_token)
+            except OSError as error:
+                logger.warning("cannot write %s, so the Lighthouse's page only shows: %s", run.folder.lighthouse, error)
+
+    def note_stranger(self, address: str) -> None:
+        """Log that the gate refused a client: once for each address, also across restarts."""
+        if address in self._strangers or len(self._strangers) >= MOST_STRANGERS:
+            return
+        self._strangers.add(address)
+        text = f"the Lighthouse refused a client at {address}: it has no certificate of this run, and joins no quorum"
+        if len(self._strangers) == MOST_STRANGERS:
+            text += "; further addresses are refused without a note"
+        self._run.log.emit("note", text=text)
 
     async def keep(self) -> RunResult:
         """Restart the process whenever it is lost. Return when the restart budget is spent."""

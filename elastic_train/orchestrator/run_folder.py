@@ -41,6 +41,11 @@ class RunFolder:
         return self.path / "controller.json"
 
     @property
+    def lighthouse(self) -> Path:
+        """Address and token of the Lighthouse's page, if it has a gate."""
+        return self.path / "lighthouse.json"
+
+    @property
     def controller_log(self) -> Path:
         return self.path / "logs" / "controller.log"
 
@@ -61,6 +66,11 @@ class RunFolder:
         """Write the controller's address to ``controller.json``."""
         address = {"pid": os.getpid(), "host": gethostname(), "socket": str(socket)}
         write_atomically(self.controller, json.dumps(address).encode())
+
+    def announce_lighthouse(self, address: str, token: str) -> None:
+        """Write ``lighthouse.json``, which only the owner can read."""
+        page = {"address": address, "token": token, "url": f"{address}/?token={token}"}
+        write_atomically(self.lighthouse, json.dumps(page).encode(), mode=0o600)
 
 
 def create(

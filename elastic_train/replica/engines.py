@@ -214,14 +214,15 @@ def _await_lighthouse(trainer: RankTrainer, hooks: ElasticAdapter, address: Mana
     """Retry a heartbeat until the Lighthouse answers. No Manager can be built while the Lighthouse is down."""
     diloco = trainer.run_config.diloco
     end, outage = time.monotonic() + diloco.quorum_timeout_s, OutageLogger("the Lighthouse", logger)
-    trainer.sync_events.waits("the Lighthouse", lambda: f"{address.lighthouse} does not answer")
+    public = trainer.incarnation.gate or address.lighthouse
+    trainer.sync_events.waits("the Lighthouse", lambda: f"{public} does not answer")
     while True:
         answered = trainer.rank == 0 and send_heartbeat(address, diloco)
         if trainer.control.broadcast([int(answered)]).wait()[0]:
             outage.is_over()
             trainer.sync_events.wait_ended()
             return
-        outage.goes_on(address.lighthouse)
+        outage.goes_on(public)
         hooks.alive()
         if trainer.control.any(time.monotonic() > end):
             raise TimeoutError("the Lighthouse did not answer within diloco.quorum_timeout_s")
@@ -252,6 +253,7 @@ class TorchftAdapter:
             chunks=config.peer_ckpt.http_chunks,
             advertise_host=incarnation.host,
             on_receive=self._receives,
+            tls=tls_of(config.peer_ckpt),
         )
         self.hooks = SyncHooks(
             at_point=trainer.at_point,

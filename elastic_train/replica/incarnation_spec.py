@@ -23,7 +23,9 @@ class Incarnation:
     joining: bool
     """Whether it starts after the start barrier opened. Then only a donor can provide its state."""
     lighthouse: str
-    """Address, ``http://host:port``."""
+    """Address, ``http://host:port``. If it has a gate, the ranks get that of their ReplicaActor's tunnel."""
+    gate: str = ""
+    """The address that the tunnel leads to; empty: there is none."""
     hosts: tuple[str, ...]
     """Names under which peers reach the replica's hosts. The ranks are spread evenly, in this order."""
     host_names: tuple[str, ...] = ()

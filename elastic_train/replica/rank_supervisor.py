@@ -13,7 +13,9 @@ from typing import Any
 from elastic_train.clock import SystemClock
 from elastic_train.events import EventWriter, read_all, read_records
 from elastic_train.futures import T, cancel_all, first_of, result
+from elastic_train.lighthouse.gate import gate_tls
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data_process import DataNotReady, prepare_in_subprocess
@@ -83,6 +85,8 @@ class RankSupervisor:
         """The newest incarnation whose end the registry has confirmed."""
         self._registry: RegistryClient | None = None
         self._refreshing: asyncio.Task[None] | None = None
+        self._tunnel: Tunnel | None = None
+        """Here and not in a rank, whose GIL may stall. The gate's address never changes, so one serves all starts."""
         self._ending = asyncio.Lock()
         self._meshes = 0
         self._warned: Incarnation | None = None
@@ -119,11 +123,15 @@ class RankSupervisor:
         await self._end_processes()
 
     def register(self, incarnation: Incarnation) -> Incarnation:
-        """Connect to the registry and adopt orphans. Return the incarnation with this host's pid and fired faults."""
+        """Connect to the registry and adopt orphans. Return the incarnation with this host's pid, faults and tunnel."""
         if incarnation.registry and incarnation.is_whole and self._registry is None:
             tls = tls_of(incarnation.config.peer_ckpt)
             self._registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls)
             self._refreshing = asyncio.ensure_future(self._refresh_registry(self._registry))
+        if (identity := gate_tls(incarnation.config.lighthouse)) is not None:
+            if self._tunnel is None:
+                self._tunnel = Tunnel(incarnation.lighthouse, identity, incarnation.config.diloco.connect_timeout_s)
+            incarnation = replace(incarnation, lighthouse=self._tunnel.address, gate=incarnation.lighthouse)
         self._adopt_orphans()
         return replace(incarnation, supervisor_pid=os.getpid(), fired=incarnation.fired | self._fired_here())
 
@@ -376,6 +384,9 @@ class RankSupervisor:
             await self._end_processes()
         finally:
             self._memory.close()
+            if self._tunnel is not None:
+                self._tunnel.close()
+                self._tunnel = None
 
     async def _end_standbys(self) -> None:
         await asyncio.gather(*(standby.end() for standby in self._standbys.values()))

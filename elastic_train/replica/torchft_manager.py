@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -27,6 +28,7 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 from elastic_train.config import DilocoConfig
 from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
+from elastic_train.diloco.quorum import StrangerInQuorum
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library, with_spare
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -53,8 +55,14 @@ class ManagerQuorum:
 
 
 def slot_of(replica_id: str) -> int:
-    """Return the slot in a torchft replica id (``replica_<slot>:<id of the run or Manager>``)."""
-    return int(replica_id.partition(":")[0].removeprefix("replica_"))
+    """Return the slot in a torchft replica id (``replica_<slot>:<id of the run or Manager>``).
+
+    Raises:
+        StrangerInQuorum: the id has another form.
+    """
+    if (name := re.fullmatch(r"replica_([0-9]{1,9})", replica_id.partition(":")[0])) is None:
+        raise StrangerInQuorum(replica_id)
+    return int(name[1])
 
 
 def ended_among(registry: RegistryClient, replica_ids: Sequence[str]) -> list[str]:

@@ -4,6 +4,7 @@ The controller is in the namespace in the middle, through which the hosts reach 
 """
 
 import contextlib
+import json
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -99,10 +100,21 @@ def check_one_loss(run: LaunchedRun, replica: int) -> list[list[str]]:
 
 
 @pytest.mark.timeout(2 * END_S)
-def test_a_host_that_dies_is_replaced_by_another_and_nothing_outlives_the_controller(launch: OnHosts) -> None:
+def test_a_host_that_dies_is_replaced_by_another_and_nothing_outlives_the_controller(
+    launch: OnHosts, tmp_path: Path
+) -> None:
     # The other host has room for both.
     run = launch(*SOON, "--scheduler.replicas_per_host", "2")
     wait_for_both(run)
+    # The replicas find a new Lighthouse through their tunnels.
+    (lighthouse,) = named(run, "lighthouse_started")
+    os.kill(lighthouse["pid"], signal.SIGKILL)
+    again = run.wait_for_event("lighthouse_started", END_S, lambda event: event["restarts"] == 1)
+    wait_for_both(run, again["seq"])
+    page = tmp_path / "run" / "lighthouse.json"
+    assert json.loads(page.read_bytes())["address"] == again["address"] == lighthouse["address"]
+    assert page.stat().st_mode & 0o777 == 0o600
+
     reply = run.command("inject", "--replica", "1", "--rank", "0", "--kind", "host")
     assert reply.returncode == 0, reply.stdout + reply.stderr
     first, second = check_one_loss(run, 1)

@@ -1,0 +1,138 @@
+"""The public port of a Lighthouse that listens on loopback: mutual TLS for replicas, and plain HTTP/1 for its page.
+
+torchft's Lighthouse admits every client to the quorum, and lets it end replicas. The gate admits only the run's hosts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from elastic_train.config import LighthouseConfig
+from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, copy, pipe, streams_of
+from elastic_train.lighthouse.page import PageRequest, route
+from elastic_train.peer_ckpt.tls import Tls, host_tls
+
+MOST_STRANGERS = 16
+"""Addresses that are reported. Later ones are refused silently."""
+
+_MOST_UNPROVEN = 256
+"""Connections that have not shown a certificate."""
+_UNPROVEN_S = 15.0
+"""Time for a handshake, or for a request to the page with its response."""
+_HEAD_BYTES = 1 << 14
+
+_TLS_HANDSHAKE = b"\x16"
+_HTTP_2 = b"PRI * HTTP/2"
+
+
+def gate_tls(config: LighthouseConfig) -> Tls | None:
+    """Return this host's identity for gate and tunnel; None if the Lighthouse has no gate."""
+    return None if config.address else host_tls()
+
+
+class Gate:
+    """Forwards the run's own connections and the page's requests to the Lighthouse, and refuses all others."""
+
+    def __init__(
+        self, host: str, port: int, *, lighthouse_port: int, tls: Tls, token: str, on_stranger: Callable[[str], object]
+    ) -> None:
+        """
+        Args:
+            port: 0: any that is free.
+            lighthouse_port: on loopback.
+            token: the page's.
+            on_stranger: called in the gate's thread with the address of a refused client, once for each address.
+
+        Raises:
+            OSError: the host is not this machine, or the port is taken.
+        """
+        self._lighthouse_port = lighthouse_port
+        self._context = tls.server_context()
+        self._token = token
+        self._on_stranger = on_stranger
+        self._strangers: set[str] = set()
+        self._unproven: dict[asyncio.Task[Any], str] = {}
+        """Their peers' addresses, oldest first."""
+        self._listener = LoopListener("lighthouse gate", host, port, self._serve)
+        self.port = self._listener.port
+
+    def close(self) -> None:
+        """Stop listening, and end all connections."""
+        self._listener.close()
+
+    async def _serve(self, connection: socket.socket, peer: str) -> None:
+        async with self._on_probation(peer):
+            if await _first_byte(connection) != _TLS_HANDSHAKE:
+                await self._serve_page(connection, peer)
+                return
+            try:
+                client = await streams_of(connection, self._context)
+            except ssl.SSLError:
+                # Not a reset or a timeout: a replica that dies in its handshake is no stranger.
+                self._report(peer)
+                return
+        with closed_after(client), closed_after(await self._connect()) as lighthouse:
+            await pipe(client, lighthouse)
+
+    async def _serve_page(self, connection: socket.socket, peer: str) -> None:
+        port = connection.getsockname()[1]
+        with closed_after(await streams_of(connection, limit=_HEAD_BYTES)) as (reader, writer):
+            try:
+                head = await reader.readuntil(b"\r\n\r\n")
+            except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+                return
+            if head.startswith(_HTTP_2):
+                self._report(peer)
+                return
+            # Without a buffer, a client that does not read stays within the limits of its probation.
+            writer.transport.set_write_buffer_limits(0)
+            routed = route(head, self._token, port)
+            if not isinstance(routed, PageRequest):
+                writer.write(routed)
+                return
+            # If the Lighthouse does not respond, neither does the gate: the liveness probe relies on that.
+            with closed_after(await self._connect()) as (response, request):
+                request.write(routed.encode())
+                await copy(response, writer)
+
+    async def _connect(self) -> Streams:
+        return await asyncio.open_connection(LOOPBACK, self._lighthouse_port)
+
+    @contextlib.asynccontextmanager
+    async def _on_probation(self, peer: str) -> AsyncIterator[None]:
+        """Limit the time and the number of unproven connections. The address with the most loses its oldest."""
+        if len(self._unproven) >= _MOST_UNPROVEN:
+            counts = Counter(self._unproven.values())
+            oldest = max(self._unproven, key=lambda task: counts[self._unproven[task]])
+            del self._unproven[oldest]
+            oldest.cancel()
+        task = asyncio.current_task()
+        assert task is not None, "each connection has a task"
+        self._unproven[task] = peer
+        try:
+            async with asyncio.timeout(_UNPROVEN_S):
+                yield
+        finally:
+            self._unproven.pop(task, None)
+
+    def _report(self, peer: str) -> None:
+        if peer not in self._strangers and len(self._strangers) < MOST_STRANGERS:
+            self._strangers.add(peer)
+            self._on_stranger(peer)
+
+
+async def _first_byte(connection: socket.socket) -> bytes:
+    """Return the first byte without consuming it; empty if the client has closed."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(connection)
+    return connection.recv(1, socket.MSG_PEEK)
