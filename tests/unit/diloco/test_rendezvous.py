@@ -32,6 +32,15 @@ def test_a_known_death_ends_the_wait():
         arrive(store.port, 0, dead=["b"])
 
 
+@pytest.mark.parametrize("stranger", ["replica_1:another", "\x1b[2J" + "x" * 1000], ids=["another run", "any text"])
+def test_a_stranger_is_named_before_its_store_is_dialled(stranger):
+    formed = Quorum(key=1, number=1, replica_ids=(stranger, "replica_0:run", "replica_2:run"), rank=1)
+    with pytest.raises(QuorumFailed, match="which this run did not start") as raised:
+        await_members(formed, "no address", rank=0, ended=lambda members: (), timeout_s=3600.0)
+    assert repr(stranger[:80]) in str(raised.value)
+    assert "replica_2" not in str(raised.value)
+
+
 def test_a_store_that_died_with_its_member_is_not_waited_for():
     with closing(ReservedPort(HOST, 0)) as port, pytest.raises(ConnectionRefusedError):
         arrive(port.number, 0)

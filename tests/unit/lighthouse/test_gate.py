@@ -18,8 +18,8 @@ from elastic_train.lighthouse.gate import Gate, gate_tls
 from elastic_train.lighthouse.liveness import is_responding
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.orchestrator.addresses import ReservedPort
-from elastic_train.orchestrator.certificates import Authority, HostKey
-from elastic_train.peer_ckpt.tls import Tls
+from elastic_train.orchestrator.certificates import Authority
+from tests.support.identities import identity
 from tests.support.waiting import wait_until
 
 HOST = "127.0.0.1"
@@ -27,11 +27,6 @@ TOKEN = "the-token"
 WAIT_S = 30.0
 WAIT = timedelta(seconds=WAIT_S)
 KILL = "/replica/replica_7:abc/kill"
-
-
-def identity(authority: Authority, trusts: Authority | None = None) -> Tls:
-    key = HostKey()
-    return key.files(authority.sign(key.public, HOST), (trusts or authority).certificate)
 
 
 class Gated:

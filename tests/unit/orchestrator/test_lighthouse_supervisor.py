@@ -12,6 +12,7 @@ from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem, LighthouseConfig, RecoveryConfig, RunConfig
 from elastic_train.events import Record, read_all
 from elastic_train.lighthouse.actor import Listening, Ports
+from elastic_train.lighthouse.gate import MOST_STRANGERS
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -144,6 +145,16 @@ def test_what_was_killed_is_started_again_at_its_address(world: Callable[..., Wo
         assert [told[2]["address"], told[2]["pid"]] == [lighthouse, 101]
 
     asyncio.run(scene(world()))
+
+
+def test_each_stranger_is_named_once_up_to_a_limit(world: Callable[..., World]) -> None:
+    made = world()
+    for number in range(4 * MOST_STRANGERS):
+        made.keeper.note_stranger(f"192.0.2.{number // 2}")
+    notes = [event["text"] for event in made.told("note")]
+    assert len(notes) == MOST_STRANGERS
+    assert all(f" 192.0.2.{number}: " in note for number, note in enumerate(notes))
+    assert "further addresses" in notes[-1]
 
 
 def test_what_the_registry_knew_is_what_its_successor_knows(world: Callable[..., World]) -> None:

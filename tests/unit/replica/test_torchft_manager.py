@@ -14,7 +14,7 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
-from elastic_train.diloco.quorum import Quorum, QuorumRequest
+from elastic_train.diloco.quorum import Quorum, QuorumRequest, StrangerInQuorum
 from elastic_train.exchange.group import Group
 from elastic_train.replica.incarnation_spec import Incarnation
 from elastic_train.replica.torchft_manager import ManagerAddress, make_group, make_manager, slot_of
@@ -25,6 +25,12 @@ from tests.support.programs import running
 @pytest.mark.parametrize(("replica_id", "slot"), [("replica_0:6f1c", 0), ("replica_12:a:b", 12), ("replica_3", 3)])
 def test_the_slot_in_a_replica_id(replica_id: str, slot: int) -> None:
     assert slot_of(replica_id) == slot
+
+
+@pytest.mark.parametrize("replica_id", ["", "train_ddp_0:6f1c", "7", "replica_-1:a", "replica_:a"])
+def test_an_id_of_another_form_is_named(replica_id: str) -> None:
+    with pytest.raises(StrangerInQuorum, match=f"includes '{replica_id}', which this run did not start"):
+        slot_of(replica_id)
 
 
 @pytest.mark.parametrize("kind", ["cpu", "cuda", "rocm"])

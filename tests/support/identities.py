@@ -1,0 +1,10 @@
+"""TLS identities of hosts, as a run's authority issues them."""
+
+from elastic_train.orchestrator.certificates import Authority, HostKey
+from elastic_train.peer_ckpt.tls import Tls
+
+
+def identity(authority: Authority, trusts: Authority | None = None) -> Tls:
+    """One for loopback. It trusts its own authority, unless another is given."""
+    key = HostKey()
+    return key.files(authority.sign(key.public, "127.0.0.1"), (trusts or authority).certificate)
