@@ -2,7 +2,7 @@
 
 - ``actor``: the actor that runs the Lighthouse and the registry
 - ``gate``: the Lighthouse's public port in a run with TLS; admits only the run's hosts
-- ``page``: which requests to the Lighthouse's page the gate lets through
+- ``page_access``: which requests to the Lighthouse's page the gate lets through
 - ``tunnel``: carries a replica's plain gRPC to the gate over TLS
 - ``forwarding``: the listener and the byte copying of gate and tunnel
 - ``members``: the registry's data: addresses, ended incarnations, donor lists

@@ -15,7 +15,7 @@ from typing import Any
 
 from elastic_train.config import LighthouseConfig
 from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, copy, pipe, streams_of
-from elastic_train.lighthouse.page import PageRequest, route
+from elastic_train.lighthouse.page_access import PageRequest, route
 from elastic_train.peer_ckpt.tls import Tls, host_tls
 
 MOST_STRANGERS = 16

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from elastic_train.orchestrator.certificates import Authority
 from elastic_train.peer_ckpt import http_server
 from elastic_train.peer_ckpt.channel import (
     JOINER,
@@ -29,7 +30,9 @@ from elastic_train.peer_ckpt.layout import Chunk
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import hash_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.peer_ckpt.tls import Tls
 from scripts.testbed.fault_proxy import FaultProxy, NetworkFault
+from tests.support.identities import identity
 from tests.support.programs import running
 from tests.support.waiting import wait_until
 
@@ -289,7 +292,9 @@ class World:
         self.channels: dict[int, Channels] = {}
         self.meddlers: list[FaultProxy] = []
 
-    def replica(self, slot: int, channels: Channels | None = None, *, has_channels: bool = True) -> Donor:
+    def replica(
+        self, slot: int, channels: Channels | None = None, *, has_channels: bool = True, tls: Tls | None = None
+    ) -> Donor:
         self.channels[slot] = channels or Channels(HOST, CPU)
         server = self.servers[slot] = PeerServer(
             HOST,
@@ -297,6 +302,7 @@ class World:
             lambda attempt, dead: {},
             part_bytes=PART,
             channels=self.channels[slot] if has_channels else None,
+            tls=tls,
         )
         sections = {"outer": outer(), "inner": inner(slot)}
         self.snapshots[slot] = Snapshot({"outer_step": STEP, "slot": slot}, sections)
@@ -341,6 +347,14 @@ def is_whole(fetched: Fetched) -> bool:
         and hash_tensors(tensors) == hash_tensors(expected[section])
         for section, tensors in fetched.snapshot.sections.items()
     )
+
+
+def test_channels_work_beside_connections_with_tls(world: World) -> None:
+    authority = Authority()
+    client = PeerClient(TOKEN, channel_device=CPU, tls=identity(authority))
+    fetched = client.fetch([world.replica(0, tls=identity(authority))], SECTIONS, want=STEP, timeout_s=TIMEOUT_S)
+    assert is_whole(fetched)
+    assert fetched.by_channel == total()
 
 
 @pytest.mark.parametrize("streams", [1, 3])
