@@ -64,7 +64,7 @@ def manifests(config: RunConfig, name: str) -> list[Object]:
             "roleRef": {"apiGroup": _RBAC, "kind": "Role", "name": called},
             "subjects": [{"kind": "ServiceAccount", "name": called, "namespace": settings.namespace}],
         },
-        _network_policy(config, in_namespace),
+        _network_policy(in_namespace),
         {
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -94,7 +94,8 @@ def rules(config: RunConfig) -> list[Object]:
     return [
         {"apiGroups": [""], "resources": ["pods"], "verbs": pods},
         {"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]},
-        {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create", "patch", "deletecollection"]},
+        # With OwnerReferencesPermissionEnforcement, as on OpenShift, changing a Secret's owners needs "delete".
+        {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create", "patch", "delete", "deletecollection"]},
         *([mesh] if config.scheduler.kubernetes.provision == "monarchmesh" else []),
     ]
 
@@ -112,18 +113,14 @@ def _namespace(name: str) -> Object:
     return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
 
 
-def _network_policy(config: RunConfig, metadata: Object) -> Object:
-    """Admit only pods of the same run. Access to a port of Monarch or of a collective allows running code."""
+def _network_policy(metadata: Object) -> Object:
+    """Admit only pods of the same run. The ports of torchft, the stores and the collectives ask for no secret."""
     own: Object = {"matchLabels": {INSTANCE_LABEL: metadata["name"]}}
-    senders = [{"podSelector": own}]
-    if config.scheduler.kubernetes.provision == "monarchmesh":
-        # Operators that take a pod's spec alone give its pods no labels but their own.
-        senders.append({"podSelector": {"matchLabels": {objects.APP_LABEL: "monarch-worker"}}})
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
         "metadata": metadata,
-        "spec": {"podSelector": own, "policyTypes": ["Ingress"], "ingress": [{"from": senders}]},
+        "spec": {"podSelector": own, "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": own}]}]},
     }
 
 

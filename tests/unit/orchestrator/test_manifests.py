@@ -48,8 +48,10 @@ def test_all_objects_fit_the_schema(file, provision):
         kubernetes_validate.validate(each, SCHEMA, strict=True)
 
 
-def test_they_belong_together(file):
-    _, account, role, binding, policy, config_map, job = made_of(file)
+@pytest.mark.parametrize("provision", ["pods", "monarchmesh"])
+def test_they_belong_together(file, provision):
+    made = made_of(file, **{"scheduler.kubernetes.provision": provision})
+    _, account, role, binding, policy, config_map, job = made
     spec = job["spec"]["template"]["spec"]
     name = "elastic-train-llama3-tiny"
     assert {each["metadata"]["name"] for each in (account, role, binding, policy, config_map, job)} == {name}
@@ -97,7 +99,8 @@ def test_the_role_has_the_rights_that_are_used_and_no_others(file, tmp_path, pro
         queue.cancel(job)
         used = set(api.used)
     allowed = {(verb, resource) for rule in rules(config) for resource in rule["resources"] for verb in rule["verbs"]}
-    assert used == allowed
+    # The API server may check this right for the patch that sets a Secret's owners.
+    assert used | {("delete", "secrets")} == allowed
 
 
 def test_the_command_prints_them_or_writes_a_file_for_each(file, tmp_path, capsys):
