@@ -28,13 +28,14 @@ INSTALLED := $(VENV)/installed.stamp
 MAKEFLAGS += --no-builtin-rules
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help venv run test test-exchange lint format types imports docs docs-check docs-site clean distclean
+.PHONY: help venv run test test-exchange test-clusters lint format types imports docs docs-check docs-site clean distclean
 
 help:
 	@echo "make venv       make $(VENV) and install elastic_train with its tools into it"
 	@echo "make run        train $(CONFIG)"
 	@echo "make test       lint, types, import layers, docs, then every test"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
+	@echo "make test-clusters    the tests on a real Kubernetes, which make test leaves out; needs root and micromamba"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"
 	@echo "make docs       write the references of config and events anew"
@@ -78,6 +79,10 @@ test: lint types imports docs-check
 
 test-exchange: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_group.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
+
+# The first test may have to install the cluster's programs.
+test-clusters: $(INSTALLED)
+	$(BIN)/python -m pytest --timeout 1200 tests/clusters $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .

@@ -17,6 +17,9 @@ from tests.support.mutations import EXAMPLES_VARIABLE
 
 TESTS = Path(__file__).parent
 
+# These run only when they are named, as by `make test-clusters`.
+collect_ignore = ["clusters"]
+
 limit_dns_timeout()
 
 # Every process of this session carries it, also one whose parent died and that is now an orphan.

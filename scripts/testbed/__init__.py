@@ -1,1 +1,1 @@
-"""Shared by tests and scripts: launching runs, network namespaces, SLURM, a fault proxy."""
+"""Shared by tests and scripts: launching runs, network namespaces, SLURM, Kubernetes, a fault proxy."""
