@@ -134,13 +134,14 @@ class KubernetesTestbed:
         metadata = {"name": _ENVIRONMENT_SECRET, "namespace": namespace}
         self.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": variables})
         # The image is empty: this machine's programs appear at their own paths.
-        volumes = [f"{folder}:{folder}:ro" for folder in sorted({*_code_folders(), cache_folder()})]
+        volumes = [f"{folder}:{folder}:ro" for folder in sorted(_code_folders())]
+        volumes += [f"{folder}:{folder}" for folder in (cache_folder(), self.runs)]
         flags = {
             "scheduler.kind": "kubernetes",
             "scheduler.python": sys.executable,
             "scheduler.kubernetes.namespace": namespace,
             "scheduler.kubernetes.image": IMAGE,
-            "scheduler.kubernetes.volumes": json.dumps([*volumes, f"{self.runs}:{self.runs}"]),
+            "scheduler.kubernetes.volumes": json.dumps(volumes),
             "scheduler.kubernetes.environment_from": json.dumps([_ENVIRONMENT_SECRET]),
             "scheduler.kubernetes.controller_resources": '["cpu=1"]',
             "job.dump_folder": str(self.runs),

@@ -34,7 +34,7 @@ def test_a_run_trains_and_only_its_own_pods_reach_its_ports(cluster, namespace):
     cluster.train(CHECKOUT / "configs" / "llama3_tiny.toml", *flags, namespace=namespace)
 
     def events() -> list[dict]:
-        return [event for log in dump.glob("*/events.jsonl") for event in read_all(log)]
+        return [event for log in dump.glob("latest/events.jsonl") for event in read_all(log)]
 
     def syncs_of_both() -> int:
         return sum(event["event"] == "sync_committed" and len(event["participants"]) == 2 for event in events())
@@ -67,8 +67,9 @@ def test_a_run_trains_and_only_its_own_pods_reach_its_ports(cluster, namespace):
 
     before = syncs_of_both()
     wait_for(lambda: syncs_of_both() > before, "the replicas have not synced again", TRAIN_S)
-    cluster.kubectl("delete", "-n", namespace, f"job/{RUN}", "--cascade=foreground")
-    assert (events()[-1]["event"], events()[-1]["status"]) == ("run_finished", "interrupted")
+    cluster.kubectl("delete", "-n", namespace, f"job/{RUN}")
+    wait_for(lambda: events()[-1]["event"] == "run_finished", "the run has not ended", TRAIN_S)
+    assert events()[-1]["status"] == "interrupted"
     assert not [event for event in events() if event["event"] == "failure_detected"]
     assert not any(violations(events()).values())
     left = ("-n", namespace, "pods,secrets", "--selector=elastic-train/run")
