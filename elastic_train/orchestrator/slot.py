@@ -284,6 +284,8 @@ class ReplicaSlot:
         self.apply(Trigger.READY)
         if incarnation.joining:
             return await actor_group.train()
+        # The log must show this incarnation's start before the barrier's release.
+        await self.merge_events()
         if run_attempt.barrier.released:
             text = f"replica {self.slot} was not ready within orchestrator.start_timeout_s: it joins the others now"
             self._run.log.emit("note", text=text)
