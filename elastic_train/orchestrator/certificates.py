@@ -138,6 +138,17 @@ def secure_controller(config: RunConfig) -> tuple[str, str]:
     return monarch_env.monarch_address(name, 0, tls=True), note
 
 
+def tls_note(config: RunConfig) -> str:
+    """Return a warning if the config takes traffic between hosts out of TLS, else ""."""
+    if config.scheduler.kind in ("local", "process"):
+        return ""
+    if not config.orchestrator.tls:
+        return "orchestrator.tls = false: any client that reaches a host can run code there; keep the network closed"
+    if config.peer_ckpt.transport == "process_group":
+        return 'peer_ckpt.transport = "process_group" sends states without TLS: use "tcp" to encrypt them'
+    return ""
+
+
 def _certified_name(site: Tls, address: str) -> str | None:
     """Return a name in the site's certificate that leads to ``address``."""
     certificate = x509.load_pem_x509_certificates(site.certificate.read_bytes())[0]

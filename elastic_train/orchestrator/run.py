@@ -20,7 +20,7 @@ from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import address_problems, lighthouse_note, own_hosts, with_addresses
-from elastic_train.orchestrator.certificates import secure_controller
+from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.resume import continued, find_checkpoint
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
@@ -167,7 +167,7 @@ async def _run(
 ) -> RunResult:
     signals = ShutdownSignals()
     signals.listen()
-    root, tls_note = secure_controller(config)
+    root, own_note = secure_controller(config)
     # Monarch reads its environment when it is imported.
     import monarch.actor
 
@@ -196,7 +196,7 @@ async def _run(
         run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), checkpoint=checkpoint),
         on_metrics=[view.on_metrics],
     )
-    for note in filter(None, (*notes, tls_note)):
+    for note in filter(None, (*notes, own_note, tls_note(config))):
         log.emit("note", text=note)
     try:
         return await OrchestrationManager(context, name).run(signals)

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.observe import messages
-from elastic_train.peer_ckpt.tls import TlsProblem, tls_of
+from elastic_train.orchestrator.certificates import tls_note
+from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.replica.data.run_data import extent
 from elastic_train.replica.data.sources import check_all_encodings, check_source, check_tokenizer, source_of, trial_text
 from elastic_train.replica.weights.initial import find_initial_weights
@@ -123,9 +124,14 @@ def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the peers' TLS files match each other."""
     if config is None:
         return
-    tls = tls_of(config.peer_ckpt)
+    if note := tls_note(config):
+        yield warning(note)
+    tls = Tls.of_site(config.peer_ckpt)
     if tls is None:
-        yield ok("not used: traffic between peers is not encrypted")
+        if config.has_tls:
+            yield ok("the run makes its own certificates")
+        elif not note:
+            yield ok("not needed on one machine")
         return
     try:
         tls.check()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_train.config import OrchestratorConfig, RunConfig, SchedulerConfig
+from elastic_train.config import OrchestratorConfig, PeerCkptConfig, RunConfig, SchedulerConfig
 from elastic_train.orchestrator import certificates
 from elastic_train.orchestrator.certificates import Authority, HostKey, adopt, authority_of
 from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE, TOKEN_VARIABLE, as_word
@@ -157,3 +157,21 @@ def test_a_worker_gives_its_token_to_no_other_controller():
     code, errors, callers = asyncio.run(scene())
     assert (code, callers) == (1, [])
     assert "is not this run's controller" in errors
+
+
+@pytest.mark.parametrize(
+    ("kind", "tls", "transport", "named"),
+    [
+        ("ssh", True, "tcp", ""),
+        ("local", False, "process_group", ""),
+        ("ssh", False, "tcp", "orchestrator.tls"),
+        ("ssh", True, "process_group", "peer_ckpt.transport"),
+    ],
+)
+def test_traffic_between_hosts_without_tls_is_noted(kind, tls, transport, named):
+    config = RunConfig(
+        orchestrator=OrchestratorConfig(tls=tls),
+        scheduler=SchedulerConfig(kind=kind),
+        peer_ckpt=PeerCkptConfig(transport=transport),
+    )
+    assert certificates.tls_note(config).partition(" ")[0] == named
