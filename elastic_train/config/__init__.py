@@ -4,6 +4,9 @@ This package does not import torch, so that config errors appear at once.
 
 - ``schema``: ``RunConfig`` and elastic_train's own sections
 - ``scheduler_schema``: the [scheduler] section
+- ``slurm_schema``: [scheduler.slurm]
+- ``kubernetes_schema``: [scheduler.kubernetes]
+- ``skypilot_schema``: [scheduler.skypilot]
 - ``torchtitan_schema``: torchtitan's sections
 - ``training_schema``: torchtitan's [training] and [validation] sections
 - ``training_schema``: torchtitan's [training] and [validation]
@@ -22,6 +25,9 @@ This package does not import torch, so that config errors appear at once.
 - ``timeouts``: which timeout must be shorter than which
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``scheduler_checks``: checks of [scheduler]
+- ``slurm_checks``: checks of [scheduler.slurm]
+- ``kubernetes_checks``: checks of [scheduler.kubernetes]
+- ``skypilot_checks``: checks of [scheduler.skypilot]
 - ``kubernetes_forms``: parses resources, labels, taints and volumes
 - ``fault_spec``: parses an injected fault
 - ``flavors``: the shapes of the Llama 3 models

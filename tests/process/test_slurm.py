@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from elastic_train.config import RunConfig, SchedulerConfig
-from elastic_train.config.scheduler_schema import SlurmConfig
+from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest

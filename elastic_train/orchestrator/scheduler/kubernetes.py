@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.scheduler_schema import KubernetesConfig
+from elastic_train.config.kubernetes_schema import KubernetesConfig
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes_api import ApiFailed, KubernetesApi
 from elastic_train.orchestrator.scheduler.kubernetes_objects import PARTS_LABEL, Object, Owner

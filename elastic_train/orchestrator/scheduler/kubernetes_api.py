@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.scheduler_schema import KubernetesConfig
+from elastic_train.config.kubernetes_schema import KubernetesConfig
 from elastic_train.orchestrator.scheduler.kubernetes_answers import checked_mesh, checked_object, checked_pods
 from elastic_train.orchestrator.scheduler.kubernetes_objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
 from elastic_train.peer_ckpt.bounded_json import parse_json

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from elastic_train.config import kubernetes_forms as forms
-from elastic_train.config.scheduler_schema import KubernetesConfig
+from elastic_train.config.kubernetes_schema import KubernetesConfig
 from elastic_train.orchestrator.scheduler.queue import JobRequest
 
 Object = dict[str, Any]

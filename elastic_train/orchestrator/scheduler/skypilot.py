@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.scheduler_schema import SkypilotConfig
+from elastic_train.config.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.scheduler import skypilot_sdk
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,

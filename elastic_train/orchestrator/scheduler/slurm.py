@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from elastic_train.config import RunConfig
-from elastic_train.config.scheduler_schema import SlurmConfig
+from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import (
     BatchQueue,

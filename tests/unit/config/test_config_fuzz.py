@@ -12,7 +12,7 @@ from elastic_train.config import kubernetes_forms as forms
 from elastic_train.config.host_list import MAX_HOSTS, expand
 from elastic_train.config.keys import keys, value_text
 from elastic_train.config.load import MAX_PROBLEMS, VARIABLES
-from elastic_train.config.scheduler_checks import time_limit_s
+from elastic_train.config.slurm_checks import time_limit_s
 from elastic_train.config.torchtitan_names import REMOVED, RENAMED
 
 quick = settings(max_examples=80, derandomize=True, database=None)

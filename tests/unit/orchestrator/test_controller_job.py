@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import RunConfig, SchedulerConfig
-from elastic_train.config.scheduler_schema import SlurmConfig
+from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.submit import JobRun, TimeLimit, next_job_run, queue_again

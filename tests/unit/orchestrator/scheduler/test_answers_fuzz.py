@@ -13,7 +13,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from elastic_train.config.scheduler_schema import KubernetesConfig, SkypilotConfig
+from elastic_train.config.kubernetes_schema import KubernetesConfig
+from elastic_train.config.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.certificates import Authority, HostKey
 from elastic_train.orchestrator.scheduler import kubernetes_api, slurm_commands
 from elastic_train.orchestrator.scheduler.controller_link import LINE_BYTES, as_word, whole_lines

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.scheduler_schema import KubernetesConfig
+from elastic_train.config.kubernetes_schema import KubernetesConfig
 from elastic_train.orchestrator.scheduler import kubernetes_api
 from elastic_train.orchestrator.scheduler.kubernetes import (
     POD_NAME_VARIABLE,

@@ -5,7 +5,7 @@ from typing import Any
 import kubernetes_validate
 import pytest
 
-from elastic_train.config.scheduler_schema import KubernetesConfig
+from elastic_train.config.kubernetes_schema import KubernetesConfig
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.queue import JobRequest
 from tests.support.kube_api import SCHEMA

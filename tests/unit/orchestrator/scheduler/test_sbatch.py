@@ -1,7 +1,7 @@
 import shlex
 from pathlib import Path
 
-from elastic_train.config.scheduler_schema import SlurmConfig
+from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler.queue import JobRequest
 from elastic_train.orchestrator.scheduler.slurm import controller_script, hosts_script, job_environment
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config
-from elastic_train.config.scheduler_schema import SkypilotConfig
+from elastic_train.config.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.scheduler import skypilot
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue

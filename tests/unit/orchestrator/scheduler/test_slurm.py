@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import EnvironmentProblem, RunConfig, SchedulerConfig
-from elastic_train.config.scheduler_schema import SlurmConfig
+from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import SlurmQueue

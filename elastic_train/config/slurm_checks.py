@@ -1,0 +1,158 @@
+"""Checks of [scheduler.slurm]."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+
+from elastic_train.config.keys import Problem, keys, setting_text, value_of, value_text
+from elastic_train.config.schema import RunConfig
+
+_SLURM = "scheduler.slurm"
+_FORBIDDEN = re.compile(r"[\"'\\\x00-\x1f\x7f]")
+_WITH_SPACES = ("constraint", "comment")
+_TIMES = ("time_limit", "controller_time_limit")
+_MEMORIES = ("mem", "controller_mem")
+_MEMORY = re.compile(r"\d+[KMGT]?", re.IGNORECASE | re.ASCII)
+_TIME_FIELD = re.compile(r"[0-9]{1,9}")
+_CLOCK = (3600, 60, 1)
+_DAY_S = 24 * 3600
+_ENDLESS = ("INFINITE", "UNLIMITED")
+
+_KEYS = {
+    **{
+        f"--{name.replace('_', '-')}": name
+        for name in (
+            *("partition", "account", "qos", "reservation", "constraint", "gpus_per_node", "gres", "cpus_per_task"),
+            *("mem", "exclusive", "nodelist", "exclude", "nice", "comment"),
+        )
+    },
+    "--time": "time_limit",
+    "-p": "partition",
+    "-A": "account",
+    "-q": "qos",
+    "-C": "constraint",
+    "-t": "time_limit",
+    "-c": "cpus_per_task",
+    "-w": "nodelist",
+    "-x": "exclude",
+}
+"""Options that have a key of their own."""
+_CONTROLLER_KEYS = {
+    option: f"controller_{name}" for option, name in _KEYS.items() if name in ("partition", "qos", "time_limit", "mem")
+} | dict.fromkeys(("--cpus-per-task", "-c"), "controller_cpus")
+_OURS = (
+    *("--job-name", "-J", "--nodes", "-N", "--ntasks", "-n", "--ntasks-per-node", "--output", "-o", "--error", "-e"),
+    *("--export", "--requeue", "--no-requeue", "--signal", "--array", "-a", "--wait", "-W", "--parsable", "--wrap"),
+    *("--input", "-i", "--kill-on-bad-exit", "-K", "--label", "-l"),
+)
+"""Options that elastic_train sets itself and relies on."""
+
+
+def slurm(config: RunConfig) -> Iterator[Problem]:
+    """Yield the problems of [scheduler.slurm]: values that sbatch would refuse or misread."""
+    for name in _strings():
+        yield from _text(config, f"{_SLURM}.{name}", spaces=name in _WITH_SPACES)
+    yield from _options(config, "extra", _KEYS)
+    yield from _options(config, "srun_options", {})
+    yield from _options(config, "controller_extra", _CONTROLLER_KEYS)
+    for line in config.scheduler.slurm.setup:
+        if not line.isprintable():
+            yield Problem((f"{_SLURM}.setup",), f"{_SLURM}.setup: {value_text(line)} is not one line of shell")
+    for name in _MEMORIES:
+        key = f"{_SLURM}.{name}"
+        if (value := value_of(config, key)) and not _MEMORY.fullmatch(value):
+            yield Problem(
+                (key,), f"{setting_text(config, key)} is not an amount of memory: write 900G, 512M or 0 for all"
+            )
+    yield from _times(config)
+    yield from _accelerators(config)
+
+
+def time_limit_s(text: str) -> float | None:
+    """Return the seconds of a SLURM time: infinity if it is unlimited, None if it is invalid."""
+    if text.upper() in _ENDLESS:
+        return math.inf
+    days, dash, rest = text.rpartition("-")
+    parts = rest.split(":")
+    if len(parts) > len(_CLOCK) or not all(map(_TIME_FIELD.fullmatch, [*parts, *([days] if dash else [])])):
+        return None
+    # The first field is hours after days and in hours:minutes:seconds. Otherwise it is minutes.
+    first = 0 if dash or len(parts) == len(_CLOCK) else 1
+    seconds = sum(int(part) * unit for part, unit in zip(parts, _CLOCK[first:], strict=False))
+    return int(days or 0) * _DAY_S + seconds
+
+
+def _strings() -> Iterator[str]:
+    for key in keys().values():
+        if key.section == _SLURM and key.is_string:
+            yield key.field
+
+
+def _text(config: RunConfig, key: str, *, spaces: bool) -> Iterator[Problem]:
+    value = value_of(config, key)
+    if _FORBIDDEN.search(value):
+        yield Problem(
+            (key,), f"{setting_text(config, key)} has a quote, a backslash or a line break, which sbatch misreads"
+        )
+    elif not spaces and any(map(str.isspace, value)):
+        yield Problem((key,), f"{setting_text(config, key)} has a space in it")
+
+
+def _options(config: RunConfig, name: str, own: dict[str, str]) -> Iterator[Problem]:
+    key = f"{_SLURM}.{name}"
+    for option in value_of(config, key):
+        setting, word = f"{key}: {value_text(option)}", re.split(r"[=\s]", option, maxsplit=1)[0]
+        # "-p4" is "-p 4".
+        short = word if word.startswith("--") else word[:2]
+        if not re.match(r"--?[a-zA-Z]", option):
+            yield Problem((key,), f'{setting} is not an option: write it as "--name=value"')
+        elif _FORBIDDEN.search(option):
+            yield Problem((key,), f"{setting} has a quote, a backslash or a line break, which sbatch misreads")
+        elif word in own or short in own:
+            replacement = f"{_SLURM}.{own.get(word) or own[short]}"
+            yield Problem((key, replacement), f"{setting} has a key of its own: set {replacement}")
+        elif word in _OURS or short in _OURS:
+            yield Problem((key,), f"{setting} is set by elastic_train itself: leave it out")
+
+
+def _times(config: RunConfig) -> Iterator[Problem]:
+    least = {
+        "time_limit": ("recovery.preemption_grace_s", "a replica starts to drain that long before the limit"),
+        "controller_time_limit": ("orchestrator.drain_timeout_s", "the run starts to shut down that long before"),
+    }
+    for name in _TIMES:
+        key, (other, why) = f"{_SLURM}.{name}", least[name]
+        if not (value := value_of(config, key)) or _FORBIDDEN.search(value):
+            continue
+        seconds = time_limit_s(value)
+        if seconds is None:
+            yield Problem(
+                (key,),
+                f"{setting_text(config, key)} is not a time: write minutes, hours:minutes:seconds, days-hours or "
+                "days-hours:minutes:seconds",
+            )
+        elif seconds <= 2 * value_of(config, other):
+            yield Problem(
+                (key, other),
+                f"{setting_text(config, key)} must be longer than twice {setting_text(config, other)}: {why}",
+            )
+
+
+def _accelerators(config: RunConfig) -> Iterator[Problem]:
+    settings, orchestrator = config.scheduler.slurm, config.orchestrator
+    gpus, gres = f"{_SLURM}.gpus_per_node", f"{_SLURM}.gres"
+    if settings.gpus_per_node and settings.gres:
+        yield Problem(
+            (gpus, gres),
+            f"{setting_text(config, gpus)} and {setting_text(config, gres)} both request GPUs: leave one of them out",
+        )
+    needed = -(-orchestrator.procs_per_replica // orchestrator.hosts_per_replica)
+    if 0 < settings.gpus_per_node < needed:
+        yield Problem(
+            (gpus, "orchestrator.procs_per_replica"),
+            f"{setting_text(config, gpus)} is too few for {needed} ranks on each host, which take one each: "
+            f"{setting_text(config, 'orchestrator.procs_per_replica')} on "
+            f"{setting_text(config, 'orchestrator.hosts_per_replica')}",
+        )
