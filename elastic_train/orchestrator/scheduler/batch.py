@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -142,7 +143,9 @@ class BatchScheduler(Scheduler):
         self._mark = secrets.token_hex(_MARK_BYTES)
         """Sets the jobs of this run apart from those of others."""
         self._asked = 0
-        self._has_given = False
+        self._was_accepted = False
+        self._submissions: set[asyncio.Future[None]] = set()
+        self._watching: asyncio.Task[None] | None = None
         self._threads = ThreadPoolExecutor(_CALLS, thread_name_prefix="batch")
         self._held: set[BatchJob] = set()
         """Jobs whose hosts are allocated."""
@@ -154,8 +157,11 @@ class BatchScheduler(Scheduler):
         return False
 
     async def allocate(self, name: str) -> Allocation:
+        told: set[str] = set()
+
         def on_failure(failure: BaseException) -> None:
-            self._note(f"{name}: no hosts: {failure}")
+            if isinstance(failure, HostFailed) or _is_new(str(failure), told):
+                self._note(f"{name}: no hosts: {failure}")
 
         await self._open()
         asking = retry_until_cancelled(
@@ -178,6 +184,8 @@ class BatchScheduler(Scheduler):
 
     async def close(self) -> None:
         self._rendezvous.close()
+        if self._watching is not None:
+            self._watching.cancel()
         for job in list(self._held):
             self._give_up(job, job.callers)
         if self._ending:
@@ -200,17 +208,37 @@ class BatchScheduler(Scheduler):
                     f"the hosts cannot call at {address}, scheduler.port = {port} ({error.strerror or error}): choose "
                     "another port, or 0 for any"
                 ) from error
+            self._watching = asyncio.ensure_future(self._vacate_marked_hosts())
+
+    async def _vacate_marked_hosts(self) -> None:
+        """Warn the hosts that an operator wants emptied, so that their replicas leave in order."""
+        told: set[ConnectedWorker] = set()
+        while True:
+            await asyncio.sleep(self._settings.poll_s)
+            workers = [worker for job in self._held for worker in job.callers]
+            told &= set(workers)
+            try:
+                names = {worker.host for worker in workers}
+                marked = await self._in_thread(partial(self._queue.leaving, names)) if names else {}
+            except QueueUnreachable as error:
+                logger.warning("the state of the hosts is unknown: %s", error)
+                continue
+            for worker in workers:
+                if worker.host in marked and worker not in told and not worker.link.is_over:
+                    told.add(worker)
+                    self._note(f"{worker.host} is to be emptied ({marked[worker.host]}): its replica leaves")
+                    worker.link.warn()
 
     async def _try_allocate(self, name: str) -> BatchAllocation:
         try:
-            allocation = await self._run_job(name)
+            return await self._run_job(name)
         except JobRefused as refusal:
-            if not self._has_given:
+            if self._submissions:
+                await asyncio.wait(self._submissions)
+            if not self._was_accepted:
                 raise EnvironmentProblem(f"{name} gets no hosts: {refusal}") from refusal
-            # Earlier jobs were accepted, so this may be temporary: a job limit, or too few nodes.
+            # Other jobs were accepted, so this may be temporary: a job limit, or too few nodes.
             raise
-        self._has_given = True
-        return allocation
 
     async def _run_job(self, name: str) -> BatchAllocation:
         """Submit one job and wait for all its hosts."""
@@ -227,6 +255,8 @@ class BatchScheduler(Scheduler):
         job = BatchJob(self._queue, request)
         expected = self._rendezvous.expect(request.name, request.hosts)
         submitting = asyncio.ensure_future(self._in_thread(job.apply))
+        self._submissions.add(submitting)
+        submitting.add_done_callback(self._note_submission)
         try:
             await self._submitted(job, submitting)
             return await self._arrived(name, job, expected)
@@ -238,12 +268,16 @@ class BatchScheduler(Scheduler):
         finally:
             self._rendezvous.forget(request.name)
 
+    def _note_submission(self, submitting: asyncio.Future[None]) -> None:
+        self._submissions.discard(submitting)
+        self._was_accepted |= not submitting.cancelled() and submitting.exception() is None
+
     async def _submitted(self, job: BatchJob, submitting: asyncio.Future[None]) -> None:
         try:
             # Shielded: a job submitted while the caller is cancelled would leak.
             await asyncio.shield(submitting)
         except JobRefused as refusal:
-            if avoid := job.request.avoid:
+            if avoid := self._excludes(job):
                 self._failed_hosts.forget()
                 raise HostFailed(f"none without {', '.join(avoid)}, which has failed: {refusal}") from refusal
             raise
@@ -284,7 +318,7 @@ class BatchScheduler(Scheduler):
             HostFailed: the job has ended, or its hosts do not connect.
         """
         complete = asyncio.ensure_future(expected.complete())
-        reason, runs_since = "", None
+        told, runs_since = set[str](), None
         try:
             while True:
                 await asyncio.wait({complete}, timeout=self._settings.poll_s)
@@ -297,10 +331,9 @@ class BatchScheduler(Scheduler):
                 match look.phase:
                     case JobPhase.PENDING:
                         runs_since = None
-                        if look.reason not in ("", reason):
-                            reason = look.reason
-                            self._note(f"{name}: job {job.number} waits for hosts: {reason}")
-                        if job.request.avoid and not self._failed_hosts.names(_now()):
+                        if look.reason and _is_new(look.reason, told):
+                            self._note(f"{name}: job {job.number} waits for hosts: {look.reason}")
+                        if self._excludes(job) and not self._failed_hosts.names(_now()):
                             raise HostFailed(f"none without {', '.join(job.request.avoid)}, which may serve again")
                     case JobPhase.RUNNING:
                         runs_since = runs_since or _now()
@@ -315,6 +348,10 @@ class BatchScheduler(Scheduler):
                         raise HostFailed(f"job {job.number} ended before its hosts called: {look.reason}")
         finally:
             complete.cancel()
+
+    def _excludes(self, job: BatchJob) -> tuple[str, ...]:
+        """Return the hosts that the job cannot get."""
+        return () if self._queue.avoids_softly else job.request.avoid
 
     async def _reason(self, job: BatchJob) -> str:
         """Return the batch system's reason for a job's status; empty if there is none in time."""
@@ -361,7 +398,10 @@ class BatchScheduler(Scheduler):
             cancelling = retry_until_cancelled(
                 QueueUnreachable, on_failure=partial(_uncancelled, job), pause_max_s=_CANCEL_PAUSE_MAX_S
             )
-            await cancelling(self._in_thread, job.kill)
+            try:
+                await cancelling(self._in_thread, job.kill)
+            except JobRefused as refusal:
+                self._note(f"job {job.number} could not be cancelled: {refusal}")
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
         """Run a blocking call to the batch system in a dedicated thread pool."""
@@ -390,6 +430,13 @@ class FailedHosts:
     def forget(self) -> None:
         """Allow all hosts again, because there are no others."""
         self._failed_at.clear()
+
+
+def _is_new(reason: str, told: set[str]) -> bool:
+    """Remember a reason, and return whether it is new. Its numbers, such as counts of nodes, change all the time."""
+    wording, known = re.sub(r"\d+", "", reason), len(told)
+    told.add(wording)
+    return len(told) > known
 
 
 def _uncancelled(job: BatchJob, failure: BaseException) -> None:

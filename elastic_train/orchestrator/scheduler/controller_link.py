@@ -30,6 +30,8 @@ END = "end"
 """Input line: end all processes. It stands for the end of the input, which TLS cannot signal in one direction."""
 ENDED = "ended"
 """Output line: all processes on the host have ended."""
+WARN = "warn"
+"""Input line: pass a preemption warning to the ranks."""
 STRIKE = "strike"
 """Input line: kill everything at once and silently, like a power failure."""
 

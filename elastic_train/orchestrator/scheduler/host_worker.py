@@ -25,7 +25,7 @@ from elastic_train.orchestrator.addresses import family_of
 from elastic_train.orchestrator.certificates import HostKey, adopt
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, monarch_address, trainer_environment
-from elastic_train.orchestrator.scheduler.controller_link import ENDED, LISTENING, STRIKE, ControllerLink, call
+from elastic_train.orchestrator.scheduler.controller_link import ENDED, LISTENING, STRIKE, WARN, ControllerLink, call
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder, usable_cores
@@ -162,8 +162,10 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
             except OSError as error:
                 logger.error("the input broke off: %s", error)
                 return True
+            if WARN in lines:
+                _signal_all_below(signal.SIGTERM)
             if STRIKE in lines:
-                _kill_all_below()
+                _signal_all_below(signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
                 # The first process of a container cannot kill itself.
                 os._exit(1)
@@ -172,17 +174,17 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
 def _end_all_below() -> None:
     """Kill and reap all descendants."""
     while True:
-        _kill_all_below()
+        _signal_all_below(signal.SIGKILL)
         try:
             os.waitpid(-1, 0)
         except ChildProcessError:
             return
 
 
-def _kill_all_below() -> None:
+def _signal_all_below(number: signal.Signals) -> None:
     for process in psutil.Process().children(recursive=True):
         try:
-            process.kill()
+            process.send_signal(number)
         except psutil.NoSuchProcess:
             continue
 

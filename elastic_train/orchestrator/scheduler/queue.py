@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 
 class QueueUnreachable(Exception):
-    """The batch system did not answer, so the job's status is unknown."""
+    """The batch system did not answer, or cannot take the request now. A retry may succeed."""
 
 
 class JobRefused(Exception):
@@ -62,6 +62,8 @@ class BatchQueue(ABC):
 
     can_avoid: bool = True
     """Whether ``JobRequest.avoid`` is supported."""
+    avoids_softly: bool = False
+    """Whether such a host is still given if no other is free."""
 
     @abstractmethod
     def submit(self, request: JobRequest) -> str:
@@ -94,8 +96,17 @@ class BatchQueue(ABC):
         """Cancel a job in any state, even one that has ended.
 
         Raises:
+            JobRefused: this user may not.
             QueueUnreachable: it did not get through.
         """
+
+    def leaving(self, hosts: Collection[str]) -> Mapping[str, str]:
+        """Return those of the hosts that an operator has marked to be emptied, with the reasons. The default is none.
+
+        Raises:
+            QueueUnreachable: there was no answer.
+        """
+        return {}
 
     @abstractmethod
     def describe(self, request: JobRequest) -> str:

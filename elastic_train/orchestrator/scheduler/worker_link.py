@@ -32,6 +32,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     KEY,
     LISTENING,
     STRIKE,
+    WARN,
     as_word,
     from_word,
 )
@@ -121,6 +122,10 @@ class WorkerLink:
         self._beating.cancel()
         self._reading.cancel()
         self._writer.close()
+
+    def warn(self) -> None:
+        """Send the host a preemption warning. Its replica leaves at its next sync, and gets other hosts."""
+        self._writer.write(f"{WARN}\n".encode())
 
     def strike(self) -> None:
         """Inject a host failure: kill everything on it at once, without confirmation."""

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import EnvironmentProblem, OrchestratorConfig, RunConfig, SchedulerConfig
+from elastic_train.futures import cancel_all
 from elastic_train.orchestrator.scheduler import batch, interface, worker_link
 from elastic_train.orchestrator.scheduler.batch import BatchAllocation, BatchScheduler, FailedHosts
 from elastic_train.orchestrator.scheduler.queue import (
@@ -19,6 +20,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 60.0
 PENDING = JobLook(phase=JobPhase.PENDING, reason="Priority")
@@ -365,3 +367,66 @@ def test_a_failure_counts_for_a_while() -> None:
     avoidance.failed(["d"], now=20)
     avoidance.forget()
     assert names(20) == ()
+
+
+def test_a_waiting_reason_is_told_once_whatever_its_numbers() -> None:
+    reasons = ["0/120 nodes", "ErrImagePull", "0/121 nodes", "ImagePullBackOff", "ErrImagePull"]
+
+    async def scene() -> list[str]:
+        queue, notes = Scripted(*(JobLook(phase=JobPhase.PENDING, reason=each) for each in reasons), RUNNING), []
+        async with scheduler_of(queue, notes) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+        return notes
+
+    assert [note.rpartition(": ")[2] for note in asyncio.run(scene())] == [*reasons[:2], reasons[3]]
+
+
+def test_a_refusal_beside_a_job_that_was_accepted_is_retried() -> None:
+    async def scene() -> list[str]:
+        queue, notes = Scripted(PENDING, refusals=[JobRefused("job limit")]), []
+        async with scheduler_of(queue, notes) as scheduler:
+            both = [asyncio.ensure_future(scheduler.allocate(f"replica_{slot}")) for slot in (0, 1)]
+            await asyncio.to_thread(wait_until, lambda: len(queue.requests) == 3, within_s=TIMEOUT_S)
+            assert not any(each.done() for each in both)
+            await cancel_all(both)
+        return notes
+
+    assert sum("no hosts: job limit" in note for note in asyncio.run(scene())) == 1
+
+
+def test_a_refused_cancel_is_told_once() -> None:
+    class Refusing(Scripted):
+        def cancel(self, job: str) -> None:
+            raise JobRefused("pods is forbidden")
+
+    async def scene() -> list[str]:
+        notes: list[str] = []
+        async with scheduler_of(Refusing(RUNNING), notes) as scheduler:
+            await scheduler.release(await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S))
+        return notes
+
+    assert asyncio.run(scene()) == ["job 1 could not be cancelled: pods is forbidden"]
+
+
+def test_only_a_host_that_is_to_be_emptied_is_warned() -> None:
+    class Draining(Scripted):
+        def leaving(self, hosts):
+            return {"node1": "new kernel"}
+
+        async def _serve(self, reader, writer):
+            heard = await reader.read()
+            self.warnings[self.hosts.index(writer)] = heard.count(b"warn\n")
+            writer.write(b"ended\n")
+            writer.close()
+
+    async def scene() -> tuple[dict[int, int], list[str]]:
+        queue, notes = Draining(RUNNING), []
+        queue.warnings = {}
+        async with scheduler_of(queue, notes, hosts=2) as scheduler:
+            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            await asyncio.to_thread(wait_until, lambda: notes, within_s=TIMEOUT_S)
+            await scheduler.release(allocation)
+        return queue.warnings, notes
+
+    # The hosts call in reverse order.
+    assert asyncio.run(scene()) == ({0: 1, 1: 0}, ["node1 is to be emptied (new kernel): its replica leaves"])
