@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.section import Name, PositiveInt, Strings, section
+from elastic_train.config.section import Count, Name, PositiveInt, Strings, section
 
 
 @section
@@ -60,6 +60,20 @@ class KubernetesConfig:
 
     host_network: bool = False
     """Whether the pods use the network of their node, which some fabrics need. No NetworkPolicy protects them then."""
+
+    pod_security: Literal["none", "restricted"] = "none"
+    """restricted: the pods get the security context that the Pod Security level of that name requires, and do not run
+    as root; none: they get no security context."""
+
+    run_as_user: Count = 0
+    """Numeric user of the pods; 0: the image's user, or the one that the cluster assigns, as OpenShift does."""
+
+    pod_template: str = ""
+    """Path of a YAML file with a Pod, whose fields are added to every pod of the run. The other keys take
+    precedence."""
+
+    pod_template_text: str = ""
+    """The same YAML as text, in place of pod_template. `elastic-train manifests` copies the file here."""
 
     termination_grace_s: PositiveInt = 60
     """Termination grace period of an evicted pod; at least recovery.preemption_grace_s."""

@@ -51,6 +51,7 @@ _RULES: Mapping[str, _Rule] = {
     "peer_ckpt.tls_key": _Rule("file"),
     "peer_ckpt.tls_authority": _Rule("file"),
     "scheduler.kubernetes.kubeconfig": _Rule("file", _ALL),
+    "scheduler.kubernetes.pod_template": _Rule("file", _ALL),
     "scheduler.python": _Rule("program", (*_HERE, "slurm")),
     "scheduler.skypilot.sdk_python": _Rule("program", _ALL),
     "job.save_config_file": _Rule("below_run"),

@@ -8,6 +8,9 @@ from typing import Any
 
 from elastic_train.config import kubernetes_forms as forms
 from elastic_train.config.kubernetes_schema import KubernetesConfig
+from elastic_train.config.kubernetes_template import WORKER, parse_template
+from elastic_train.config.kubernetes_template import with_template_inside as with_template_inside
+from elastic_train.orchestrator.scheduler.kubernetes_merge import merged, over_template
 from elastic_train.orchestrator.scheduler.queue import JobRequest
 
 Object = dict[str, Any]
@@ -32,7 +35,6 @@ _MESH_INDEX_LABEL = "apps.kubernetes.io/pod-index"
 _MESH_PORT = 26600
 """Monarch's default, unused: the worker picks a free port and reports it."""
 
-_CONTAINER = "worker"
 _WARN = "import os, signal; os.kill(-1, signal.SIGTERM)"
 
 
@@ -66,7 +68,7 @@ def job_labels(request: JobRequest, run: str) -> dict[str, str]:
     """Return the labels of all objects of a job."""
     return {
         APP_LABEL: APP,
-        COMPONENT_LABEL: _CONTAINER,
+        COMPONENT_LABEL: WORKER,
         RUN_LABEL: run,
         JOB_LABEL: request.name,
         PARTS_LABEL: str(request.hosts),
@@ -125,6 +127,30 @@ def mesh(
     }
 
 
+def finished_pod(settings: KubernetesConfig, pod: Object) -> Object:
+    """Return a pod's ``metadata`` and ``spec`` with the security context, merged over the user's template.
+
+    The pod's first container is its main one.
+
+    Raises:
+        ConfigError: the template's file cannot be read, or is not a pod template.
+    """
+    if text := with_template_inside(settings).pod_template_text:
+        pod = over_template(parse_template(text), pod)
+    spec = pod["spec"]
+    if settings.pod_security == "restricted":
+        # The level also applies to the template's containers.
+        defaults = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+        spec = _secured(spec, {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}) | {
+            field: [_secured(container, defaults) for container in spec[field]]
+            for field in ("containers", "initContainers")
+            if field in spec
+        }
+    if settings.run_as_user:
+        spec = merged(spec, {"securityContext": {"runAsUser": settings.run_as_user}})
+    return pod | {"spec": spec}
+
+
 def volumes_of(settings: KubernetesConfig) -> tuple[list[Object], list[Object]]:
     """Return the pods' volumes and their mounts."""
     sources: list[Object] = []
@@ -170,7 +196,7 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, index_label: str)
         mounts.append({"name": "shm", "mountPath": "/dev/shm"})
     image, pull_secrets = image_of(settings)
     container: Object = {
-        "name": _CONTAINER,
+        "name": WORKER,
         **image,
         # The API server replaces $(NAME), but not where the dollar is doubled.
         "command": [word.replace("$", "$$") for word in request.command],
@@ -204,6 +230,11 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, index_label: str)
     if request.avoid:
         spec["affinity"] = _elsewhere(request.avoid)
     return spec
+
+
+def _secured(part: Object, defaults: Object) -> Object:
+    """Add a security context to a pod's spec or a container. The template's own, such as a seccomp profile, wins."""
+    return part | {"securityContext": merged(defaults, part.get("securityContext", {}))}
 
 
 def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
