@@ -50,17 +50,32 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     return 1 if diagnosis.count(found, Level.ERROR) else 0
 
 
-def _manifests(config: Path, out: Path | None, **flags: str | None) -> int:
+def _manifests(
+    config: Path,
+    out: Path | None,
+    resume: str | None,
+    monitoring_namespace: str,
+    existing_namespace: bool,
+    **flags: str | None,
+) -> int:
     """Write the Kubernetes manifests that run CONFIG, for kubectl apply.
 
-    The flags are those of `run`.
+    The flags are those of `run`. A controller that is evicted resumes from the newest checkpoint.
     """
     loaded = load(config, flags)
 
-    from elastic_train.orchestrator.manifests import manifests, write
+    from elastic_train.orchestrator.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
 
-    made = manifests(loaded.config, config.stem)
+    made = manifests(
+        loaded.config,
+        config.stem,
+        resume=resume,
+        monitoring_namespace=monitoring_namespace,
+        with_namespace=not existing_namespace,
+    )
+    for note in manifest_notes(loaded.config):
+        click.echo(f"note: {note}", err=True)
     if out is None:
         click.echo(to_yaml(made), nl=False)
         return 0
@@ -129,6 +144,17 @@ COMMANDS = (
             click.Option(
                 ["--out"], type=FOLDER, metavar="DIR", help="Folder for one file per object. [default: print them all]"
             ),
+            click.Option(
+                ["--resume"], metavar="RUN_DIR", help="Resume from that run's checkpoint. Give the path that pods see."
+            ),
+            click.Option(
+                ["--monitoring_namespace"],
+                default="monitoring",
+                show_default=True,
+                metavar="NAME",
+                help="With dashboard.enable: the namespace whose pods may scrape the metrics.",
+            ),
+            click.Option(["--existing_namespace"], is_flag=True, help="Leave out the Namespace object."),
         ],
     ),
     ConfigCommand(

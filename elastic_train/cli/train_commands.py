@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -74,7 +75,9 @@ def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print:
 @click.option("--run_dir", type=FOLDER, required=True)
 @click.option("--resume", type=FOLDER)
 def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
-    """Train inside the job that `submit` submitted, again after each requeue."""
+    """Train inside the job of `submit` or `manifests`, again after each requeue or eviction."""
+    # The first process of a container ignores signals for which it has no handler.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     ignore_write_errors()
     loaded = load_config(config, {}, os.environ)
 
@@ -83,10 +86,38 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
     limit = TimeLimit()
     limit.listen()
     job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
+    if finished := _finished_before(run_dir, job_run.run_dir, loaded.config):
+        click.echo(f"{finished} has trained this config to its last step: to train it again, change job.description")
+        if loaded.config.checkpoint.last_save_in_hf and not (finished / "hf").exists():
+            click.echo("\n".join(_write_hf(finished)))
+        return 0
     code = _train(loaded, config.stem, job_run.run_dir, job_run.resume)
     if code == INTERRUPTED and limit.is_over():
         click.echo(queue_again(loaded.config, job_run))
     return code
+
+
+def _finished_before(first: Path, upcoming: Path, config: RunConfig) -> Path | None:
+    """Return the folder of the job's latest run if it has trained to the end."""
+    from elastic_train.events import read_all
+    from elastic_train.orchestrator.run_folder import RunFolder
+    from elastic_train.replica.checkpoint.storage import valid_checkpoints
+
+    if upcoming == first:
+        return None
+    number = int(upcoming.name.rpartition("-")[2]) - 1
+    latest = first if number == 1 else first.with_name(f"{first.name}-{number}")
+    last_step = 0
+    for event in read_all(RunFolder(latest).events):
+        if event["event"] == "run_finished" and event["status"] == "succeeded":
+            return latest
+        if event["event"] == "sync_committed":
+            last_step = max(last_step, event["inner_step"])
+    if last_step < config.training.steps:
+        return None
+    # The controller was stopped at the very end. No run can resume from a checkpoint of the last step.
+    newest = next(iter(valid_checkpoints(latest / config.checkpoint.folder, [])), None)
+    return latest if newest is not None and newest.facts.step >= config.training.steps else None
 
 
 def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None) -> int:

@@ -17,6 +17,7 @@ import hashlib
 import json
 import os
 import secrets
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -36,6 +37,9 @@ _MOST_NODES = 200
 _LEAVE_S = 30.0
 _UNSHARE = ("unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 _ENVIRONMENT_SECRET = "testbed"
+_POD_SECURITY = "pod-security.kubernetes.io/enforce"
+_USER = 1000650000
+"""In no passwd file, like the users that OpenShift assigns."""
 
 
 class KubernetesTestbed:
@@ -124,18 +128,34 @@ class KubernetesTestbed:
         run(*ip, "neighbour", "flush", "to", machine.node_address(node))
         run(*ip, "route", "replace", machine.pod_network(node), "via", machine.node_address(node))
 
-    def run_flags(self, namespace: str = "train") -> list[str]:
-        """Prepare a namespace, and return the flags of ``run`` or ``manifests`` whose pods run this checkout."""
+    def run_flags(self, namespace: str = "train", *, restricted: bool = False) -> list[str]:
+        """Prepare a namespace, and return the flags of ``run`` or ``manifests`` whose pods run this checkout.
+
+        Args:
+            restricted: the namespace enforces Pod Security ``restricted``. Pods get claims, and do not run as root.
+        """
         from elastic_train.replica.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus
 
         ensure_corpus()
         self.make_namespace(namespace)
-        variables = {"PYTHONPATH": str(CHECKOUT), CACHE_VARIABLE: str(cache_folder())}
+        cache = cache_folder()
+        if restricted:
+            self.kubectl("label", "--overwrite", f"namespace/{namespace}", f"{_POD_SECURITY}=restricted")
+            # The pods' user may not write to this machine's cache.
+            cache = self.directory / f"cache-{namespace}"
+            corpus = ensure_corpus().tokenizer.parent
+            shutil.copytree(corpus, cache / corpus.name, dirs_exist_ok=True)
+            run("chown", "--recursive", str(_USER), cache)
+            self.runs.chmod(0o777)
+        variables = {"PYTHONPATH": str(CHECKOUT), CACHE_VARIABLE: str(cache)}
         metadata = {"name": _ENVIRONMENT_SECRET, "namespace": namespace}
         self.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": variables})
         # The image is empty: this machine's programs appear at their own paths.
-        volumes = [f"{folder}:{folder}:ro" for folder in sorted(_code_folders())]
-        volumes += [f"{folder}:{folder}" for folder in (cache_folder(), self.runs)]
+        modes = dict.fromkeys(sorted(_code_folders()), ":ro") | dict.fromkeys((cache, self.runs), "")
+        volumes = [
+            f"{self._claim(namespace, folder) if restricted else folder}:{folder}{mode}"
+            for folder, mode in modes.items()
+        ]
         flags = {
             "scheduler.kind": "kubernetes",
             "scheduler.python": sys.executable,
@@ -146,12 +166,32 @@ class KubernetesTestbed:
             "scheduler.kubernetes.controller_resources": '["cpu=1"]',
             "job.dump_folder": str(self.runs),
         }
+        if restricted:
+            flags |= {"scheduler.kubernetes.pod_security": "restricted", "scheduler.kubernetes.run_as_user": str(_USER)}
         return [word for key, value in flags.items() for word in (f"--{key}", value)]
 
-    def train(self, config: str | Path, *flags: str, namespace: str = "train") -> str:
+    def train(self, config: str | Path, *flags: str, namespace: str = "train", restricted: bool = False) -> str:
         """Start a run by ``elastic-train manifests`` and ``kubectl apply``. Returns kubectl's output."""
-        command = (sys.executable, "-m", "elastic_train", "manifests", config, *self.run_flags(namespace), *flags)
+        own = ("--existing_namespace", *self.run_flags(namespace, restricted=restricted))
+        command = (sys.executable, "-m", "elastic_train", "manifests", config, *own, *flags)
         return self.kubectl("apply", "--filename=-", text=run(*command))
+
+    def _claim(self, namespace: str, folder: Path) -> str:
+        """Offer a folder of this machine as a PersistentVolumeClaim, and return its name."""
+        name = f"{namespace}-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:8]}"
+        both, size = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}, {"storage": "1Gi"}
+        volume = both | {"capacity": size, "hostPath": {"path": str(folder)}}
+        claim = both | {"volumeName": name, "resources": {"requests": size}}
+        self.apply(
+            {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": volume},
+            {
+                "apiVersion": "v1",
+                "kind": "PersistentVolumeClaim",
+                "metadata": {"name": name, "namespace": namespace},
+                "spec": claim,
+            },
+        )
+        return name
 
     def _check_machine(self) -> None:
         if os.geteuid() != 0:

@@ -1,5 +1,6 @@
 """The lives of a controller that is a job."""
 
+import json
 import os
 import signal
 from dataclasses import replace
@@ -7,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from elastic_train import cli
+from elastic_train.cli import train_commands
 from elastic_train.config import RunConfig, SchedulerConfig
 from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
@@ -100,3 +103,38 @@ def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) ->
 
     monkeypatch.setattr(slurm_commands, "requeue", refuse)
     assert queue_again(RunConfig(), life) == "the job is not queued again: Requested operation is presently disabled"
+
+
+@pytest.mark.parametrize(
+    ("status", "step", "has_checkpoint", "trains"),
+    [
+        ("succeeded", 40, False, False),
+        ("interrupted", 20, True, True),
+        ("failed", 20, True, True),
+        # Killed at the very end, after its last checkpoint or before it.
+        (None, 40, True, False),
+        (None, 40, False, True),
+    ],
+)
+def test_a_finished_run_is_not_trained_again(
+    tmp_path, monkeypatch, capsys, restored_signals, status, step, has_checkpoint, trains
+) -> None:
+    config = tmp_path / "mine.toml"
+    config.write_text("[training]\nsteps = 40\n", encoding="utf-8")
+    lived(tmp_path / "run-7")
+    latest = lived(tmp_path / "run-7-2")
+    events = [{"event": "sync_committed", "inner_step": step}]
+    events += [{"event": "run_finished", "status": status}] if status else []
+    lines = (json.dumps({"t": 1.0, "seq": seq} | event) + "\n" for seq, event in enumerate(events))
+    (latest / "events.jsonl").write_text("".join(lines), encoding="utf-8")
+    if has_checkpoint:
+        saved(latest, replace(FACTS, step=step))
+    trained = []
+    monkeypatch.setattr(train_commands, "_train", lambda loaded, name, run_dir, resume: trained.append(run_dir) or 0)
+
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["controller-job", str(config), "--run_dir", str(tmp_path / "run-7")])
+
+    assert ended.value.code == 0
+    assert trained == ([tmp_path / "run-7-3"] if trains else [])
+    assert (f"{latest} has trained this config" in capsys.readouterr().out) != trains
