@@ -388,6 +388,8 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     # The range of float32.
     _number(-3.5e38, 3.5e38): " ".join(_MEASURES),
     _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes",
+    _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
+    "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
     _whole(-1, 2**63 - 1): "incarnation rank donor quorum_id attempt step inner_step outer_step",
     _whole(1, 2**63 - 1): "total_bytes procs_per_replica",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import NamedTuple, Self
 
 from elastic_train.events import Record
@@ -144,6 +144,26 @@ class Waited:
 
 
 @dataclass(frozen=True, kw_only=True)
+class ResourceUse:
+    """A measurement by a replica's logging rank, with the names of metrics.jsonl. None: it was not measured."""
+
+    host: str
+    accelerator_memory_used_bytes: float | None
+    accelerator_memory_limit_bytes: float | None
+    host_memory_used_bytes: float | None
+    host_memory_limit_bytes: float | None
+    host_load_ratio: float | None
+    disk_free_bytes: float | None
+    disk_size_bytes: float | None
+
+    @classmethod
+    def of(cls, record: Record) -> Self:
+        """Read a record of metrics.jsonl that has a host."""
+        figures = {each.name: number(record, each.name) for each in fields(cls) if each.name != "host"}
+        return cls(host=record["host"], **figures)
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReplicaView:
     """The current state of a replica. The training figures are those of its current incarnation."""
 
@@ -159,6 +179,8 @@ class ReplicaView:
     grad_norm: float | None = None
     lr: float | None = None
     memory_bytes: float | None = None
+    resources: ResourceUse | None = None
+    """The latest measurement."""
     tps: float | None = None
     """Tokens per second of one rank."""
     tokens_per_s: float | None = None
@@ -182,6 +204,7 @@ class ReplicaView:
             grad_norm=number(record, "grad_norm"),
             lr=number(record, "lr"),
             memory_bytes=number(record, "memory_bytes"),
+            resources=ResourceUse.of(record) if "host" in record else self.resources,
             tps=tps,
             tokens_per_s=None if tps is None else tps * ranks,
             tokens=record.get("tokens", self.tokens),

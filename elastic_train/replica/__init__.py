@@ -11,6 +11,7 @@
 - ``torchft_manager``: quorum membership through torchft's Manager
 - ``sync_events``: logs quorums, syncs and heals
 - ``segments``: carries events and metrics to the controller, also on a full disk
+- ``resource_use``: measures the memory, load and disk of a host
 - ``evaluation``: the loss on held-out data
 - ``drain_request``: a request to leave the run, with its deadline
 - ``fault_injection``: injects faults into a rank

@@ -121,6 +121,10 @@ def test_four_replicas_lose_one_and_get_it_back(launch: Launch) -> None:
 
     check_one_evaluated_for_all(run)
 
+    measured = [record for record in run.metrics() if "host" in record]
+    assert {record["replica"] for record in measured} == {record["replica"] for record in run.metrics()}
+    assert all(0 < record["host_memory_used_bytes"] < record["host_memory_limit_bytes"] for record in measured)
+
     # Learning rates follow the nominal step, whichever replica trains it.
     rates: dict[int, set[float]] = {}
     for record in run.metrics():

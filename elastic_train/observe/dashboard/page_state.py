@@ -40,7 +40,8 @@ class PageState:
         self._run_dir = run_dir
         self._clock = clock
         self._log = self.history.log_of(run_dir)
-        self._config = _config_of(run_dir)
+        self.config = _config_of(run_dir)
+        """None if the folder has none that can be read."""
         self._controller: Controller | None = None
         self._curves = {name: Series() for name in FIGURES}
         self._syncs = Series()
@@ -151,7 +152,7 @@ class PageState:
         }
 
     def _next_quorum(self) -> Message:
-        return dataclasses.asdict(next_quorum(self.history, self._config, self.now))
+        return dataclasses.asdict(next_quorum(self.history, self.config, self.now))
 
     def _event_messages(self, first: int) -> list[Message]:
         start = self._start

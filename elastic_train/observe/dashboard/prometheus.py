@@ -12,12 +12,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector, CollectorRegistry
 
+from elastic_train.event_types import CAUSES
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.run_records import ReplicaView
 
 _SYNC_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
+_WITHOUT_RANKS = (ReplicaState.PENDING, ReplicaState.BACKOFF)
 
 _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "incarnation": ("Restarts of the replica", lambda view: view.incarnation),
@@ -30,6 +32,17 @@ _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "tokens_per_second": ("Throughput of one rank, as torchtitan counts", lambda view: view.tps),
 }
 """The metrics of each replica."""
+
+_RESOURCES = {
+    "accelerator_memory_used_bytes": "Memory in use on the accelerator of the replica's logging rank",
+    "accelerator_memory_limit_bytes": "Total memory of that accelerator",
+    "host_memory_used_bytes": "Memory in use on the host or in the cgroup, whichever has less room",
+    "host_memory_limit_bytes": "Total memory of that host, or the limit of that cgroup",
+    "host_load_ratio": "Load average of the host over a minute, per core",
+    "disk_free_bytes": "Free room on the disk of the run folder, as the host sees it",
+    "disk_size_bytes": "Size of that disk",
+}
+"""The metrics of each replica's host, by their names in `ResourceUse`."""
 
 
 def registry_of(page_state: PageState) -> CollectorRegistry:
@@ -52,7 +65,9 @@ class RunCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         self._page_state.read()
         yield from self._run()
+        yield from self._progress()
         yield from self._replicas()
+        yield from self._hosts()
         yield from self._events()
 
     def _run(self) -> Iterator[Metric]:
@@ -87,6 +102,31 @@ class RunCollector(Collector):
         members = None if run_state.quorum is None else len(run_state.quorum.participants)
         yield _gauge("quorum_members", "Replicas in the last quorum", members)
 
+    def _progress(self) -> Iterator[Metric]:
+        history, config = self._page_state.history, self._page_state.config
+        run_state, latest = history.run_state, history.latest_commit
+        until = (run_state.started_t or 0.0) + run_state.wall_s(self._page_state.now)
+        synced_t = run_state.training_t if latest is None else latest.t
+        yield _gauge(
+            "sync_age_seconds",
+            "Time since the last committed outer step, or since training began",
+            None if synced_t is None else max(0.0, until - synced_t),
+        )
+        saved = 0 if run_state.checkpoint is None else run_state.checkpoint.outer_step
+        saved_step = max(
+            (each.inner_step for each in history.commits if each.outer_step <= saved), default=run_state.first_step
+        )
+        yield _gauge(
+            "unsaved_steps",
+            "Committed inner steps that no checkpoint has",
+            0 if latest is None else latest.inner_step - saved_step,
+        )
+        interval = None
+        if config is not None and config.checkpoint.enable:
+            # Only an outer step can be saved.
+            interval = max(config.checkpoint.interval, config.diloco.sync_every)
+        yield _gauge("checkpoint_interval_steps", "Planned inner steps between two checkpoints", interval)
+
     def _replicas(self) -> Iterator[Metric]:
         run_state, now = self._page_state.history.run_state, self._page_state.now
         state = GaugeMetricFamily(
@@ -95,11 +135,13 @@ class RunCollector(Collector):
         seconds = GaugeMetricFamily(
             "elastic_train_replica_seconds", "Replica time by bucket; the buckets add up", labels=["replica", "bucket"]
         )
+        retired = GaugeMetricFamily("elastic_train_replica_retired", "1 if it was given up", labels=["replica"])
         families = {
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=["replica"])
             for name, (text, _) in _FIGURES.items()
         }
         for slot, view in run_state.replicas.items():
+            retired.add_metric([str(slot)], float(slot in run_state.retired))
             for each in ReplicaState:
                 state.add_metric([str(slot), each], float(view.state is each))
             for bucket, spent in run_state.buckets(slot, now).items():
@@ -108,13 +150,33 @@ class RunCollector(Collector):
                 value = figure(view)
                 if value is not None:
                     families[name].add_metric([str(slot)], value)
-        yield from (state, seconds, *families.values())
+        yield from (state, seconds, retired, *families.values())
+
+    def _hosts(self) -> Iterator[Metric]:
+        labels = ["replica", "host"]
+        hosts = GaugeMetricFamily("elastic_train_replica_host", "1 for each host of its last allocation", labels=labels)
+        families = {
+            name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=labels)
+            for name, text in _RESOURCES.items()
+        }
+        lives = self._page_state.now is not None
+        for slot, view in self._page_state.history.run_state.replicas.items():
+            for host in dict.fromkeys(view.hosts):
+                hosts.add_metric([str(slot), host], 1)
+            # The last figures of a replica that is down would keep an alert firing.
+            if lives and view.resources is not None and not view.state.is_end and view.state not in _WITHOUT_RANKS:
+                for name, family in families.items():
+                    if (value := getattr(view.resources, name)) is not None:
+                        family.add_metric([str(slot), view.resources.host], value)
+        yield from (hosts, *families.values())
 
     def _events(self) -> Iterator[Metric]:
         history = self._page_state.history
         failures = CounterMetricFamily("elastic_train_failures", "Failures of replicas", labels=["cause"])
-        for cause, count in Counter(recovery.cause for recovery in history.run_state.recoveries).items():
-            failures.add_metric([cause], count)
+        counts = Counter(recovery.cause for recovery in history.run_state.recoveries)
+        # Prometheus sees no increase in a series that begins at 1.
+        for cause in sorted(CAUSES | counts.keys()):
+            failures.add_metric([cause], counts[cause])
         yield failures
         yield CounterMetricFamily(
             "elastic_train_faults_injected", "Injected faults", value=len(history.run_state.faults)

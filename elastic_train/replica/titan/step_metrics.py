@@ -17,13 +17,17 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from torchtitan.components.metrics import BaseLogger, MetricsProcessor, _get_metrics_rank
 from torchtitan.distributed import ParallelDims
 
+from elastic_train.clock import SystemClock
 from elastic_train.config.parallelism import SCHEDULES
+from elastic_train.device import detect
 from elastic_train.events import plain
+from elastic_train.replica.resource_use import ResourceMeter
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +76,9 @@ class StepMetrics(MetricsProcessor):
         without_wandb.enable_wandb = False
         make = functools.partial(super()._build_metric_logger, config=without_wandb, **settings)
         self._log = BackgroundLog(make if config.enable_tensorboard else None, self._write_note)
+        device = detect()
+        accelerator = None if device.kind == "cpu" else device.module.mem_get_info
+        self._resources = ResourceMeter(Path(settings["dump_folder"]), SystemClock(), accelerator)
         return self._log
 
     def _write_note(self, text: str) -> None:
@@ -101,6 +108,7 @@ class StepMetrics(MetricsProcessor):
                     "lr": rates[0] if rates else None,
                     "tps": round(tps, 2),
                     "memory_bytes": round(memory_gib * 2**30),
+                    **self._resources.take(),
                     **figures,
                 }
             )

@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
+from elastic_train.event_types import CAUSES
 from elastic_train.events import LineFile
 from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
@@ -302,6 +303,7 @@ def test_prometheus_gets_the_same_figures(run_dir: Path) -> None:
         assert told["elastic_train_inner_step"] == 60
         assert told["elastic_train_efficiency_ratio"] == pytest.approx(run_state.efficiency())
         assert told["elastic_train_failures_total,signal"] == 1
+        assert {told[f"elastic_train_failures_total,{cause}"] for cause in CAUSES - {"signal"}} == {0}
         assert told["elastic_train_replica_loss,1"] == 5.1
         assert told["elastic_train_replica_seconds,down,0"] == pytest.approx(run_state.buckets(0)["down"])
         assert told["elastic_train_sync_wait_seconds_count"] == 3
