@@ -6,7 +6,7 @@ help and errors appear at once.
 - ``init_command``: init
 - ``first_config``: the config that init writes
 - ``train_commands``: run, submit
-- ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain
+- ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
 - ``run_list``: the table that list prints
 - ``plan_commands``: doctor, manifests, simulate, sweep
 - ``model_commands``: export, generate
@@ -46,7 +46,7 @@ _CONTEXT: dict[str, Any] = {
 _GROUPS = {
     "Train": ("init", "run", "submit", "sweep"),
     "Look at runs": ("list", "status", "watch", "dashboard", "report"),
-    "Act on a live run": ("stop", "drain", "inject"),
+    "Act on a live run": ("stop", "drain", "hosts", "inject"),
     "Plan": ("doctor", "simulate", "manifests"),
     "Use the model": ("export", "generate"),
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -129,6 +130,34 @@ def drain(run_dir: Path, replica: int) -> int:
     return _send(run_dir, {"op": "drain", "replica": replica})
 
 
+@click.command(short_help="List, add and remove the hosts of a live run.")
+@click.argument("run_dir", type=FOLDER, default=LATEST)
+@click.option("--add", metavar="HOST", multiple=True, help="Hosts to add, written as in scheduler.hosts.")
+@click.option("--remove", metavar="HOST", multiple=True, help="Hosts to take away. Their replicas leave at a sync.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+def hosts(run_dir: Path, add: tuple[str, ...], remove: tuple[str, ...], as_json: bool) -> int:
+    """List the hosts of the live run in RUN_DIR (outputs/latest), with their replicas.
+
+    --add and --remove need scheduler.kind = "ssh", and may be repeated. A removed host is listed as "leaving" until it
+    is empty. Exit code 1: the change was refused, and nothing has changed.
+    """
+    reply = _ask(run_dir, {"op": "hosts", "add": list(add), "remove": list(remove)})
+    if as_json:
+        click.echo(json.dumps(reply))
+    else:
+        for line in filter(None, [reply["text"], *(_host_table(reply) if reply["ok"] else ())]):
+            click.echo(line if line.isprintable() else ascii(line)[1:-1])
+    return 0 if reply["ok"] else 1
+
+
+def _host_table(reply: dict[str, Any]) -> list[str]:
+    rows = [("host", "state", "replicas")]
+    rows += [(row["host"], row["state"], " ".join(map(str, row["replicas"]))) for row in reply["hosts"]]
+    width = max(len(host) for host, _, _ in rows)
+    lines = [f"{host:<{width}}  {state:<7}  {replicas}".rstrip() for host, state, replicas in rows]
+    return [*lines, *(f"replica {replica} waits for hosts" for replica in reply["waiting"])]
+
+
 @click.command(short_help="Stop a run gracefully, and wait for its end.")
 @click.argument("run_dir", type=FOLDER, default=LATEST)
 def stop(run_dir: Path) -> int:
@@ -160,14 +189,18 @@ def stop(run_dir: Path) -> int:
 
 def _send(run_dir: Path, request: dict[str, Any]) -> int:
     """Send a request to the live run, and print its reply."""
+    reply = _ask(run_dir, request)
+    click.echo(reply["text"])
+    return 0 if reply["ok"] else 1
+
+
+def _ask(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
     _require_run(run_dir)
 
     from elastic_train.observe.status import find_run
     from elastic_train.orchestrator.control_socket import send_request
 
-    reply = send_request(find_run(run_dir), request)
-    click.echo(reply["text"])
-    return 0 if reply["ok"] else 1
+    return send_request(find_run(run_dir), request)
 
 
 def _require_run(run_dir: Path) -> None:
@@ -178,4 +211,4 @@ def _require_run(run_dir: Path) -> None:
     raise click.UsageError(f"{run_dir}: there is no such run folder; the newest one is <job.dump_folder>/latest")
 
 
-COMMANDS = (list_runs, status, watch, dashboard, report, stop, inject, drain)
+COMMANDS = (list_runs, status, watch, dashboard, report, stop, inject, drain, hosts)

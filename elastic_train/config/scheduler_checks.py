@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 from functools import partial
@@ -13,6 +14,9 @@ from elastic_train.config.skypilot_checks import skypilot
 from elastic_train.config.slurm_checks import slurm
 
 _ON_THIS_MACHINE = ("local", "process")
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_OWN_VARIABLES = ("ELASTIC_TRAIN_CALL_TOKEN", "ELASTIC_TRAIN_AUTHORITY")
+_SHOWN = 60
 
 
 def scheduler(config: RunConfig) -> Iterator[Problem]:
@@ -29,6 +33,7 @@ def scheduler(config: RunConfig) -> Iterator[Problem]:
             yield from skypilot(config)
     if config.scheduler.kind != "local":
         yield from _addresses(config)
+        yield from _environment(config)
 
 
 def _spread(config: RunConfig) -> Iterator[Problem]:
@@ -89,6 +94,26 @@ def _addresses(config: RunConfig) -> Iterator[Problem]:
             ("peer_ckpt.advertise_host", "scheduler.kind"),
             f"{setting_text(config, 'peer_ckpt.advertise_host')} can be the name of one host only: leave it empty",
         )
+
+
+def _environment(config: RunConfig) -> Iterator[Problem]:
+    key, seen = "scheduler.environment", set()
+    for entry in config.scheduler.environment:
+        # A message never has the value, which may be a secret.
+        name, _, value = entry.partition("=")
+        if not _VARIABLE.fullmatch(name):
+            why = 'is not the name of a variable: write "NAME=value" or "NAME", without spaces around the name'
+        elif name in _OWN_VARIABLES:
+            why = "is set by the controller: leave it out"
+        elif name in seen:
+            why = "is there more than once: keep one"
+        elif any(character in value for character in "\0\r\n"):
+            why = "has a line break or NUL in its value: set it for the controller, and give only its name"
+        else:
+            seen.add(name)
+            continue
+        yield Problem((key,), f'{key}: "{name[:_SHOWN]}" {why}')
+        return
 
 
 def _words(command: str) -> list[str]:

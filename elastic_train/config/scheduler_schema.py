@@ -20,8 +20,8 @@ class SchedulerConfig:
     from that system."""
 
     hosts: Strings = ()
-    """Hosts for the replicas, each a name or an address, optionally as user@host. A string may name several:
-    "a,b", "node[01-04,07]", "10.0.0.1-4"."""
+    """Hosts for the replicas, each a name, an address or an alias of ~/.ssh/config, optionally as user@host. A string
+    may name several: "a,b", "node[01-04,07]", "10.0.0.1-4"."""
 
     replicas_per_host: Count = 0
     """Most replicas, or parts of replicas, that share one host's cores and accelerators; 0: just enough to spread all
@@ -33,6 +33,10 @@ class SchedulerConfig:
 
     python: str = ""
     """Python interpreter on the hosts, with the same elastic_train installed; empty: the path of the current one."""
+
+    environment: Strings = ()
+    """Environment variables of the hosts, each "NAME=value", or "NAME" for the controller's value. Use "NAME" for
+    secrets: its value is in no config and on no command line."""
 
     start_timeout_s: Positive = 60.0
     """Timeout for a host to start its worker. After it another host is tried."""

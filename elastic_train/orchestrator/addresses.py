@@ -6,12 +6,16 @@ import contextlib
 import dataclasses
 import ipaddress
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.orchestrator.remote_shell import RemoteShell
 
 _CONNECT_S = 2.0
+_LOOKUPS = 16
+"""Hosts that are resolved at the same time."""
 _ANY_PORT = 9
 _ANYWHERE = "203.0.113.1"
 """An address for documentation (RFC 5737), to which nothing is sent: it only stands for "not in this network"."""
@@ -29,7 +33,7 @@ def with_addresses(config: RunConfig) -> RunConfig:
             case "local" | "process":
                 host = "127.0.0.1"
             case "ssh":
-                host = _towards_all(config.scheduler.hosts)
+                host = _towards_all(RemoteShell(config.scheduler.ssh_command), config.scheduler.hosts)
             case _:
                 host = _own()
     elif config.scheduler.kind not in ("local", "process"):
@@ -138,19 +142,69 @@ def address_of(host: str) -> str:
     return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
 
 
-def towards(host: str) -> str:
-    """Return the local address that routes to a host, [user@]name. Sends nothing.
+def host_address(shell: RemoteShell, host: str) -> str:
+    """Resolve one of ``scheduler.hosts``, which may be an alias of the remote shell.
 
     Raises:
-        EnvironmentProblem: the host is unknown or has no route.
+        OSError: the name is unknown, or ssh rejects its config.
     """
+    name = shell.host_name(host)
     try:
-        return _way_to(address_of(host))
-    except OSError as error:
-        raise EnvironmentProblem(
-            f"this machine does not know the way to {host} ({error.strerror}): name hosts by addresses in "
-            "scheduler.hosts, or set orchestrator.advertise_host"
-        ) from error
+        return address_of(name)
+    except (OSError, UnicodeError) as error:
+        alias = "" if name.casefold() == host.rpartition("@")[2].casefold() else f"its HostName is {name}: "
+        raise OSError(getattr(error, "errno", None), f"{alias}{_why(error)}") from error
+
+
+def host_addresses(shell: RemoteShell, hosts: Sequence[str], *, skip_unknown: bool = False) -> dict[str, str]:
+    """Resolve hosts in parallel. Return their addresses, in the hosts' order.
+
+    Raises:
+        EnvironmentProblem: a host is unknown or has no route, unless ``skip_unknown``.
+    """
+
+    def resolve(host: str) -> str:
+        try:
+            _way_to(address := host_address(shell, host))
+        except OSError as error:
+            if skip_unknown:
+                return ""
+            raise EnvironmentProblem(
+                f"this machine does not know the way to {host} ({_why(error)}): name the host by an address that "
+                "this machine reaches directly"
+            ) from error
+        return address
+
+    with ThreadPoolExecutor(_LOOKUPS, thread_name_prefix="resolve") as pool:
+        return {host: address for host, address in zip(hosts, pool.map(resolve, hosts), strict=True) if address}
+
+
+def require_distinct(addresses: Mapping[str, str]) -> None:
+    """
+    Raises:
+        EnvironmentProblem: two hosts have one address.
+    """
+    named: dict[str, str] = {}
+    for host, address in addresses.items():
+        if (other := named.setdefault(address, host)) != host:
+            raise EnvironmentProblem(
+                f"{other} and {host} are the same host: name it once in scheduler.hosts, and set "
+                "scheduler.replicas_per_host"
+            )
+
+
+def require_way_back(advertise_host: str, addresses: Mapping[str, str]) -> None:
+    """
+    Raises:
+        EnvironmentProblem: the controller listens on loopback, and one of the hosts is another machine.
+    """
+    if _is_loopback(address_of(advertise_host)):
+        for host, address in addresses.items():
+            if not _is_loopback(_way_to(address)):
+                raise EnvironmentProblem(
+                    f"{host} cannot reach the controller, which listens on {advertise_host}: start the run with "
+                    "orchestrator.advertise_host"
+                )
 
 
 def _require_reachable(host: str) -> None:
@@ -194,20 +248,15 @@ def _way_to(address: str) -> str:
         return str(probe.getsockname()[0])
 
 
-def _towards_all(hosts: Sequence[str]) -> str:
+def _towards_all(shell: RemoteShell, hosts: Sequence[str]) -> str:
     """Return the local address that routes to the first remote host; loopback if all are local.
 
     Raises:
         EnvironmentProblem: a host is unreachable, or listed twice.
     """
-    ways = [towards(host) for host in hosts]
-    named: dict[str, str] = {}
-    for host in hosts:
-        if (other := named.setdefault(address_of(host), host)) != host:
-            raise EnvironmentProblem(
-                f"{other} and {host} are the same host: name it once in scheduler.hosts, and set "
-                "scheduler.replicas_per_host"
-            )
+    addresses = host_addresses(shell, hosts)
+    require_distinct(addresses)
+    ways = [_way_to(address) for address in addresses.values()]
     return next((way for way in ways if not _is_loopback(way)), ways[0])
 
 

@@ -17,12 +17,14 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
+from elastic_train.orchestrator.host_changes import HostChanges
 from elastic_train.orchestrator.last_state import write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
 from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.orchestrator.restore import Restorer
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, token_plan
+from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.replica.checkpoint.disk_space import free_bytes
@@ -54,6 +56,7 @@ class OrchestrationManager:
         slots = range(run.config.orchestrator.replicas)
         self._slots = [ReplicaSlot(slot, run, self._others_live) for slot in slots]
         self._lighthouse = LighthouseSupervisor(run)
+        self._hosts = HostChanges(run, self._slots)
         self._control = ControlServer(self._answer)
         self._wandb = WandbRun(run)
         self._background: list[asyncio.Task[None]] = []
@@ -74,6 +77,8 @@ class OrchestrationManager:
             name=self._name,
             run_dir=str(self._run.folder.path),
         )
+        if note := unset_variables_note(config):
+            log.emit("note", text=note)
         end = RunResult(status="failed", cause="exception", reason="the controller failed")
         try:
             self._wandb.start()
@@ -123,9 +128,8 @@ class OrchestrationManager:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         merging = [self._keep_merging(slot) for slot in self._slots]
-        self._background = [
-            asyncio.ensure_future(work) for work in (*merging, self._random_faults(), self._watch_disk())
-        ]
+        watching = (self._random_faults(), self._watch_disk(), self._hosts.keep_emptying())
+        self._background = [asyncio.ensure_future(work) for work in (*merging, *watching)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
         ends = [
             asyncio.ensure_future(end)
@@ -239,6 +243,8 @@ class OrchestrationManager:
                 return await self._inject(request)
             case "drain":
                 return await self._drain(request)
+            case "hosts":
+                return await self._hosts.answer(request)
             case other:
                 return {"ok": False, "text": f"no such request: {other}"}
 

@@ -7,7 +7,7 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import psutil
@@ -24,6 +24,24 @@ from tests.support import ssh
 END_S = 300
 LEAVE_S = 30.0
 SOON = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13", "--scheduler.cool_down_s", "5")
+
+USERS_CONFIG = """
+Host one
+    HostName {one}
+Host gate
+    HostName {two}
+Host two
+    HostName {two}
+    ProxyJump gate
+Host *
+    ControlMaster auto
+    ControlPath {folder}/%n
+    RequestTTY force
+    RemoteCommand tmux attach
+    LocalForward 127.0.0.1:6006 127.0.0.1:6006
+    ExitOnForwardFailure yes
+"""
+"""Aliases, a jump host, and settings for interactive use. Each of those would break a worker's link."""
 
 OnHosts = Callable[..., LaunchedRun]
 
@@ -50,10 +68,10 @@ def launch(network: HostNetwork, shells: list[MarkedProcess], tmp_path: Path) ->
     """Starts a run of two replicas; at the end it may have left no process on any host."""
     runs: list[LaunchedRun] = []
 
-    def start(*flags: str) -> LaunchedRun:
-        shell = ssh.client_command(tmp_path)
-        hosts = ", ".join(f'"{host.host}"' for host in network.hosts)
-        scheduler = ("--scheduler.kind", "ssh", "--scheduler.hosts", f"[{hosts}]", "--scheduler.ssh_command", shell)
+    def start(*flags: str, shell: str = "", names: Sequence[str] = ()) -> LaunchedRun:
+        shell = shell or ssh.client_command(tmp_path)
+        hosts = json.dumps(names or [host.host for host in network.hosts])
+        scheduler = ("--scheduler.kind", "ssh", "--scheduler.hosts", hosts, "--scheduler.ssh_command", shell)
         replicas = ("--orchestrator.replicas", "2", "--training.steps", "100000", "--recovery.standby", "false")
         words = [*scheduler, *replicas, *LEISURELY, *flags]
         run = LaunchedRun("llama3_tiny.toml", tmp_path / "run", words, prefix=command_in(network.middle.name))
@@ -99,13 +117,44 @@ def check_one_loss(run: LaunchedRun, replica: int) -> list[list[str]]:
     return granted
 
 
+def hosts_of(run: LaunchedRun, *flags: str) -> dict[str, tuple[str, list[int]]]:
+    """The state and the replicas of each host, after `elastic-train hosts` with these flags."""
+    reply = run.command("hosts", "--json", *flags)
+    assert reply.returncode == 0, reply.stdout + reply.stderr
+    return {row["host"]: (row["state"], row["replicas"]) for row in json.loads(reply.stdout)["hosts"]}
+
+
+def check_the_move(run: LaunchedRun, old: str, new: str) -> None:
+    """Both replicas move from one host to another in turn, so that the state needs no checkpoint."""
+    assert hosts_of(run, "--remove", new) == {old: ("used", [0, 1])}
+    refusal = run.command("hosts", "--remove", old)
+    assert (refusal.returncode, "no replica would have hosts" in refusal.stdout) == (1, True)
+    before = run.events()[-1]["seq"]
+    assert hosts_of(run, "--add", new, "--remove", old)[old] == ("leaving", [0, 1])
+    last = run.wait_for_event("joined", END_S, lambda event: event["replica"] == 1 and event["seq"] > before)
+    wait_for_both(run, last["seq"])
+    assert hosts_of(run) == {new: ("used", [0, 1])}
+    moves = [(e["event"], e["replica"]) for e in named(run, "replica_left", "heal_finished") if e["seq"] > before]
+    assert moves == [("replica_left", 0), ("heal_finished", 0), ("replica_left", 1), ("heal_finished", 1)]
+    assert [e["cause"] for e in named(run, "failure_detected") if e["seq"] > before] == ["preempted"] * 2
+    check_the_states(run)
+
+
 @pytest.mark.timeout(2 * END_S)
-def test_a_host_that_dies_is_replaced_by_another_and_nothing_outlives_the_controller(
-    launch: OnHosts, tmp_path: Path
+def test_hosts_die_are_added_and_removed_and_nothing_outlives_the_controller(
+    network: HostNetwork, launch: OnHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The other host has room for both.
-    run = launch(*SOON, "--scheduler.replicas_per_host", "2")
+    one, two = (host.host for host in network.hosts)
+    shell = ssh.configured_client(tmp_path, USERS_CONFIG.format(one=one, two=two, folder=tmp_path))
+    monkeypatch.setenv("A_SECRET", "it's hidden")
+    variables = ("--scheduler.environment", '["A_SECRET", "A_SETTING=a $b"]')
+    # Each host has room for both.
+    run = launch(*SOON, *variables, "--scheduler.replicas_per_host", "2", shell=shell, names=("one", "two"))
     wait_for_both(run)
+    for started in named(run, "procs_started"):
+        rank = psutil.Process(started["pids"][0])
+        assert (rank.environ()["A_SECRET"], rank.environ()["A_SETTING"]) == ("it's hidden", "a $b")
+    assert not [path for path in tmp_path.iterdir() if path.is_socket()]
     # The replicas find a new Lighthouse through their tunnels.
     (lighthouse,) = named(run, "lighthouse_started")
     os.kill(lighthouse["pid"], signal.SIGKILL)
@@ -120,6 +169,7 @@ def test_a_host_that_dies_is_replaced_by_another_and_nothing_outlives_the_contro
     first, second = check_one_loss(run, 1)
     assert first != second
     assert [event["kind"] for event in named(run, "fault_injected")] == ["host"]
+    check_the_move(run, *second, *first)
 
     # The end of the test sees to it that nothing is left on any host.
     run.process.kill()

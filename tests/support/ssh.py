@@ -49,7 +49,18 @@ def server_command(folder: Path) -> list[str]:
 
 def client_command(folder: Path) -> str:
     """The remote shell, as ``scheduler.ssh_command`` has it."""
-    settings = {
+    return shlex.join(["ssh", "-F", "none", *(f"-o{name}={value}" for name, value in _client(folder).items())])
+
+
+def configured_client(folder: Path, sections: str) -> str:
+    """A remote shell that has its settings from a file like ~/.ssh/config, which begins with ``sections``."""
+    file = folder / "ssh_config"
+    file.write_text("\n".join([sections, "Host *", *(f"{name} {value}" for name, value in _client(folder).items())]))
+    return shlex.join(["ssh", "-F", str(file)])
+
+
+def _client(folder: Path) -> dict[str, object]:
+    return {
         "BatchMode": "yes",
         "IdentitiesOnly": "yes",
         "IdentityFile": folder / "client",
@@ -58,4 +69,3 @@ def client_command(folder: Path) -> str:
         "LogLevel": "ERROR",
         "SendEnv": " ".join(_VARIABLES),
     }
-    return shlex.join(["ssh", "-F", "none", *(f"-o{name}={value}" for name, value in settings.items())])

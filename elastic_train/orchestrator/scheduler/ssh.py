@@ -7,18 +7,20 @@ reach each other. A simulated host runs the same program and can fail in the sam
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from elastic_train.config import RunConfig
-from elastic_train.orchestrator.addresses import address_of
-from elastic_train.orchestrator.scheduler.interface import HostFailed
-from elastic_train.orchestrator.scheduler.worker_command import remote_words, worker_command
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.host_list import MAX_HOSTS
+from elastic_train.orchestrator.addresses import host_address, host_addresses, require_way_back
+from elastic_train.orchestrator.remote_shell import RemoteShell
+from elastic_train.orchestrator.scheduler.interface import Allocation, HostFailed
+from elastic_train.orchestrator.scheduler.worker_command import remote_input, remote_worker, worker_command
 from elastic_train.orchestrator.scheduler.worker_scheduler import Hosts, HostShare, WorkerScheduler
 
 
 class SshScheduler(WorkerScheduler):
-    """Allocates shares of the hosts in ``scheduler.hosts``."""
+    """Allocates shares of the hosts in ``scheduler.hosts``, and of those that are added later."""
 
     program = "its remote shell"
 
@@ -29,6 +31,88 @@ class SshScheduler(WorkerScheduler):
             settings.hosts, replicas_per_host=config.replicas_per_host, cool_down_s=settings.cool_down_s
         )
         self._returned = asyncio.Condition()
+        self._shell = RemoteShell(settings.ssh_command)
+        self._logins: dict[str, list[str]] = {}
+        self._addresses: dict[str, str] = {}
+        """The last known address of each host."""
+        self._changing = asyncio.Lock()
+
+    @property
+    def hosts(self) -> list[str]:
+        """The hosts that may get replicas."""
+        return self._hosts.names
+
+    @property
+    def serves_a_second_replica(self) -> bool:
+        """Whether, beside one replica that has hosts, another has some or can get them."""
+        count = self._config.orchestrator.hosts_per_replica
+        return self._hosts.taken > count or self._hosts.has_room(count)
+
+    def is_removed(self, host: str) -> bool:
+        return self._hosts.is_removed(host)
+
+    def has_failed(self, host: str) -> bool:
+        """Whether the host has failed within ``scheduler.cool_down_s``."""
+        return self._hosts.has_failed(host, _now())
+
+    async def change(self, add: Sequence[str], remove: Sequence[str]) -> list[str]:
+        """Add and remove hosts; replicas on removed hosts keep running. Return the removed hosts' names in the list.
+
+        Raises:
+            EnvironmentProblem: one of the changes is not possible, so none was made.
+        """
+        async with self._changing:
+            removed = self._listed(remove)
+            count, needed = len(self.hosts) + len(add) - len(removed), self._config.orchestrator.hosts_per_replica
+            if count < needed:
+                raise EnvironmentProblem(
+                    f"without {', '.join(removed)} no replica would have hosts: add another first, or stop the run"
+                )
+            if count > MAX_HOSTS:
+                raise EnvironmentProblem(f"a run has at most {MAX_HOSTS:,} hosts: remove some first")
+            if add:
+                await self._check_new(add)
+            async with self._returned:
+                for host in removed:
+                    self._hosts.remove(host)
+                for host in add:
+                    self._hosts.add(host)
+                self._returned.notify_all()
+            return removed
+
+    def _listed(self, hosts: Sequence[str]) -> list[str]:
+        """Return hosts as the list spells them. The user name may be left out."""
+        listed = {_bare(host): host for host in self.hosts}
+        for host in hosts:
+            if _bare(host) not in listed:
+                why = "is removed already" if self.is_removed(host) else "is not a host of this run"
+                raise EnvironmentProblem(f"{host} {why}: `elastic-train hosts` lists the hosts")
+        return [listed[_bare(host)] for host in hosts]
+
+    async def _check_new(self, hosts: Sequence[str]) -> None:
+        new = await asyncio.to_thread(host_addresses, self._shell, hosts)
+        await asyncio.to_thread(require_way_back, self._config.orchestrator.advertise_host, new)
+        unused = [host for host in self.hosts if host not in self._addresses]
+        self._addresses |= await asyncio.to_thread(host_addresses, self._shell, unused, skip_unknown=True)
+        listed = set(self.hosts)
+        # Under a second name, a host would hand out its accelerators twice.
+        known = {address: host for host, address in self._addresses.items() if self._hosts.may_be_used(host)}
+        for host, address in new.items():
+            if host in listed:
+                raise EnvironmentProblem(f"{host} is a host of this run already")
+            if (other := known.setdefault(address, host)) != host:
+                raise EnvironmentProblem(f"{other} and {host} are the same host, {address}: use one name for it")
+        self._addresses |= new
+
+    async def _allocation(self, name: str) -> Allocation:
+        while True:
+            if not self._hosts.has_room(self._config.orchestrator.hosts_per_replica):
+                self._note(f"{name} waits for a free host: add one with `elastic-train hosts --add HOST`")
+            allocation = await super()._allocation(name)
+            # A host may have been removed while its worker started.
+            if not any(map(self.is_removed, allocation.host_names)):
+                return allocation
+            await self.release(allocation)
 
     async def _take(self) -> tuple[HostShare, ...]:
         async with self._returned:
@@ -43,12 +127,18 @@ class SshScheduler(WorkerScheduler):
 
     async def _address(self, part: HostShare) -> str:
         try:
-            return await asyncio.to_thread(address_of, part.host)
+            address = self._addresses[part.host] = await asyncio.to_thread(host_address, self._shell, part.host)
         except OSError as error:
             raise HostFailed(f"its address is not known ({error.strerror}): name it by its address") from error
+        # This asks ssh too, and `_command` may not block.
+        self._logins[part.host] = await asyncio.to_thread(self._shell.login, part.host)
+        return address
 
     def _command(self, part: HostShare, address: str) -> list[str]:
-        return remote_words(self._config, part.host, address, position=part.position)
+        return [*self._logins[part.host], remote_worker(self._config, address, position=part.position)]
+
+    def _first_input(self) -> bytes:
+        return remote_input(self._config)
 
 
 class ProcessScheduler(WorkerScheduler):
@@ -78,6 +168,10 @@ class ProcessScheduler(WorkerScheduler):
         self._taken.add(position)
         self._made += 1
         return HostShare(host=f"process_{self._made}", position=position)
+
+
+def _bare(host: str) -> str:
+    return host.rpartition("@")[2].casefold()
 
 
 def _now() -> float:

@@ -5,15 +5,19 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator.certificates import authority_of
 from elastic_train.orchestrator.monarch_env import SETTINGS
+from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler.controller_link import AUTHORITY_VARIABLE, TOKEN_VARIABLE, as_word
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRequest
 from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_setup import current_folder
+
+_READ_VARIABLES = 'IFS= read -r line && eval "export $(printf %b "$line")" && exec "$@"'
+"""A script for sh. It takes only the first line of its input, and leaves the rest to the program."""
 
 
 def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]:
@@ -25,7 +29,7 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
     """
     orchestrator, site = config.orchestrator, Tls.of_site(config.peer_ckpt)
     return [
-        config.scheduler.python or sys.executable,
+        *python_command(config),
         "-P",
         "-m",
         "elastic_train.orchestrator.scheduler.host_worker",
@@ -40,21 +44,68 @@ def worker_command(config: RunConfig, *way: str, position: int = 0) -> list[str]
     ]
 
 
+def python_command(config: RunConfig) -> list[str]:
+    """Return the command that starts a host's interpreter, with ``given_variables``."""
+    # A batch job has them in its environment. Its command begins with the interpreter, which queues rely on.
+    given = given_variables(config) if config.scheduler.kind in ("process", "ssh") else {}
+    settings = ["env", *(f"{name}={value}" for name, value in given.items())] if given else []
+    return [*settings, config.scheduler.python or sys.executable]
+
+
+def given_variables(config: RunConfig) -> dict[str, str]:
+    """Return each "NAME=value" of ``scheduler.environment``."""
+    parts = (entry.partition("=") for entry in config.scheduler.environment)
+    return {name: value for name, equals, value in parts if equals}
+
+
+def passed_variables(config: RunConfig, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return the controller's values for each "NAME" of ``scheduler.environment``. They may be secrets."""
+    return {name: environ[name] for name in config.scheduler.environment if name in environ}
+
+
+def unset_variables_note(config: RunConfig, environ: Mapping[str, str] = os.environ) -> str:
+    """Return a note if ``scheduler.environment`` names variables that the controller lacks, else ""."""
+    unset = [name for name in config.scheduler.environment if "=" not in name and name not in environ]
+    if not unset:
+        return ""
+    return (
+        f"scheduler.environment names {', '.join(unset)}, which the controller does not have: export it before the "
+        'start, or write "NAME=value"'
+    )
+
+
 def worker_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return this process's Monarch settings, which every host must share."""
     return {name: environ[name] for name in SETTINGS if name in environ}
 
 
 def remote_words(config: RunConfig, host: str, address: str, *, position: int = 0) -> list[str]:
-    """Return the remote shell command that starts a host's worker with this process's Monarch settings.
+    """Return the whole command line that starts a host's worker. The arguments are as for ``remote_worker``."""
+    login = RemoteShell(config.scheduler.ssh_command).login(host)
+    return [*login, remote_worker(config, address, position=position)]
+
+
+def remote_worker(config: RunConfig, address: str, *, position: int = 0) -> str:
+    """Return the shell command that starts a host's worker with this process's Monarch settings.
 
     Args:
         address: of the host, at which others reach it.
         position: as for ``worker_command``.
     """
     settings = (f"{name}={value}" for name, value in worker_environment().items())
-    command = worker_command(config, "--address", address, position=position)
-    return [*shlex.split(config.scheduler.ssh_command), host, shlex.join(["exec", "env", *settings, *command])]
+    return remote_command(config, ["env", *settings, *worker_command(config, "--address", address, position=position)])
+
+
+def remote_command(config: RunConfig, words: Sequence[str]) -> str:
+    """Return the shell command that runs ``words`` on a host. Its input must begin with ``remote_input``."""
+    reader = ["sh", "-c", _READ_VARIABLES, "sh"] if passed_variables(config) else []
+    return shlex.join(["exec", *reader, *words])
+
+
+def remote_input(config: RunConfig) -> bytes:
+    """Return the line that carries the passed variables, if any. On a command line, other users could read them."""
+    words = shlex.join(f"{name}={value}" for name, value in passed_variables(config).items())
+    return os.fsencode(words.replace("\\", "\\\\").replace("\n", "\\n") + "\n") if words else b""
 
 
 def job_request(
@@ -73,7 +124,7 @@ def job_request(
         *("--part_variable", queue.part_variable),
         *("--host_variable", queue.host_variable),
     )
-    environment = {**worker_environment(), TOKEN_VARIABLE: token}
+    environment = {**worker_environment(), **given_variables(config), **passed_variables(config), TOKEN_VARIABLE: token}
     if (authority := authority_of(config)) is not None:
         environment[AUTHORITY_VARIABLE] = as_word(authority.certificate)
     return JobRequest(

@@ -46,13 +46,17 @@ class HostShare:
 class RemoteWorker:
     """One worker, and the local program that starts it."""
 
-    def __init__(self, host: str, words: Sequence[str], log: Path, program: str = "its remote shell") -> None:
+    def __init__(
+        self, host: str, words: Sequence[str], log: Path, program: str = "its remote shell", first_input: bytes = b""
+    ) -> None:
         """
         Args:
             words: the program and its arguments.
             log: file for the host's output.
             program: the program's name in messages.
+            first_input: what the program reads before the link's first line.
         """
+        self._first_input = first_input
         self._host = host
         self._words = words
         self._log = log
@@ -82,6 +86,7 @@ class RemoteWorker:
             raise HostFailed(f"{self._program} {self._words[0]} cannot be started ({error.strerror})") from error
         assert process.stdout is not None
         assert process.stdin is not None
+        process.stdin.write(self._first_input)
         self._link = WorkerLink(self._host, process.stdout, process.stdin, address, authority)
         try:
             port = await asyncio.wait_for(self._link.port(), timeout_s)
@@ -181,6 +186,10 @@ class WorkerScheduler(Scheduler):
     def _command(self, part: HostShare, address: str) -> list[str]:
         """The program that reaches the host, with its arguments."""
 
+    def _first_input(self) -> bytes:
+        """What that program reads before the link's first line."""
+        return b""
+
     @property
     def is_local(self) -> bool:
         return False
@@ -239,7 +248,7 @@ class WorkerScheduler(Scheduler):
         self._given += 1
         mesh_name, place = f"host_{self._given}", f"{part.host}.{self._given}-{self._mark}"
         command = self._command(part, address)
-        worker = RemoteWorker(part.host, command, self._logs / f"{place}.log", program=self.program)
+        worker = RemoteWorker(part.host, command, self._logs / f"{place}.log", self.program, self._first_input())
         try:
             await worker.start(self._config.scheduler.start_timeout_s, address, authority_of(self._config))
             mesh = worker.attach(mesh_name)
@@ -260,30 +269,66 @@ class Hosts:
         self._cool_down_s = cool_down_s
         self._free: dict[str, list[int]] = {host: list(range(replicas_per_host)) for host in hosts}
         self._failed_at: dict[str, float] = {}
+        self._shares = replicas_per_host
+        self._removed: dict[str, list[int]] = {}
+        """The free shares of removed hosts. A host may be added again while it still has a replica."""
+        self.taken = 0
+        """How many shares are in use."""
+
+    @property
+    def names(self) -> list[str]:
+        """The hosts that are not removed."""
+        return list(self._free)
+
+    def add(self, host: str) -> None:
+        """Offer the shares of a new or removed host."""
+        self._free[host] = self._removed.pop(host, list(range(self._shares)))
+        self._failed_at.pop(host, None)
+
+    def remove(self, host: str) -> None:
+        """Offer a host's shares no more. Those in use are given back as usual."""
+        self._removed[host] = self._free.pop(host)
+
+    def is_removed(self, host: str) -> bool:
+        return host in self._removed
+
+    def may_be_used(self, host: str) -> bool:
+        """Whether a host is offered, or still has a share in use."""
+        return not self.is_removed(host) or len(self._removed[host]) < self._shares
+
+    def has_failed(self, host: str, now: float) -> bool:
+        """Whether the host is cooling down."""
+        return self._failure(host, now) > -float("inf")
+
+    def has_room(self, count: int) -> bool:
+        """Whether ``count`` hosts have a free share."""
+        return sum(map(bool, self._free.values())) >= count
 
     def take(self, now: float, count: int = 1) -> tuple[HostShare, ...]:
         """Take a share of each of the ``count`` hosts with the most free shares; empty if there are too few.
 
         Among recently failed hosts, prefer the oldest failure.
         """
+        if not self.has_room(count):
+            return ()
         evenly = sorted(self._free, key=lambda host: -len(self._free[host]))
         best = sorted(evenly, key=lambda host: (not self._free[host], self._failure(host, now)))[:count]
         if self._rooms(count) - self._rooms(count, without=best) > 1:
             # The remaining shares would be concentrated on too few hosts.
             best = evenly[:count]
-        if not all(self._free[host] for host in best):
-            return ()
         return tuple(self._take(host) for host in best)
 
     def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
         """Release a share."""
-        self._free[place.host].append(place.position)
+        (self._removed if self.is_removed(place.host) else self._free)[place.host].append(place.position)
+        self.taken -= 1
         if failed:
             self._failed_at[place.host] = now
 
     def _take(self, host: str) -> HostShare:
         position = min(self._free[host])
         self._free[host].remove(position)
+        self.taken += 1
         return HostShare(host=host, position=position)
 
     def _rooms(self, count: int, without: Collection[str] = ()) -> int:

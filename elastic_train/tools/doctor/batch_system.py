@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import shutil
-import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,8 +11,15 @@ from dataclasses import dataclass
 from elastic_train import __version__
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
+from elastic_train.orchestrator.scheduler.worker_command import (
+    python_command,
+    remote_command,
+    remote_input,
+    unset_variables_note,
+)
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.probe import NoAnswer, run_program
 from elastic_train.tools.planning.job_requests import dry_run_job
@@ -49,6 +55,8 @@ def judge_scheduler(config: RunConfig | None, which: Callable[[str], str | None]
         yield ok(f"commands found: {', '.join(found) or 'none of a batch system'}")
         return
     kind = config.scheduler.kind
+    if note := unset_variables_note(config):
+        yield warning(note)
     try:
         check_scheduler(config)
     except EnvironmentProblem as refusal:
@@ -80,9 +88,10 @@ def judge_job(config: RunConfig | None) -> Iterator[Finding]:
 def ask_hosts(config: RunConfig, clock: Clock, within_s: float = _ANSWER_S) -> list[SchedulerReply]:
     """Query the time and version of all ``scheduler.hosts`` in parallel."""
     answers: dict[str, SchedulerReply] = {}
+    shell = RemoteShell(config.scheduler.ssh_command)
 
     def ask_one(host: str) -> None:
-        answers[host] = _ask(config, host, clock, within_s)
+        answers[host] = _ask(config, shell, host, clock, within_s)
 
     asking = [threading.Thread(target=ask_one, args=(host,), daemon=True) for host in config.scheduler.hosts]
     for each in asking:
@@ -115,12 +124,11 @@ def judge_hosts(answers: Sequence[SchedulerReply], needs: str = __version__) -> 
         yield ok(f"{len(fine)} of {len(answers)} hosts answer")
 
 
-def _ask(config: RunConfig, host: str, clock: Clock, within_s: float) -> SchedulerReply:
-    python = config.scheduler.python or sys.executable
-    words = [*shlex.split(config.scheduler.ssh_command), host, shlex.join(["exec", python, "-c", _ASK])]
+def _ask(config: RunConfig, shell: RemoteShell, host: str, clock: Clock, within_s: float) -> SchedulerReply:
+    words = [*shell.login(host), remote_command(config, [*python_command(config), "-c", _ASK])]
     asked = clock.now()
     try:
-        reply = run_program(words, within_s)
+        reply = run_program(words, within_s, remote_input(config))
     except NoAnswer as no_answer:
         return SchedulerReply(host=host, failure=str(no_answer))
     match reply.output.split():

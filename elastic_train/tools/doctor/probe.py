@@ -45,8 +45,8 @@ class ProgramResult:
         return f"{how}: {self.complaint or 'no error output'}"
 
 
-def run_program(words: Sequence[str], within_s: float) -> ProgramResult:
-    """Run a program to its end.
+def run_program(words: Sequence[str], within_s: float, given: bytes = b"") -> ProgramResult:
+    """Run a program to its end, with ``given`` as its input.
 
     Raises:
         NoAnswer: it does not end in time, or does not start.
@@ -54,25 +54,24 @@ def run_program(words: Sequence[str], within_s: float) -> ProgramResult:
     try:
         process = subprocess.Popen(
             words,
-            stdin=subprocess.DEVNULL,
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            text=True,
-            errors="replace",
             start_new_session=True,
         )
     except OSError as error:
         raise NoAnswer(f"{words[0]} cannot be started ({error.strerror})") from error
     try:
-        output, complaints = process.communicate(timeout=within_s)
+        output, complaints = process.communicate(given, timeout=within_s)
     except subprocess.TimeoutExpired as late:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.communicate(timeout=_REST_S)
         raise NoAnswer(f"no answer within {within_s:g} s") from late
-    lines = complaints.strip().splitlines()
-    return ProgramResult(code=process.returncode, output=output, complaint=lines[-1] if lines else "")
+    lines = complaints.decode(errors="replace").strip().splitlines()
+    last = lines[-1] if lines else ""
+    return ProgramResult(code=process.returncode, output=output.decode(errors="replace"), complaint=last)
 
 
 class ProbeFailed(Exception):

@@ -350,6 +350,24 @@ def test_report_draws_the_folders(call, tmp_path, monkeypatch):
     assert drawn == [((tmp_path, tmp_path), True)]
 
 
+def test_hosts_sends_its_changes_and_prints_a_table(call, tmp_path, monkeypatch):
+    rows = [
+        {"host": "node\x1b1", "state": "free", "replicas": []},
+        {"host": "old", "state": "leaving", "replicas": [0, 2]},
+    ]
+
+    def ask(run_dir: Path, request: dict[str, object]) -> dict[str, object]:
+        if request == {"op": "hosts", "add": ["a", "b"], "remove": ["old"]}:
+            return {"ok": True, "text": "done", "hosts": rows, "waiting": [1]}
+        return {"ok": False, "text": "refused"}
+
+    stand_in(monkeypatch, "elastic_train.orchestrator.control_socket", send_request=ask)
+    (tmp_path / "events.jsonl").touch()
+    table = "host    state    replicas\nnode\\x1b1  free\nold     leaving  0 2\nreplica 1 waits for hosts\n"
+    assert call("hosts", tmp_path, "--add", "a", "--add", "b", "--remove", "old") == (0, f"done\n{table}", "")
+    assert call("hosts", tmp_path, "--remove", "other") == (1, "refused\n", "")
+
+
 @pytest.mark.parametrize(("ok", "code"), [(True, 0), (False, 1)])
 def test_inject_and_drain_ask_the_run_and_print_its_answer(call, tmp_path, monkeypatch, ok, code):
     asked: list[tuple[object, ...]] = []

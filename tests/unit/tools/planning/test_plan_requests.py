@@ -39,7 +39,7 @@ def test_a_remote_shell_gets_monarchs_settings_and_the_program(make):
     (request,) = requests_of(make(**overrides, **{"scheduler.python": "/opt/python"}))
 
     *shell, host, command = shlex.split(request.text)
-    assert (shell, host) == (["ssh", "-o", "BatchMode=yes"], "me@10.0.0.7")
+    assert (shell[0], shell[-2:], host) == ("ssh", ["-o", "BatchMode=yes"], "me@10.0.0.7")
     words = shlex.split(command)
     assert words[:2] == ["exec", "env"]
     assert {word.partition("=")[0] for word in words[2 : 2 + len(SETTINGS)]} == SETTINGS.keys()

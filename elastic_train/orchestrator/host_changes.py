@@ -1,0 +1,112 @@
+"""``elastic-train hosts`` in the controller: lists a run's hosts, adds and removes them, and empties removed ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.config.host_list import expand
+from elastic_train.events import Record
+from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator.control_socket import Reply, Request
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.scheduler.ssh import SshScheduler
+from elastic_train.orchestrator.slot import ReplicaSlot
+
+_POLL_S = 0.5
+
+
+class HostChanges:
+    """Answers ``hosts`` requests. Only the "ssh" scheduler has a list of hosts that can change."""
+
+    def __init__(self, run: RunContext, slots: Sequence[ReplicaSlot]) -> None:
+        self._run = run
+        self._slots = slots
+        self._ssh = run.scheduler if isinstance(run.scheduler, SshScheduler) else None
+        self._placed: dict[int, list[str]] = {}
+        """The hosts of each replica that has some."""
+        self._has_removed = asyncio.Event()
+        run.log.subscribe(self._apply)
+
+    async def answer(self, request: Request) -> Reply:
+        """Carry out all changes of a request, or none. The reply has the hosts as they are afterwards."""
+        text = ""
+        if request["add"] or request["remove"]:
+            try:
+                text = await self._change(expand(request["add"]), expand(request["remove"]))
+            except (ConfigError, EnvironmentProblem) as refusal:
+                return {"ok": False, "text": str(refusal).removeprefix("scheduler.hosts: ")}
+        waiting = [slot.slot for slot in self._slots if slot.slot not in self._placed and not slot.state.is_end]
+        return {"ok": True, "text": text, "hosts": self._rows(), "waiting": waiting}
+
+    async def keep_emptying(self) -> None:
+        """Drain the replicas on removed hosts. One that starts or heals is drained once it trains."""
+        while True:
+            await self._has_removed.wait()
+            for slot in self._slots:
+                if self._must_move(slot) and self._may_leave(slot):
+                    await slot.drain(self._run.config.orchestrator.drain_timeout_s)
+            await asyncio.sleep(_POLL_S)
+
+    async def _change(self, add: Sequence[str], remove: Sequence[str]) -> str:
+        if self._ssh is None:
+            raise EnvironmentProblem(
+                f'this run has scheduler.kind = "{self._run.config.scheduler.kind}", and only "ssh" has a list of '
+                "hosts: move a replica with `elastic-train drain`"
+            )
+        removed = await self._ssh.change(add, remove)
+        changes = [f"{what} {', '.join(hosts)}" for what, hosts in (("added", add), ("removed", removed)) if hosts]
+        changes += [
+            f"replica {replica} will leave {', '.join(leaves)}"
+            for replica, hosts in sorted(self._placed.items())
+            if (leaves := [host for host in hosts if host in removed])
+        ]
+        if removed:
+            self._has_removed.set()
+        text = "; ".join(changes)
+        self._run.log.emit("control", request="hosts")
+        self._run.log.emit("note", text=text)
+        return text
+
+    def _must_move(self, slot: ReplicaSlot) -> bool:
+        return any(map(self._is_removed, self._placed.get(slot.slot, ())))
+
+    def _may_leave(self, slot: ReplicaSlot) -> bool:
+        """The last holder of the state stays as a donor, while another replica can still fetch the state from it."""
+        if self._run.draining or slot.state is not ReplicaState.RUNNING:
+            return False
+        others = [other for other in self._slots if other is not slot and not other.state.is_end]
+        holders = self._run.run_attempt.holders
+        if any(other.slot in holders and other.state is ReplicaState.RUNNING for other in others):
+            return True
+        assert self._ssh is not None
+        return not (others and self._ssh.serves_a_second_replica)
+
+    def _is_removed(self, host: str) -> bool:
+        return self._ssh is not None and self._ssh.is_removed(host)
+
+    def _rows(self) -> list[dict[str, Any]]:
+        replicas: dict[str, list[int]] = {host: [] for host in (self._ssh.hosts if self._ssh else ())}
+        for replica, hosts in sorted(self._placed.items()):
+            for host in hosts:
+                replicas.setdefault(host, []).append(replica)
+        return [
+            {"host": host, "state": self._state(host, is_used=bool(numbers)), "replicas": numbers}
+            for host, numbers in replicas.items()
+        ]
+
+    def _state(self, host: str, *, is_used: bool) -> str:
+        if self._is_removed(host):
+            return "leaving"
+        if is_used:
+            return "used"
+        return "failed" if self._ssh is not None and self._ssh.has_failed(host) else "free"
+
+    def _apply(self, event: Record) -> None:
+        match event["event"]:
+            case "allocation_granted":
+                self._placed[event["replica"]] = event["hosts"]
+            case "allocation_requested" | "replica_retired":
+                self._placed.pop(event["replica"], None)
