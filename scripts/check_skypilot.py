@@ -1,10 +1,10 @@
 """Compare the tests' fake SkyPilot with the real one, which must be installed separately.
 
     python -m venv /tmp/sky && /tmp/sky/bin/pip install skypilot
-    /tmp/sky/bin/python scripts/check_skypilot.py
+    /tmp/sky/bin/python scripts/check_skypilot.py [TASK.json ...]
 
 Every function, parameter, word and field that elastic_train uses must be there in the real one. Prints what is not, and
-exits with 1 then.
+exits with 1 then. For each task, it prints as one line of JSON what the real SkyPilot makes of it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 import importlib.util
 import inspect
+import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +31,9 @@ _REQUEST_STATES = ("PENDING", "WAITING", "RUNNING", "SUCCEEDED", "FAILED", "CANC
 def main() -> int:
     import sky
 
+    for file in sys.argv[1:]:
+        task = sky.Task.from_yaml_config(json.loads(Path(file).read_text(encoding="utf-8")))
+        print(json.dumps(task.to_yaml_config()))
     fake = _fake()
     wrong = [*_differences(fake, sky), *_missing_fields()]
     for line in wrong:
@@ -58,6 +62,12 @@ def _differences(fake: ModuleType, real: ModuleType) -> Iterator[str]:
             theirs_values = {member.name: member.value for member in theirs}
             if ours_values != theirs_values:
                 yield f"sky.{name} has {theirs_values}, not {ours_values}"
+        elif inspect.isclass(ours):
+            for method in (each for each in vars(ours) if not each.startswith("_")):
+                if hasattr(theirs, method):
+                    yield from _parameters(f"{name}.{method}", getattr(ours, method), getattr(theirs, method))
+                else:
+                    yield f"sky.{name}.{method} is missing"
         elif not inspect.ismodule(ours):
             yield from _parameters(name, ours, theirs)
     for name in _exceptions():
@@ -80,7 +90,7 @@ def _parameters(name: str, ours: Any, theirs: Any) -> Iterator[str]:
 
 
 def _exceptions() -> list[str]:
-    text = (_FAKE / "exceptions.py").read_text()
+    text = (_FAKE / "exceptions.py").read_text(encoding="utf-8")
     return [line.split()[1].split("(")[0] for line in text.splitlines() if line.startswith("class ")]
 
 

@@ -16,6 +16,12 @@ class SkypilotConfig:
     accelerators: str = ""
     """Accelerators of each machine, as "H100:8"."""
 
+    fallback_infra: Strings = ()
+    """Places to try in order when `infra` has no machines, as ["aws/us-west-2"]. They must reach the controller."""
+
+    fallback_accelerators: Strings = ()
+    """Accelerators to try in this order when no place has `accelerators`, as ["H200:8"]. Their number must be equal."""
+
     instance_type: str = ""
     """The cloud's instance type; empty: the cheapest that fits."""
 
@@ -37,9 +43,29 @@ class SkypilotConfig:
     setup: Strings = ()
     """Shell lines that set up a new machine before its worker starts."""
 
+    file_mounts: Strings = ()
+    """Files and folders copied to each machine before `setup`, as "PLACE=SOURCE". The source is a path on this machine,
+    or the URL of a bucket: ["~/dist=/home/me/dist", "/data=s3://bucket/data"]."""
+
+    buckets: Strings = ()
+    """Existing buckets that all machines mount and can write to, as ["/shared=s3://bucket"]."""
+
+    volumes: Strings = ()
+    """Volumes of `sky volumes ls` that all machines mount, as ["/shared=name"]."""
+
+    notice_s: Count = 120
+    """How long SkyPilot holds a machine back for its replica to leave in order, on `sky down` and when Kubernetes
+    evicts its pod; 0: the replica gets no notice."""
+
     idle_minutes: PositiveInt = 10
     """Idle time after its last worker until a machine shuts itself down, even if the controller has died."""
 
     sdk_python: str = ""
     """Local Python interpreter that has skypilot installed; empty: the current one. SkyPilot needs other versions of
     some libraries than elastic_train."""
+
+
+def mount_of(entry: str) -> tuple[str, str]:
+    """Split "PLACE=SOURCE". SkyPilot refuses a place that ends with a slash."""
+    place, _, source = entry.partition("=")
+    return place.strip().rstrip("/"), source.strip()

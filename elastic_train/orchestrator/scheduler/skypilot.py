@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +21,7 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
+from elastic_train.orchestrator.scheduler.skypilot_task import task_of
 from elastic_train.peer_ckpt.bounded_json import parse_json
 
 logger = logging.getLogger(__name__)
@@ -33,7 +33,6 @@ _TIMEOUT_S = 120.0
 _CHECK_TIMEOUT_S = 300.0
 """The first call starts SkyPilot's own API server, if none is set up."""
 _HIDDEN = "(secret)"
-_RESOURCES = ("infra", "accelerators", "instance_type", "cpus", "memory", "use_spot", "image_id", "disk_size")
 _OVER = ("FAILED", "FAILED_SETUP", "FAILED_DRIVER", "CANCELLED", "SUCCEEDED")
 
 
@@ -61,12 +60,15 @@ class SkypilotQueue(BatchQueue):
 
     def submit(self, request: JobRequest) -> str:
         try:
-            answer = self._ask("launch", **self._launch_of(request))
+            answer = self._ask("launch", task=task_of(self._settings, request))
         except QueueUnreachable:
             self._undo(request.name)
             raise
         self._launches[request.name] = _text(answer, "request")
         return request.name
+
+    def rehearse(self, request: JobRequest) -> None:
+        self._ask("rehearse", task=task_of(self._settings, request), timeout_s=_CHECK_TIMEOUT_S)
 
     def look(self, job: str) -> JobLook:
         return look_of(self._ask("look", cluster=job, request=self._launches.get(job, "")))
@@ -75,21 +77,8 @@ class SkypilotQueue(BatchQueue):
         self._ask("cancel", cluster=job, request=self._launches.get(job, ""))
 
     def describe(self, request: JobRequest) -> str:
-        launch = self._launch_of(request)
-        return json.dumps(launch | {"secrets": dict.fromkeys(launch["secrets"], _HIDDEN)}, indent=2)
-
-    def _launch_of(self, request: JobRequest) -> dict[str, Any]:
-        settings = self._settings
-        given = {name: getattr(settings, name) for name in _RESOURCES}
-        return {
-            "cluster": request.name,
-            "nodes": request.hosts,
-            "run": shlex.join(request.command),
-            "setup": "\n".join(settings.setup),
-            "secrets": dict(request.environment),
-            "resources": {name: value for name, value in given.items() if value},
-            "idle_minutes": settings.idle_minutes,
-        }
+        task = task_of(self._settings, request)
+        return json.dumps(task | {"secrets": dict.fromkeys(task["secrets"], _HIDDEN)}, indent=2)
 
     def _undo(self, cluster: str) -> None:
         try:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Callable
 from typing import Any
 
 Answer = dict[str, Any]
 
+_COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 # Launch errors that a retry cannot fix.
 _REFUSALS = (
     "InvalidCloudConfigs",
@@ -29,31 +31,26 @@ _REFUSALS = (
 
 def check(sky: Any) -> Answer:
     """Return the version of SkyPilot's API server."""
+    # Unlike api_info, this call starts the local server.
+    sky.get(sky.status(cluster_names=[], refresh=sky.StatusRefreshMode.NONE))
     return {"version": str(sky.api_info().version)}
 
 
-def launch(
-    sky: Any,
-    *,
-    cluster: str,
-    nodes: int,
-    run: str,
-    setup: str,
-    secrets: dict[str, str],
-    resources: dict[str, Any],
-    idle_minutes: int,
-) -> Answer:
+def rehearse(sky: Any, *, task: dict[str, Any]) -> Answer:
+    """Ask whether any allowed cloud offers such machines. Nothing is launched."""
+    dag = sky.Dag()
+    dag.add(sky.Task.from_yaml_config(task))
+    try:
+        sky.get(sky.optimize(dag))
+    except sky.exceptions.ResourcesUnavailableError as error:
+        return {"refused": _one_line(error)}
+    return {}
+
+
+def launch(sky: Any, *, task: dict[str, Any]) -> Answer:
     """Launch machines that run a command and then shut down. Do not wait for them."""
-    task = sky.Task(
-        name=cluster,
-        setup=setup or None,
-        run=run,
-        secrets=secrets,
-        num_nodes=nodes,
-        resources=sky.Resources(**resources),
-    )
-    request = sky.launch(task, cluster_name=cluster, idle_minutes_to_autostop=idle_minutes, down=True)
-    return {"request": str(request)}
+    cluster = task["name"]
+    return {"request": str(sky.launch(sky.Task.from_yaml_config(task), cluster_name=cluster))}
 
 
 def look(sky: Any, *, cluster: str, request: str) -> Answer:
@@ -86,7 +83,7 @@ def cancel(sky: Any, *, cluster: str, request: str) -> Answer:
     return {}
 
 
-QUESTIONS: dict[str, Callable[..., Answer]] = {"check": check, "launch": launch, "look": look, "cancel": cancel}
+QUESTIONS: dict[str, Callable[..., Answer]] = {each.__name__: each for each in (check, rehearse, launch, look, cancel)}
 
 
 def main() -> None:
@@ -108,16 +105,20 @@ def _answer(name: str, arguments: dict[str, Any]) -> Answer:
     # Report all errors of SkyPilot, its server and the clouds in one format.
     except Exception as error:
         kind = type(error).__name__
-        is_refusal = name == "launch" and (kind in _REFUSALS or isinstance(error, ValueError))
-        return {"refused" if is_refusal else "failed": f"{kind}: {' '.join(str(error).split())}"}
+        is_refusal = name in ("launch", "rehearse") and (kind in _REFUSALS or isinstance(error, ValueError))
+        return {"refused" if is_refusal else "failed": _one_line(error)}
 
 
 def _failure_of(sky: Any, request: str) -> str:
     try:
         sky.get(request)
     except Exception as error:
-        return f"{type(error).__name__}: {' '.join(str(error).split())}"
+        return _one_line(error)
     return "the launch failed without a reason"
+
+
+def _one_line(error: Exception) -> str:
+    return f"{type(error).__name__}: {' '.join(_COLOURS.sub('', str(error)).split())}"
 
 
 if __name__ == "__main__":

@@ -14,8 +14,8 @@ from sky import exceptions
 
 __all__ = [
     "ClusterStatus",
+    "Dag",
     "JobStatus",
-    "Resources",
     "StatusRefreshMode",
     "Task",
     "api_cancel",
@@ -26,6 +26,7 @@ __all__ = [
     "get",
     "job_status",
     "launch",
+    "optimize",
     "status",
 ]
 
@@ -56,25 +57,20 @@ class StatusRefreshMode(enum.Enum):
     FORCE = "FORCE"
 
 
-class Resources:
-    def __init__(
-        self,
-        instance_type=None,
-        cpus=None,
-        memory=None,
-        accelerators=None,
-        infra=None,
-        use_spot=None,
-        image_id=None,
-        disk_size=None,
-    ):
-        self.given = {name: value for name, value in vars().items() if name != "self" and value is not None}
-
-
 class Task:
-    def __init__(self, name=None, *, setup=None, run=None, secrets=None, num_nodes=None, resources=None):
-        self.given = {name: value for name, value in vars().items() if name not in ("self", "resources")}
-        self.given["resources"] = resources.given
+    @staticmethod
+    def from_yaml_config(config):
+        return config
+
+
+class Dag:
+    def add(self, task):
+        self.task = task
+
+
+def optimize(dag):
+    _called("optimize", task=dag.task)
+    return ("nothing", None)
 
 
 def api_info():
@@ -82,8 +78,8 @@ def api_info():
     return SimpleNamespace(version="0.0")
 
 
-def launch(task, cluster_name=None, idle_minutes_to_autostop=None, down=False):
-    _called("launch", task=task.given, cluster_name=cluster_name, idle=idle_minutes_to_autostop, down=down)
+def launch(task, cluster_name=None):
+    _called("launch", task=task, cluster_name=cluster_name)
     with _State() as state:
         state.setdefault("clusters", {})[cluster_name] = {"status": None}
         state.setdefault("requests", {})["launch-1"] = {"status": "RUNNING", "status_msg": "looking for machines"}

@@ -1,7 +1,10 @@
 """Jobs of SkyPilot: what it is asked, by the program that asks it, and what is made of its answers."""
 
 import json
+import os
 import shutil
+import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +17,7 @@ from elastic_train.config.skypilot_schema import SkypilotConfig
 from elastic_train.orchestrator.scheduler import skypilot
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
+from elastic_train.orchestrator.scheduler.skypilot_task import task_of
 
 FAKE = Path(__file__).parents[3] / "fake_sky"
 JOB = "replica-0-abc123-1"
@@ -62,6 +66,7 @@ def test_what_is_asked_for_is_what_the_config_says(cloud, make):
         disk_size=500,
         setup=("cd /opt", "pip install x"),
         idle_minutes=3,
+        notice_s=0,
     )
     assert queue.submit(asked()) == JOB
     (launched,) = cloud.calls("launch")
@@ -78,15 +83,68 @@ def test_what_is_asked_for_is_what_the_config_says(cloud, make):
                 "cpus": "16+",
                 "use_spot": True,
                 "disk_size": 500,
+                "autostop": {"idle_minutes": 3, "down": True},
             },
         },
         "cluster_name": JOB,
-        "idle": 3,
-        "down": True,
     }
     described = json.loads(queue.describe(asked()))
     assert described["secrets"] == {"TOKEN": "(secret)"}
     assert described["resources"] == launched["task"]["resources"]
+
+
+def test_every_place_is_tried_before_other_accelerators():
+    settings = SkypilotConfig(infra="a", fallback_infra=("b",), accelerators="X:8", fallback_accelerators=("Y:8",))
+    tried = [(each["infra"], each["accelerators"]) for each in task_of(settings, asked())["resources"]["ordered"]]
+    assert tried == [("a", "X:8"), ("b", "X:8"), ("a", "Y:8"), ("b", "Y:8")]
+
+
+def test_files_are_copied_and_storage_is_mounted():
+    settings = SkypilotConfig(file_mounts=("~/d/ = /e=1",), buckets=("/b=s3://b",), volumes=("/v=name",))
+    task = task_of(settings, asked())
+    assert task["file_mounts"] == {"~/d": "/e=1", "/b": {"source": "s3://b", "mode": "MOUNT"}}
+    assert task["volumes"] == {"/v": "name"}
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({"python": "~/venv/bin/python"}, "write an absolute path"),
+        ({"skypilot.accelerators": "H100:8", "skypilot.fallback_accelerators": '["A100"]'}, "each machine needs 8"),
+        ({"skypilot.instance_type": "p5", "skypilot.fallback_accelerators": '["A100"]'}, "fixes the accelerators"),
+    ],
+)
+def test_keys_that_do_not_fit_together(tmp_path, given, said):
+    (tmp_path / "run.toml").write_text("")
+    flags = {f"scheduler.{key}": text for key, text in {"kind": "skypilot", **given}.items()}
+    with pytest.raises(ConfigError, match=said):
+        load_config(tmp_path / "run.toml", flags, {})
+
+
+def test_the_notice_warns_the_processes_of_its_job_and_waits_for_the_worker():
+    name = f"job-{os.getpid()}"
+    program = "import subprocess as s; child = s.Popen('cat'); print(flush=True); raise SystemExit(-child.wait())"
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    request = JobRequest(name=name, hosts=1, command=(sys.executable, "-c", program, "--job", name), environment={})
+    (hook,) = task_of(SkypilotConfig(), request)["config"]["hooks"]
+    with (
+        subprocess.Popen(request.command, **pipes) as worker,
+        subprocess.Popen((*request.command[:-1], f"{name}0"), **pipes) as neighbour,
+    ):
+        worker.stdout.readline()
+        neighbour.stdout.readline()
+        with subprocess.Popen(["sh", "-c", hook["run"]]) as notice:
+            assert worker.wait() == signal.SIGTERM
+            assert notice.wait() == 0
+    assert neighbour.returncode == 0
+
+
+def test_a_rehearsal_launches_nothing(cloud, make):
+    make().rehearse(asked())
+    cloud.set(raises={"optimize": ["ResourcesUnavailableError", "\x1b[33mno such\x1b[0m machine"]})
+    with pytest.raises(JobRefused, match=": no such machine"):
+        make().rehearse(asked())
+    assert not cloud.calls("launch")
 
 
 def test_a_job_from_its_request_to_its_end(cloud, make):
@@ -198,6 +256,13 @@ def test_the_check_says_what_to_install(cloud, make, monkeypatch):
         ("cpus", "many", 'scheduler.skypilot.cpus = "many" is not an amount'),
         ("memory", "64GB", 'scheduler.skypilot.memory = "64GB" is not an amount'),
         ("accelerators", "8 H100", 'scheduler.skypilot.accelerators = "8 H100" is not understood'),
+        ("fallback_infra", '["aws"]', "needs a first choice: set scheduler.skypilot.infra"),
+        ("fallback_infra", '[" "]', "has an empty entry"),
+        ("fallback_accelerators", '["8 H100"]', "has '8 H100', which is not understood"),
+        ("file_mounts", '["~/dist=dist"]', "paths start with / or ~/"),
+        ("file_mounts", '["/a=/b", "/a/=/c"]', "'/a' has a source already"),
+        ("buckets", '["s3://bucket"]', "write PLACE=SOURCE"),
+        ("volumes", '["/a="]', "write PLACE=SOURCE"),
         ("image_id", "docker:a/b:c", "needs scheduler.python, the interpreter in that image"),
     ],
 )

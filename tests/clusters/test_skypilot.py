@@ -1,0 +1,120 @@
+"""The real SkyPilot, with its SLURM back end."""
+
+import dataclasses
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from elastic_train.config import load_config
+from elastic_train.config.skypilot_schema import SkypilotConfig
+from elastic_train.observe.invariants import violations
+from elastic_train.orchestrator.scheduler.queue import JobRefused, JobRequest
+from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
+from elastic_train.orchestrator.scheduler.skypilot_task import task_of
+from scripts.testbed.launched_run import ROOT, LaunchedRun
+from scripts.testbed.skypilot import INFRA, SkypilotTestbed
+from scripts.testbed.slurm import TestbedFailed
+
+WAIT_S = 300
+
+
+@pytest.fixture(scope="module")
+def sky() -> Iterator[SkypilotTestbed]:
+    # Not below pytest's own folder, whose name is too long for a socket.
+    testbed = SkypilotTestbed(Path(tempfile.mkdtemp(prefix="sky-")))
+    try:
+        try:
+            testbed.up()
+        except TestbedFailed as reason:
+            (pytest.fail if os.environ.get("CI") else pytest.skip)(f"SkyPilot cannot be started here: {reason}")
+        yield testbed
+    finally:
+        testbed.down()
+        shutil.rmtree(testbed.folder)
+
+
+def test_skypilot_has_what_the_fake_has_and_understands_the_config_of_the_docs(
+    sky: SkypilotTestbed, tmp_path: Path
+) -> None:
+    page = (ROOT / "docs" / "skypilot.md").read_text(encoding="utf-8")
+    (tmp_path / "run.toml").write_text(page.split("```toml")[1].split("```")[0], encoding="utf-8")
+    scheduler = load_config(tmp_path / "run.toml", {}, {}).scheduler
+    settings = dataclasses.replace(
+        scheduler.skypilot, fallback_infra=("aws/us-west-2",), buckets=("/b=s3://bucket",), volumes=("/v=name",)
+    )
+    request = JobRequest(name="job", hosts=2, command=(scheduler.python, "-V"), environment={"TOKEN": "secret"})
+    (tmp_path / "task.json").write_text(json.dumps(task_of(settings, request)), encoding="utf-8")
+    command = (sky.python, ROOT / "scripts" / "check_skypilot.py", tmp_path / "task.json")
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    task = json.loads(done.stdout.splitlines()[-2])
+    assert [(each["infra"], each["accelerators"]) for each in task["resources"]["ordered"]] == [
+        (f"aws/{region}", {name: 8}) for name in ("H100", "H200") for region in ("us-east-1", "us-west-2")
+    ]
+    assert (task["file_mounts"]["~/dist"], task["file_mounts"]["/b"]["mode"]) == ("~/dist", "MOUNT")
+
+
+@pytest.mark.timeout(3 * WAIT_S)
+def test_machines_that_no_cloud_has_are_refused_in_the_rehearsal(sky: SkypilotTestbed) -> None:
+    queue = SkypilotQueue(SkypilotConfig(sdk_python=str(sky.python), infra=INFRA, cpus="512"))
+    queue.check()
+    with pytest.raises(JobRefused, match="512"):
+        queue.rehearse(JobRequest(name="large", hosts=1, command=("true",), environment={}))
+
+
+@pytest.mark.timeout(3 * WAIT_S)
+def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotTestbed, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("copied", encoding="utf-8")
+    settings = {
+        "scheduler.kind": "skypilot",
+        "scheduler.poll_s": "15",
+        "scheduler.skypilot.sdk_python": str(sky.python),
+        "scheduler.skypilot.infra": "slurm/testbed/urgent",
+        "scheduler.skypilot.fallback_infra": f'["{INFRA}"]',
+        "scheduler.skypilot.cpus": "2",
+        "scheduler.skypilot.memory": "2",
+        "scheduler.skypilot.file_mounts": f'["~/copied={tmp_path}/file"]',
+        "scheduler.skypilot.setup": f'["cp ~/copied {tmp_path}/$(hostname)"]',
+        "orchestrator.advertise_host": sky.slurm.address,
+        "orchestrator.replicas": "2",
+        "training.steps": "100000",
+        "diloco.sync_every": "3",
+        "debug.min_step_s": "1",
+        "recovery.standby": "false",
+    }
+    flags = [word for key, value in settings.items() for word in (f"--{key}", value)]
+    # The first choice takes no jobs, so all machines come from the fallback.
+    sky.inside(sky.slurm.slurm, "scontrol", "update", "partitionname=urgent", "state=inactive")
+    with LaunchedRun("llama3_tiny.toml", tmp_path / "run", flags, prefix=sky.prefix) as run:
+
+        def hosts(replica: int) -> list[str]:
+            granted = (e for e in run.events() if e["event"] == "allocation_granted" and e["replica"] == replica)
+            return [host for event in granted for host in event["hosts"]]
+
+        run.wait_for_event("sync_committed", WAIT_S, lambda e: e["participants"] == [0, 1])
+        (lost,) = hosts(1)
+        assert (tmp_path / lost).read_text(encoding="utf-8") == "copied"
+        sky.inside(sky.slurm.kill_node, lost)
+        failure = run.wait_for_event("failure_detected", WAIT_S)
+        assert (failure["replica"], failure["cause"]) == (1, "host_lost")
+        joined = run.wait_for_event("joined", WAIT_S, lambda e: e["replica"] == 1 and e["seq"] > failure["seq"])
+        back = run.wait_for_event(
+            "sync_committed", WAIT_S, lambda e: e["participants"] == [0, 1] and e["seq"] > joined["seq"]
+        )
+        assert hosts(1)[1] not in (lost, *hosts(0))
+
+        jobs = sky.inside(sky.slurm.slurm, "squeue", "--noheader", f"--nodelist={hosts(1)[1]}", "--format=%j")
+        sky.sky("down", "--yes", jobs.strip().rpartition("-")[0])
+        left = run.wait_for_event("failure_detected", WAIT_S, lambda e: e["seq"] > back["seq"])
+        assert (left["replica"], left["cause"]) == (1, "preempted")
+
+        run.process.terminate()
+        assert run.wait(WAIT_S) == 130, run.tail()
+        assert not any(violations(run.events()).values())
+    sky.inside(sky.slurm.wait_until_idle, WAIT_S)
