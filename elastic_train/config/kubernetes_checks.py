@@ -8,6 +8,7 @@ from functools import partial
 
 from elastic_train.config import kubernetes_forms as forms
 from elastic_train.config.keys import Problem, setting_text, value_of
+from elastic_train.config.kubernetes_template import parse_template
 from elastic_train.config.schema import RunConfig
 
 _KUBERNETES = "scheduler.kubernetes"
@@ -53,12 +54,30 @@ def kubernetes(config: RunConfig) -> Iterator[Problem]:
     paths = Counter(volume.path for volume in _volumes(settings.volumes))
     if twice := [path for path, count in paths.items() if count > 1]:
         yield Problem((f"{_KUBERNETES}.volumes",), f"{_KUBERNETES}.volumes mounts more than one volume at {twice[0]}")
+    if settings.shared_memory and "/dev/shm" in paths:
+        yield Problem(
+            (f"{_KUBERNETES}.volumes", f"{_KUBERNETES}.shared_memory"),
+            f"{_KUBERNETES}.volumes and {setting(f'{_KUBERNETES}.shared_memory')} both mount /dev/shm: remove one",
+        )
+    yield from _template(config)
     if settings.termination_grace_s < config.recovery.preemption_grace_s:
         yield Problem(
             (f"{_KUBERNETES}.termination_grace_s", "recovery.preemption_grace_s"),
             f"{setting(f'{_KUBERNETES}.termination_grace_s')} must not be shorter than "
             f"{setting('recovery.preemption_grace_s')}: a pod that is evicted would be killed before it can leave",
         )
+
+
+def _template(config: RunConfig) -> Iterator[Problem]:
+    """Check the template's text. Its file is read only where pods are built: other hosts do not have it."""
+    settings, key = config.scheduler.kubernetes, f"{_KUBERNETES}.pod_template"
+    if settings.pod_template and settings.pod_template_text:
+        yield Problem((key, f"{key}_text"), f"{setting_text(config, key)} and {key}_text are both set: remove one")
+    elif settings.pod_template_text:
+        try:
+            parse_template(settings.pod_template_text)
+        except ValueError as error:
+            yield Problem((f"{key}_text",), f"{key}_text {error}")
 
 
 def _malformed(key: str, entries: tuple[str, ...], form: Callable[[str], object]) -> Iterator[Problem]:

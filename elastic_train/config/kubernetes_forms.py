@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from fractions import Fraction
 
 _NAME = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
-_QUALIFIED = rf"(?:[a-z0-9](?:[a-z0-9.-]{{0,251}}[a-z0-9])?/)?{_NAME}"
+_PART = r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?"
+_OBJECT = rf"{_PART}(?:\.{_PART})*"
+_QUALIFIED = rf"(?:(?=[^/]{{1,253}}/){_OBJECT}/)?{_NAME}"
 _QUANTITY = r"[0-9]{1,19}(?:\.[0-9]{1,9})?(?:[MGTPE]i?|Ki|k|m)?"
-_OBJECT = r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?"
+_STANDARD = rf"cpu|memory|ephemeral-storage|hugepages-{_QUANTITY}"
+"""The resources of a container that have no domain."""
 _EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
 
 
@@ -59,7 +63,18 @@ def resource(text: str) -> tuple[str, str]:
     name, equals, quantity = text.partition("=")
     if not (equals and re.fullmatch(_QUALIFIED, name) and is_quantity(quantity)):
         raise ValueError('write name=quantity, as "nvidia.com/gpu=8" or "memory=900Gi"')
+    domain, slash, _ = name.partition("/")
+    if name.startswith("requests.") or not (slash or re.fullmatch(_STANDARD, name)):
+        raise ValueError('name cpu, memory, ephemeral-storage, hugepages-SIZE, or a device such as "nvidia.com/gpu"')
+    if slash and not domain.endswith("kubernetes.io") and _is_fraction(quantity):
+        raise ValueError("request a whole number of devices")
     return name, quantity
+
+
+def _is_fraction(quantity: str) -> bool:
+    if quantity.endswith("m"):
+        return Fraction(quantity[:-1]) % 1000 != 0
+    return quantity[-1].isdigit() and Fraction(quantity).denominator != 1
 
 
 def label(text: str) -> tuple[str, str]:
@@ -92,4 +107,6 @@ def volume(text: str) -> Volume:
             read_only = False
     if not path.startswith("/") or not (source.startswith("/") or is_object_name(source)):
         raise ValueError("write claim:/path or /on/the/node:/path, with :ro behind it for read-only")
+    if ".." in source.split("/"):
+        raise ValueError('write the folder of the node without ".."')
     return Volume(source=source, path=path, read_only=read_only)

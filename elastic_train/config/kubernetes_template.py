@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ MERGE_KEYS = {
 }
 """The lists whose entries are merged, each with the field that identifies an entry."""
 
+_OUR_VOLUMES = re.compile(r"config|volume-[0-9]+")
 _FORM = "write a Pod, or only its metadata and spec"
 
 
@@ -70,9 +72,8 @@ def parse_template(text: str) -> dict[str, Any]:
         container.setdefault("name", WORKER)
     _check_lists(spec, "spec")
     for container in (*spec.get("containers", ()), *spec.get("initContainers", ())):
-        _check_lists(container, f"container {container['name']}")
-    for container in spec.get("containers", ()):
         _check_container(container)
+    _check_names(spec)
     return {"metadata": kept, "spec": spec}
 
 
@@ -101,21 +102,35 @@ def _document(text: str) -> dict[str, Any]:
 
     Loader.add_constructor("tag:yaml.org,2002:timestamp", Loader.construct_scalar)
     try:
+        _check_size(list(yaml.compose_all(text, Loader)))
         documents = [document for document in yaml.load_all(text, Loader) if document is not None]
         if len(documents) != 1 or not isinstance(documents[0], dict):
             raise ValueError(f"does not have exactly one YAML mapping: {_FORM}")
-        written = ""
-        for piece in json.JSONEncoder(check_circular=False, ensure_ascii=False).iterencode(documents[0]):
-            if len(written := written + piece) > 2 * TEMPLATE_LIMIT:
-                raise ValueError("is too large with its aliases expanded: use fewer")
-        return dict(json.loads(written, object_hook=lambda part: {k: v for k, v in part.items() if v is not None}))
+        return dict(json.loads(json.dumps(documents[0]), object_hook=_without_nulls))
     except yaml.YAMLError as error:
         cause = " ".join(str(error).replace('"<unicode string>", ', "").split())
         raise ValueError(f"is not YAML: {cause}") from None
     except RecursionError:
-        raise ValueError("is nested too deeply, or has an alias inside its own anchor") from None
+        raise ValueError(f"is nested too deeply: {_FORM}") from None
     except TypeError as error:
         raise ValueError(f"has a value that Kubernetes does not take: {error}") from None
+
+
+def _check_size(nodes: list[Any]) -> None:
+    """Refuse YAML nodes that aliases blow up, before any value is built."""
+    size = 0
+    while nodes:
+        node = nodes.pop()
+        if (size := size + max(len(node.value), 1)) > TEMPLATE_LIMIT:
+            raise ValueError(f"has more than {TEMPLATE_LIMIT:,} characters with its aliases expanded: shorten it")
+        if node.id == "mapping":
+            nodes += [part for pair in node.value for part in pair]
+        elif node.id == "sequence":
+            nodes += node.value
+
+
+def _without_nulls(mapping: dict[str, Any]) -> dict[str, Any]:
+    return {field: value for field, value in mapping.items() if value is not None}
 
 
 def _mapping(parent: dict[str, Any], field: str) -> dict[str, Any]:
@@ -142,8 +157,19 @@ def _check_lists(parent: dict[str, Any], place: str) -> None:
 
 def _check_container(container: dict[str, Any]) -> None:
     name = container["name"]
-    if name not in (WORKER, CONTROLLER):
-        if "image" not in container:
-            raise ValueError(f'has a container "{name}" without an image: call it "{WORKER}" if it is the main one')
-    elif "command" in container or "args" in container:
+    _check_lists(container, f"container {name}")
+    if wrong := [entry["name"] for entry in container.get("env", ()) if not isinstance(entry.get("value", ""), str)]:
+        raise ValueError(f'has a value that is not text for the variable "{wrong[0]}": put it in quotes')
+    if name in (WORKER, CONTROLLER) and container.keys() & {"command", "args"}:
         raise ValueError(f'has a command or args for the container "{name}", which runs elastic_train: remove them')
+
+
+def _check_names(spec: dict[str, Any]) -> None:
+    names = [container["name"] for container in spec.get("containers", ()) if container["name"] != CONTROLLER]
+    if names and WORKER not in names:
+        raise ValueError(
+            f'has a container "{names[0]}" but none called "{WORKER}": rename it, or add "- name: {WORKER}" if it is a '
+            "sidecar"
+        )
+    if taken := [volume["name"] for volume in spec.get("volumes", ()) if _OUR_VOLUMES.fullmatch(volume["name"])]:
+        raise ValueError(f'has a volume "{taken[0]}", a name that elastic_train uses: rename it')

@@ -172,6 +172,7 @@ class KubeApi:
                 return 404, "404 page not found"
             plural, name = match["plural"], match["name"]
             self._note(method, plural, name, bool(match["sub"]))
+            is_dry = query.get("dryRun") == "All"
             match method, bool(name):
                 case "GET", True if match["sub"]:
                     return (
@@ -183,6 +184,10 @@ class KubeApi:
                     return 200, {"kind": "List", "metadata": {}, "items": self._listed(plural, query)}
                 case "POST", False:
                     return self._create(plural, body, query)
+                case "PATCH" | "DELETE", True if is_dry:
+                    return self._found(plural, name)
+                case "DELETE", False if is_dry:
+                    return 200, {"kind": "Status", "status": "Success"}
                 case "PATCH", True:
                     return self._patch(plural, name, body, kind)
                 case "DELETE", True:
@@ -219,6 +224,8 @@ class KubeApi:
             return _status(409, "AlreadyExists", f'{plural} "{name}" already exists')
         if problem := self._problem(plural, body, query.get("fieldValidation") == "Strict"):
             return _status(422, "Invalid", f'{plural} "{name}" is invalid: {problem}')
+        if query.get("dryRun") == "All":
+            return 201, body | {"metadata": body["metadata"] | {"uid": str(uuid.uuid4())}}
         return 201, self.put(plural, body)
 
     def _problem(self, plural: str, body: Object, is_strict: bool) -> str:
@@ -272,7 +279,8 @@ class KubeApi:
             living = {made["metadata"]["uid"] for made in self.objects.values()}
             for (plural, name), made in list(self.objects.items()):
                 owners = made["metadata"].get("ownerReferences")
-                if owners and not any(owner["uid"] in living for owner in owners):
+                is_ending = "deletionTimestamp" in made["metadata"]
+                if owners and not is_ending and not any(owner["uid"] in living for owner in owners):
                     self._delete(plural, name, 0)
                     break
             else:

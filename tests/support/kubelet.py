@@ -1,6 +1,6 @@
 """What starts the pods of the tests' API server: their commands are processes here, in the namespaces that are nodes.
 
-It is scheduler and kubelet in one: a node has one pod at a time, pods keep off nodes that their affinity excludes,
+It is scheduler and kubelet in one: a node has one pod at a time, pods keep off nodes that their affinity avoids,
 variables come from the Secret and the pod's own fields, and a pod that is deleted hears of it before it is killed. Its
 hook for that would reach every process of this machine, so what it does is done to the pod's own processes instead.
 """
@@ -69,7 +69,8 @@ class Kubelet:
 
     def _start(self, name: str, pod: Object) -> None:
         taken = {each["spec"].get("nodeName") for each in self._api.all_of("pods") if _is_on_its_node(each)}
-        free = [node for node in self._nodes if node not in taken and node not in _excluded(pod)]
+        free = [node for node in self._nodes if node not in taken]
+        free.sort(key=_avoided(pod).__contains__)
         if not free:
             return
         pod["spec"]["nodeName"] = free[0]
@@ -123,10 +124,10 @@ def _is_on_its_node(pod: Object) -> bool:
     return bool(pod["status"]["phase"] in ("Pending", "Running"))
 
 
-def _excluded(pod: Object) -> set[str]:
+def _avoided(pod: Object) -> set[str]:
     affinity: dict[str, Any] = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
-    terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [])
-    return {name for term in terms for field in term["matchFields"] for name in field["values"]}
+    terms = affinity.get("preferredDuringSchedulingIgnoredDuringExecution", [])
+    return {name for term in terms for field in term["preference"]["matchFields"] for name in field["values"]}
 
 
 def _field(pod: Object, path: str) -> str:

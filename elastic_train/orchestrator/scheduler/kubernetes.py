@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.kubernetes_schema import KubernetesConfig
+from elastic_train.config.kubernetes_template import WORKER, with_template_inside
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes_api import ApiFailed, KubernetesApi
 from elastic_train.orchestrator.scheduler.kubernetes_objects import PARTS_LABEL, Object, Owner
@@ -44,7 +47,17 @@ _TAKEN = "AlreadyExists"
 """The name belongs to a foreign object, which must not be deleted."""
 _CONFLICT = "Conflict"
 """A concurrent update, such as of a quota's count. A retry may succeed."""
+_QUOTA_WAITS = ("exceeded quota", "status unknown for quota")
+"""The server's words for a quota that is full, or not counted yet. Its status is 403, as for a missing right."""
+_NO_OPERATOR = (
+    "the cluster does not know the kind MonarchMesh: install Monarch's operator, or set "
+    'scheduler.kubernetes.provision = "pods"'
+)
 _HIDDEN = "(secret)"
+
+
+class QuotaFull(QueueUnreachable):
+    """A ResourceQuota has no room for the job now."""
 
 
 class KubernetesQueue(BatchQueue):
@@ -52,6 +65,7 @@ class KubernetesQueue(BatchQueue):
 
     part_variable = objects.PART_VARIABLE
     host_variable = objects.NODE_VARIABLE
+    avoids_softly = True
 
     def __init__(
         self,
@@ -65,8 +79,14 @@ class KubernetesQueue(BatchQueue):
         Args:
             run: name of the run, which all its objects carry as a label.
             logs: folder in which to save the pods' logs before deletion; None: discard them.
+
+        Raises:
+            EnvironmentProblem: the pod template is unusable. It is read once, so that all pods of a run are alike.
         """
-        self._settings = settings
+        try:
+            self._settings = with_template_inside(settings)
+        except ConfigError as error:
+            raise EnvironmentProblem(str(error)) from error
         self._run = objects.label_of(run)
         self._logs = logs
         self._environ = environ
@@ -82,31 +102,48 @@ class KubernetesQueue(BatchQueue):
         return KubernetesApi(self._settings, self._environ)
 
     def check(self) -> None:
-        """
+        """Rehearse a job. A full quota passes, because a run waits for it.
+
         Raises:
-            EnvironmentProblem: the cluster is unreachable, or forbids listing pods.
+            EnvironmentProblem: the cluster is unreachable, or refuses a request that a run needs.
         """
+        request = JobRequest(name="check", hosts=1, command=("python3",), environment={"CHECK": "1"})
         try:
-            self._api.pods(f"{objects.RUN_LABEL}={self._run}")
-        except ApiFailed as error:
+            self.rehearse(request)
+        except QuotaFull as full:
+            logger.info("%s", full)
+        except (JobRefused, QueueUnreachable) as error:
             raise EnvironmentProblem(
-                f"the cluster at {self._api.server} does not list the pods of namespace {self._settings.namespace}: "
-                f"{error}"
+                f"the cluster at {self._api.server} cannot start pods in namespace {self._settings.namespace}: {error}"
             ) from error
+
+    def rehearse(self, request: JobRequest) -> None:
+        """Send the requests of a job's whole life with ``dryRun=All``."""
+        # No stored object has this name, so the job cannot clash with a real one.
+        job = f"check-{secrets.token_hex(6)}"
+        api = self._api.dry()
+        try:
+            api.pods(self._selector(job))
+            if self._is_mesh:
+                self._ignore_missing(lambda: api.mesh(objects.mesh_name(job)))
+            self._delete(api, job)
+            self._ignore_missing(lambda: api.patch_secret(job, {"metadata": {"ownerReferences": []}}))
+            # Last, so that a full quota hides no missing right.
+            self._create(api, replace(request, name=job, hosts=1))
+        except ApiFailed as error:
+            raise self._failure(error) from error
 
     def submit(self, request: JobRequest) -> str:
         job = request.name
         try:
-            # First, so that no pod holds a node while it waits for the Secret.
-            self._api.create_secret(objects.secret(request, self._run, self._owner))
-            owners = [self._create_mesh(request)] if self._is_mesh else self._create_pods(request)
-            self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in owners]}})
+            made = self._create(self._api, request)
+            # The Secret then goes with its pods. Not where the controller's pod owns it: the cycle would outlive that.
+            if self._is_mesh or self._owner is None:
+                self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in made]}})
         except ApiFailed as error:
             if error.reason != _TAKEN:
                 self._undo(job)
-            if error.status in _REFUSALS and error.reason != _CONFLICT:
-                raise JobRefused(str(error)) from error
-            raise QueueUnreachable(str(error)) from error
+            raise self._failure(error) from error
         return job
 
     def look(self, job: str) -> JobLook:
@@ -127,8 +164,11 @@ class KubernetesQueue(BatchQueue):
     def cancel(self, job: str) -> None:
         self._keep_logs(job)
         try:
-            self._delete(job)
+            self._delete(self._api, job)
         except ApiFailed as error:
+            # Not 401: credentials that have expired are renewed.
+            if error.status == 403 and error.reason == "Forbidden":
+                raise JobRefused(str(error)) from error
             raise QueueUnreachable(str(error)) from error
 
     def describe(self, request: JobRequest) -> str:
@@ -137,7 +177,7 @@ class KubernetesQueue(BatchQueue):
         made = (
             [objects.mesh(self._settings, request, self._run, self._owner)]
             if self._is_mesh
-            else objects.pods(self._settings, request, self._run, self._owner)
+            else objects.pods(self._settings, request, self._run, None)
         )
         return to_yaml([hidden, *made])
 
@@ -148,41 +188,71 @@ class KubernetesQueue(BatchQueue):
     def _selector(self, job: str) -> str:
         return f"{objects.MESH_LABEL}={objects.mesh_name(job)}" if self._is_mesh else _of_job(job)
 
-    def _create_pods(self, request: JobRequest) -> list[Owner]:
-        pods = objects.pods(self._settings, request, self._run, self._owner)
-        return [Owner.of(self._api.create_pod(pod)) for pod in pods]
+    def _failure(self, error: ApiFailed) -> JobRefused | QueueUnreachable:
+        """Classify a failed submission, and add the remedy where the server's message does not imply it."""
+        said = str(error)
+        if error.status == 403 and any(words in said for words in _QUOTA_WAITS):
+            return QuotaFull(f"waiting for quota: {said}")
+        if error.status not in _REFUSALS or error.reason == _CONFLICT:
+            return QueueUnreachable(said)
+        if "violates PodSecurity" in said and self._settings.pod_security == "none":
+            said += ': set scheduler.kubernetes.pod_security = "restricted"'
+        elif f'namespaces "{self._settings.namespace}" not found' in said:
+            said += ": create it, or change scheduler.kubernetes.namespace"
+        elif error.status == 403 and " in API group " in said:
+            said += ": ask for the rights of the Role that `elastic-train manifests` prints"
+        return JobRefused(said)
 
-    def _create_mesh(self, request: JobRequest) -> Owner:
+    def _create(self, api: KubernetesApi, request: JobRequest) -> list[Owner]:
+        """Create a job's objects, and return its pods or its mesh."""
+        # First, so that no pod holds a node while it waits for the Secret.
+        secret = api.create_secret(objects.secret(request, self._run, self._owner))
+        if self._is_mesh:
+            return [self._create_mesh(api, request)]
+        # The Secret controls the pods, so they have a controller also if ours is outside the cluster. With the
+        # controller's pod in that place, Kueue would take them for parts of its Job, and admit them without quota.
+        pods = objects.pods(self._settings, request, self._run, Owner.of(secret, kind="Secret"))
+        return [Owner.of(api.create_pod(pod)) for pod in pods]
+
+    def _create_mesh(self, api: KubernetesApi, request: JobRequest) -> Owner:
         def make(*, bare: bool) -> Object:
             mesh = objects.mesh(self._settings, request, self._run, self._owner, bare=bare)
-            return self._api.create_mesh(mesh)
+            return api.create_mesh(mesh)
 
         try:
             made = make(bare=False)
         except ApiFailed as error:
+            if error.status == 404:
+                raise ApiFailed(error.status, error.reason, f"{_NO_OPERATOR} ({error})") from error
             # Monarch and its operator do not agree on the form in every version.
             if error.status not in (400, 422) or "podTemplate" not in str(error):
                 raise
             made = make(bare=True)
         return Owner.of(made, api_version=f"{objects.MESH_GROUP}/{objects.MESH_VERSION}", kind="MonarchMesh")
 
-    def _delete(self, job: str) -> None:
-        if self._is_mesh:
-            self._ignore_missing(lambda: self._api.delete_mesh(objects.mesh_name(job)))
-        else:
-            self._api.delete_pods(_of_job(job), _CANCEL_GRACE_S)
-        self._api.delete_secrets(_of_job(job))
+    def _delete(self, api: KubernetesApi, job: str) -> None:
+        try:
+            if self._is_mesh:
+                self._ignore_missing(lambda: api.delete_mesh(objects.mesh_name(job)))
+            else:
+                api.delete_pods(_of_job(job), _CANCEL_GRACE_S)
+        except ApiFailed as error:
+            if error.status == 403:
+                # The Secret has the run's token, and takes its pods with it.
+                api.delete_secrets(_of_job(job))
+            raise
+        api.delete_secrets(_of_job(job))
 
     def _undo(self, job: str) -> None:
         """Delete a partly created job. Leftover pods end by themselves, because the controller rejects them."""
         try:
-            self._delete(job)
+            self._delete(self._api, job)
         except ApiFailed as error:
             logger.warning("the objects of job %s could not be deleted: %s", job, error)
 
-    def _ignore_missing(self, delete: Callable[[], None]) -> None:
+    def _ignore_missing(self, send: Callable[[], object]) -> None:
         try:
-            delete()
+            send()
         except ApiFailed as error:
             if error.status != 404:
                 raise
@@ -252,7 +322,9 @@ def parts_of(pods: Sequence[Pod]) -> int:
 def _end_of(pod: Pod) -> str:
     """How a pod has ended or is about to; empty: it has not."""
     name, status = pod["metadata"]["name"], pod.get("status", {})
-    ended = [state for container in _containers(status) if (state := _terminated(container)) is not None]
+    # A sidecar may end or restart while the worker runs.
+    workers = (container for container in _containers(status) if container.get("name", WORKER) == WORKER)
+    ended = [state for container in workers if (state := _terminated(container)) is not None]
     is_over = status.get("phase") in ("Failed", "Succeeded")
     is_taken = "deletionTimestamp" in pod["metadata"]
     # A restarted container counts as ended: the controller does not expect its new worker.
@@ -262,6 +334,7 @@ def _end_of(pod: Pod) -> str:
         _joined(status.get("reason"), status.get("message")),
         *(_joined(condition.get("reason"), condition.get("message")) for condition in _disrupted(status)),
         *(_exit(state) for state in ended),
+        *_failed_inits(status),
     ]
     what = "is being deleted" if is_taken else "has ended"
     return _joined(f"pod {name} {what}", "; ".join(cause for cause in causes if cause))
@@ -275,7 +348,7 @@ def _wait_of(pod: Pod) -> str:
     for condition in status.get("conditions") or ():
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             return _joined(f"pod {name}", _joined(condition.get("reason"), condition.get("message")))
-    for container in _containers(status):
+    for container in (*status.get("initContainerStatuses", ()), *_containers(status)):
         if waiting := container.get("state", {}).get("waiting"):
             return _joined(f"pod {name}", _joined(waiting.get("reason"), waiting.get("message")))
     return (
@@ -299,6 +372,12 @@ def _warning_of(pod: Pod) -> str:
 
 def _containers(status: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
     yield from status.get("containerStatuses") or ()
+
+
+def _failed_inits(status: Mapping[str, Any]) -> Iterator[str]:
+    for container in status.get("initContainerStatuses", ()):
+        if (state := _terminated(container)) and state.get("exitCode"):
+            yield f"init container {container.get('name')}: {_exit(state)}"
 
 
 def _terminated(container: Mapping[str, Any]) -> Mapping[str, Any] | None:

@@ -42,6 +42,7 @@ class _Container(_Part):
 class _PodStatus(_Explained):
     phase: str | None = None
     conditions: list[_Explained] | None = None
+    init_container_statuses: list[_Container] | None = None
     container_statuses: list[_Container] | None = None
 
 

@@ -5,6 +5,7 @@ The client's global state is not touched. Objects are plain dictionaries in the 
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from typing import Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.kubernetes_schema import KubernetesConfig
+from elastic_train.config.kubernetes_template import WORKER
 from elastic_train.orchestrator.scheduler.kubernetes_answers import checked_mesh, checked_object, checked_pods
 from elastic_train.orchestrator.scheduler.kubernetes_objects import MESH_GROUP, MESH_PLURAL, MESH_VERSION, Object
 from elastic_train.peer_ckpt.bounded_json import parse_json
@@ -27,6 +29,8 @@ _TIMEOUT_S = (4.0, 10.0)
 _LOG_TIMEOUT_S = (4.0, 4.0)
 _LOG_LINES = 5000
 _LOG_BYTES = 8 << 20
+_ALL = "All"
+"""The only value of dryRun."""
 ANSWER_LIMIT = 64 << 20
 """Bytes of an object, or of the list of a run's pods."""
 
@@ -59,10 +63,17 @@ class KubernetesApi:
         except ImportError as error:
             raise EnvironmentProblem(MISSING) from error
         self._namespace = settings.namespace
-        self._client = client.ApiClient(_configuration(settings, environ))
+        self._client: Any = client.ApiClient(_configuration(settings, environ))
         # Objects are dictionaries here, which the client takes as well as its own types, but does not declare.
         self._core: Any = client.CoreV1Api(self._client)
         self._custom: Any = client.CustomObjectsApi(self._client)
+        self._is_dry = False
+
+    def dry(self) -> KubernetesApi:
+        """Return a view whose changes the server checks, but does not store."""
+        view = copy.copy(self)
+        view._is_dry = True
+        return view
 
     @property
     def server(self) -> str:
@@ -77,19 +88,36 @@ class KubernetesApi:
 
     def create_pod(self, pod: Object) -> Object:
         """Create a pod and return it."""
+        from kubernetes.client.exceptions import ApiException
+
         with _answers():
-            return checked_object(_object(self._core.create_namespaced_pod(self._namespace, pod, **_raw())))
+            # Not create_namespaced_pod: the server must judge the template's fields, which may be newer than the
+            # client. Without Strict it would drop a misspelled one.
+            request = self._client.param_serialize(
+                "POST",
+                f"/api/v1/namespaces/{self._namespace}/pods",
+                query_params=[("fieldValidation", "Strict"), *([("dryRun", _ALL)] if self._is_dry else [])],
+                header_params={"Accept": "application/json", "Content-Type": "application/json"},
+                body=pod,
+                auth_settings=["BearerToken"],
+            )
+            answer = self._client.call_api(*request, _request_timeout=_TIMEOUT_S)
+            if not 200 <= answer.status < 300:
+                answer.read()
+                raise ApiException(http_resp=answer)
+            return checked_object(_object(answer.response))
 
     def create_secret(self, secret: Object) -> Object:
         """Create a Secret and return it."""
         with _answers():
-            return _object(self._core.create_namespaced_secret(self._namespace, secret, **_raw()))
+            answer = self._core.create_namespaced_secret(self._namespace, secret, **self._changing())
+            return checked_object(_object(answer))
 
     def patch_secret(self, name: str, change: Object) -> None:
         """Apply a merge patch, which replaces lists as a whole."""
         with _answers():
             answer = self._core.patch_namespaced_secret(
-                name, self._namespace, change, _content_type="application/merge-patch+json", **_raw()
+                name, self._namespace, change, _content_type="application/merge-patch+json", **self._changing()
             )
             _object(answer)
 
@@ -97,21 +125,28 @@ class KubernetesApi:
         """Delete matching pods, if any."""
         with _answers():
             answer = self._core.delete_collection_namespaced_pod(
-                self._namespace, label_selector=selector, grace_period_seconds=grace_s, **_raw()
+                self._namespace, label_selector=selector, grace_period_seconds=grace_s, **self._changing()
             )
             _object(answer)
 
     def delete_secrets(self, selector: str) -> None:
         """Delete matching Secrets, if any."""
         with _answers():
-            answer = self._core.delete_collection_namespaced_secret(self._namespace, label_selector=selector, **_raw())
+            answer = self._core.delete_collection_namespaced_secret(
+                self._namespace, label_selector=selector, **self._changing()
+            )
             _object(answer)
 
     def log_of(self, pod: str) -> str:
         """Return the tail of a pod's log."""
         with _answers():
             answer = self._core.read_namespaced_pod_log(
-                pod, self._namespace, tail_lines=_LOG_LINES, limit_bytes=_LOG_BYTES, **_raw(_LOG_TIMEOUT_S)
+                pod,
+                self._namespace,
+                container=WORKER,
+                tail_lines=_LOG_LINES,
+                limit_bytes=_LOG_BYTES,
+                **_raw(_LOG_TIMEOUT_S),
             )
             return str(answer.data.decode(errors="replace"))
 
@@ -125,14 +160,18 @@ class KubernetesApi:
         with _answers():
             # Otherwise the server drops unknown fields, such as a podTemplate of another form.
             answer = self._custom.create_namespaced_custom_object(
-                *self._mesh_path, mesh, field_validation="Strict", **_raw()
+                *self._mesh_path, mesh, field_validation="Strict", **self._changing()
             )
             return checked_object(_object(answer))
 
     def delete_mesh(self, name: str) -> None:
         """Delete a MonarchMesh and its pods."""
         with _answers():
-            _object(self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **_raw()))
+            _object(self._custom.delete_namespaced_custom_object(*self._mesh_path, name, **self._changing()))
+
+    def _changing(self) -> dict[str, Any]:
+        """Return the options of a request that changes something."""
+        return _raw() | ({"dry_run": _ALL} if self._is_dry else {})
 
     @property
     def _mesh_path(self) -> tuple[str, str, str, str]:

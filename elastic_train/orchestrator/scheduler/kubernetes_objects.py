@@ -8,8 +8,7 @@ from typing import Any
 
 from elastic_train.config import kubernetes_forms as forms
 from elastic_train.config.kubernetes_schema import KubernetesConfig
-from elastic_train.config.kubernetes_template import WORKER, parse_template
-from elastic_train.config.kubernetes_template import with_template_inside as with_template_inside
+from elastic_train.config.kubernetes_template import WORKER, parse_template, with_template_inside
 from elastic_train.orchestrator.scheduler.kubernetes_merge import merged, over_template
 from elastic_train.orchestrator.scheduler.queue import JobRequest
 
@@ -35,6 +34,8 @@ _MESH_INDEX_LABEL = "apps.kubernetes.io/pod-index"
 _MESH_PORT = 26600
 """Monarch's default, unused: the worker picks a free port and reports it."""
 
+_SKEW_WHILE_AVOIDING = 5
+"""A larger skew weakens the spreading. At 1 it outweighs the avoidance of a failed node, which is the emptiest."""
 _WARN = "import os, signal; os.kill(-1, signal.SIGTERM)"
 
 
@@ -89,13 +90,11 @@ def secret(request: JobRequest, run: str, owner: Owner | None) -> Object:
 def pods(settings: KubernetesConfig, request: JobRequest, run: str, owner: Owner | None) -> list[Object]:
     """One pod for each host. It ends with its worker and is never started again."""
     labels = dict(map(forms.label, settings.labels)) | job_labels(request, run)
+    spec = _pod_spec(settings, request, run, PART_LABEL) | {"restartPolicy": "Never"}
+    pod = finished_pod(settings, {"metadata": {"labels": labels}, "spec": spec})
     return [
-        {
-            "apiVersion": "v1",
-            "kind": "Pod",
-            "metadata": _metadata(f"{request.name}-{part}", labels | {PART_LABEL: str(part)}, owner),
-            "spec": _pod_spec(settings, request, PART_LABEL) | {"restartPolicy": "Never"},
-        }
+        {"apiVersion": "v1", "kind": "Pod"}
+        | merged(pod, {"metadata": _metadata(f"{request.name}-{part}", {PART_LABEL: str(part)}, owner)})
         for part in range(request.hosts)
     ]
 
@@ -114,7 +113,8 @@ def mesh(
         bare: its podTemplate is a pod's spec alone, without metadata.
     """
     labels = dict(map(forms.label, settings.labels)) | job_labels(request, run)
-    spec = _pod_spec(settings, request, _MESH_INDEX_LABEL)
+    spec = _pod_spec(settings, request, run, _MESH_INDEX_LABEL)
+    pod = finished_pod(settings, {"metadata": {"labels": labels}, "spec": spec})
     return {
         "apiVersion": f"{MESH_GROUP}/{MESH_VERSION}",
         "kind": "MonarchMesh",
@@ -122,7 +122,7 @@ def mesh(
         "spec": {
             "replicas": request.hosts,
             "port": _MESH_PORT,
-            "podTemplate": spec if bare else {"metadata": {"labels": labels}, "spec": spec},
+            "podTemplate": pod["spec"] if bare else pod,
         },
     }
 
@@ -189,7 +189,7 @@ def from_field(name: str, path: str) -> Object:
     return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
 
 
-def _pod_spec(settings: KubernetesConfig, request: JobRequest, index_label: str) -> Object:
+def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_label: str) -> Object:
     sources, mounts = volumes_of(settings)
     if settings.shared_memory:
         sources.append({"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": settings.shared_memory}})
@@ -214,6 +214,14 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, index_label: str)
         "containers": [container],
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": settings.termination_grace_s,
+        "topologySpreadConstraints": [
+            {
+                "topologyKey": "kubernetes.io/hostname",
+                "maxSkew": _SKEW_WHILE_AVOIDING if request.avoid else 1,
+                "whenUnsatisfiable": "ScheduleAnyway",
+                "labelSelector": {"matchLabels": {RUN_LABEL: run, COMPONENT_LABEL: WORKER}},
+            }
+        ],
         **pull_secrets,
         **({"volumes": sources} if sources else {}),
     }
@@ -238,7 +246,9 @@ def _secured(part: Object, defaults: Object) -> Object:
 
 
 def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
-    return {"name": name, "labels": labels, **({"ownerReferences": [owner.reference()]} if owner else {})}
+    # kubectl drain refuses to evict a pod that has no controller.
+    owners = {"ownerReferences": [owner.reference() | {"controller": True}]} if owner else {}
+    return {"name": name, "labels": labels, **owners}
 
 
 def _toleration(taint: forms.Toleration) -> Object:
@@ -249,5 +259,6 @@ def _toleration(taint: forms.Toleration) -> Object:
 def _elsewhere(nodes: tuple[str, ...]) -> Object:
     # Match the node's name, which may differ from its label kubernetes.io/hostname. Each term takes one name.
     terms = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
-    required = {"nodeSelectorTerms": [{"matchFields": terms}]}
-    return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}
+    # Only a preference: with a requirement the pod would wait beside a free node.
+    preferred = [{"weight": 100, "preference": {"matchFields": terms}}]
+    return {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}

@@ -2,6 +2,8 @@ import pytest
 
 from elastic_train.config import ConfigError, load_config
 from elastic_train.config.kubernetes_forms import Toleration, Volume, toleration, volume
+from elastic_train.config.kubernetes_schema import KubernetesConfig
+from elastic_train.config.kubernetes_template import TEMPLATE_LIMIT, parse_template, with_template_inside
 
 GOOD = {"scheduler.kind": "kubernetes", "scheduler.kubernetes.image": "image:1"}
 
@@ -17,6 +19,7 @@ WRONG = {
     "labels": ('["a=b c"]', 'scheduler.kubernetes.labels: "a=b c" is not understood'),
     "image_pull_secrets": ('["Reg"]', 'scheduler.kubernetes.image_pull_secrets: "Reg" is not the name of an object'),
     "service_account": ("Me", 'scheduler.kubernetes.service_account: "Me" is not the name of an object'),
+    "pod_template_text": ("kind: Job", "scheduler.kubernetes.pod_template_text is a Job"),
     "termination_grace_s": ("5", "scheduler.kubernetes.termination_grace_s = 5 must not be shorter than recovery."),
 }
 
@@ -64,3 +67,65 @@ def test_resources(load, resource):
     assert load(GOOD | {"scheduler.kubernetes.resources": f'["{resource}"]'}).scheduler.kubernetes.resources == (
         resource,
     )
+
+
+@pytest.mark.parametrize(
+    ("key", "entry", "said"),
+    [
+        ("resources", "gpu=1", "a device such as"),
+        ("resources", "pods=1", "a device such as"),
+        ("resources", "requests.cpu=1", "a device such as"),
+        ("resources", "memory=8ki", "name=quantity"),
+        ("resources", "nvidia.com/gpu=500m", "whole number"),
+        ("resources", "nvidia.com/gpu=1.5", "whole number"),
+        ("labels", "a..b/c=1", "key=value"),
+        ("volumes", "/a/../b:/b", 'without ".."'),
+        ("volumes", "a:/dev/shm", "both mount /dev/shm"),
+    ],
+)
+def test_values_that_the_server_would_refuse(load, key, entry, said):
+    with pytest.raises(ConfigError, match=said):
+        load(GOOD | {f"scheduler.kubernetes.{key}": f'["{entry}"]', "scheduler.kubernetes.shared_memory": "1Gi"})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_template_as_kubectl_and_editors_save_it(tmp_path, encoding):
+    text = "---\nkind: Pod\nmetadata:\n  creationTimestamp: null\n  annotations: {since: 2026-01-02, by: Zoë}\n"
+    file = tmp_path / "pod.yaml"
+    file.write_text(f"{text}spec:\n  containers:\n  - workingDir: /w\nstatus: {{}}\n---\n", encoding, newline="\r\n")
+    inside = with_template_inside(KubernetesConfig(pod_template=str(file)))
+    assert inside.pod_template == ""
+    assert parse_template(inside.pod_template_text) == {
+        "metadata": {"annotations": {"since": "2026-01-02", "by": "Zoë"}},
+        "spec": {"containers": [{"name": "worker", "workingDir": "/w"}]},
+    }
+
+
+WRONG_TEMPLATES = {
+    "cannot be read: No such file": None,
+    "exactly one YAML mapping": "# nothing",
+    "is not YAML: .*line 2": "spec:\n\tcontainers: []",
+    "is a Deployment": "kind: Deployment",
+    '"containers" at its top': "containers: []",
+    "metadata.ownerReferences": "metadata: {ownerReferences: []}",
+    'for "a": put it in quotes': "metadata: {labels: {a: true}}",
+    'variable "A": put it in quotes': "spec: {containers: [{env: [{name: A, value: 1}]}]}",
+    '"env" in container worker that is not a list': "spec: {containers: [{env: {A: b}}]}",
+    "without a name": "spec: {volumes: [{emptyDir: {}}]}",
+    '"worker" twice': "spec: {containers: [{}, {name: worker}]}",
+    'container "main" but none called "worker"': "spec: {containers: [{name: main, image: i}]}",
+    "command or args": "spec: {containers: [{args: [a]}]}",
+    'volume "config"': "spec: {volumes: [{name: config}]}",
+    "aliases expanded": "spec: &a {a: *a}",
+    "nested too deeply": "spec:\n" + "- " * 2000,
+    "bytes: move": "#" * (TEMPLATE_LIMIT + 1),
+}
+
+
+@pytest.mark.parametrize("said", WRONG_TEMPLATES)
+def test_a_wrong_template_names_the_file_and_the_cause(tmp_path, said):
+    file = tmp_path / "pod.yaml"
+    if (text := WRONG_TEMPLATES[said]) is not None:
+        file.write_text(text, encoding="utf-8")
+    with pytest.raises(ConfigError, match=rf'pod_template = ".*pod\.yaml" .*{said}'):
+        with_template_inside(KubernetesConfig(pod_template=str(file)))

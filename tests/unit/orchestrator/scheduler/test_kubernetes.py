@@ -159,8 +159,10 @@ def test_a_mesh_takes_the_form_that_its_operator_has(api, make):
 
 def test_without_monarchs_operator_the_job_is_refused_and_nothing_is_left(api, make):
     api.has_meshes = False
-    with pytest.raises(JobRefused, match="404"):
+    with pytest.raises(JobRefused, match="install Monarch's operator"):
         make(provision="monarchmesh").submit(asked())
+    with pytest.raises(EnvironmentProblem, match="install Monarch's operator"):
+        make(provision="monarchmesh").check()
     assert not api.objects
 
 
@@ -196,12 +198,13 @@ def test_a_pod_that_is_deleted_evicted_or_killed_ends_the_job(api, make):
 
 
 REFUSALS = {
-    "quota": Failure("POST", "/pods$", 403, "Forbidden", "exceeded quota: gpus"),
+    "no limits": Failure("POST", "/pods$", 403, "Forbidden", "failed quota: all: must specify limits.cpu"),
     "rights": Failure("POST", "/secrets$", 403, "Forbidden", "cannot create resource"),
     "invalid": Failure("POST", "/pods$", 422, "Invalid", "spec.priorityClassName: no such"),
     "no namespace": Failure("POST", "/secrets$", 404, "NotFound", 'namespaces "train" not found'),
 }
 SILENCES = {
+    "quota": Failure("POST", "/pods$", 403, "Forbidden", "exceeded quota: gpus"),
     "overload": Failure("POST", "/pods$", 429, "TooManyRequests"),
     "server error": Failure("POST", "/pods$", 500, "InternalError"),
     "proxy": Failure("POST", "/pods$", 503, body="<html>no healthy upstream</html>"),
@@ -234,12 +237,12 @@ def test_a_second_pod_that_is_refused_takes_the_first_with_it(api, make):
 
     def after_the_first(method: str, target: str, body: Any, kind: str) -> Any:
         answer = create(method, target, body, kind)
-        if method == "POST" and target.endswith("/pods"):
+        if method == "POST" and "/pods" in target:
             api.failures[0].times = 1
         return answer
 
     api.answer = after_the_first
-    with pytest.raises(JobRefused, match="exceeded quota"):
+    with pytest.raises(QueueUnreachable, match=r"waiting for quota: .*exceeded quota"):
         make().submit(asked())
     assert ("create", "pods") in api.used
     assert not api.objects
@@ -301,6 +304,46 @@ def test_a_cancel_that_fails_says_so(api, make):
         queue.cancel(job)
     queue.cancel(job)
     assert not api.objects
+
+
+def test_a_forbidden_cancel_is_a_refusal_and_still_deletes_the_secret(api, make):
+    queue = make()
+    job = queue.submit(asked())
+    api.failures.append(Failure("DELETE", "/pods$", 403, "Forbidden", "cannot deletecollection"))
+    with pytest.raises(JobRefused, match="cannot deletecollection"):
+        queue.cancel(job)
+    assert not api.objects
+
+
+def test_the_check_sends_every_change_of_a_job_and_stores_nothing(api, make, provision):
+    queue = make(provision=provision)
+    queue.check()
+    rehearsed = set(api.used)
+    assert not api.objects
+    api.used.clear()
+    job = queue.submit(asked())
+    queue.look(job)
+    queue.cancel(job)
+    assert rehearsed == set(api.used) - {("get", "pods/log")}
+
+
+def test_the_template_is_read_once(api, make, tmp_path):
+    file = tmp_path / "pod.yaml"
+    file.write_text("spec: {runtimeClassName: nvidia}", encoding="utf-8")
+    queue = make(pod_template=str(file))
+    file.unlink()
+    queue.submit(asked())
+    assert [pod["spec"]["runtimeClassName"] for pod in api.all_of("pods")] == ["nvidia"] * 2
+    with pytest.raises(EnvironmentProblem, match=r'pod\.yaml" cannot be read'):
+        make(pod_template=str(file))
+
+
+def test_a_sidecar_that_restarts_does_not_end_the_job(api, make):
+    queue = make()
+    job = queue.submit(asked(hosts=1))
+    restarted = {"name": "proxy", "state": {"running": {}}, "lastState": {"terminated": {"exitCode": 1}}}
+    api.set_status(f"{JOB}-0", {"phase": "Running", "containerStatuses": [restarted]})
+    assert queue.look(job).phase is JobPhase.RUNNING
 
 
 def test_the_check_tells_what_is_missing(api, make, tmp_path, monkeypatch):

@@ -1,5 +1,6 @@
 """What is made for a cluster, checked against the cluster's own schemas."""
 
+from dataclasses import replace
 from typing import Any
 
 import kubernetes_validate
@@ -70,7 +71,7 @@ def test_a_pod_says_what_the_config_says():
     (container,) = spec["containers"]
     assert pod["metadata"]["name"] == "replica-0-abc123-1-1"
     assert pod["metadata"]["ownerReferences"] == [
-        {"apiVersion": "v1", "kind": "Pod", "name": "controller", "uid": "u1"}
+        {"apiVersion": "v1", "kind": "Pod", "name": "controller", "uid": "u1", "controller": True}
     ]
     assert pod["metadata"]["labels"] == {
         "app.kubernetes.io/name": "elastic-train",
@@ -109,18 +110,11 @@ def test_a_pod_says_what_the_config_says():
     assert spec["terminationGracePeriodSeconds"] == 60
 
 
-def test_nodes_that_failed_are_excluded_by_their_names_one_in_each_requirement():
+def test_nodes_that_failed_are_avoided_by_their_names_one_in_each_requirement():
     pod = objects.pods(FULL, request(avoid=("node-3", "node-4")), "run", None)[0]
-    required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-    assert required == {
-        "nodeSelectorTerms": [
-            {
-                "matchFields": [
-                    {"key": "metadata.name", "operator": "NotIn", "values": ["node-3"]},
-                    {"key": "metadata.name", "operator": "NotIn", "values": ["node-4"]},
-                ]
-            }
-        ]
+    fields = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in ("node-3", "node-4")]
+    assert pod["spec"]["affinity"]["nodeAffinity"] == {
+        "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": {"matchFields": fields}}]
     }
     assert "affinity" not in objects.pods(FULL, request(), "run", None)[0]["spec"]
 
@@ -163,3 +157,68 @@ def test_a_mesh_has_the_pods_as_its_template_in_both_forms():
 )
 def test_names_become_labels(name, label):
     assert objects.label_of(name) == label
+
+
+TEMPLATE = """
+metadata:
+  labels: {team: a, elastic-train/run: theirs}
+  annotations: {networks: rdma}
+spec:
+  runtimeClassName: nvidia
+  restartPolicy: Always
+  automountServiceAccountToken: false
+  tolerations: [{key: theirs, operator: Exists}]
+  topologySpreadConstraints: [{topologyKey: rack, maxSkew: 2, whenUnsatisfiable: DoNotSchedule}]
+  securityContext: {fsGroup: 7, seccompProfile: {type: Localhost, localhostProfile: ours.json}}
+  volumes: [{name: shm, hostPath: {path: /dev/shm}}, {name: cache, emptyDir: {}}]
+  initContainers: [{name: fetch, image: tools}]
+  containers:
+  - {name: proxy, image: proxy}
+  - image: theirs
+    env: [{name: NCCL_DEBUG, value: INFO}, {name: ELASTIC_TRAIN_NODE, value: theirs}]
+    resources: {limits: {rdma/hca: 1, cpu: 1}}
+    volumeMounts: [{name: cache, mountPath: /cache}]
+  - name: controller
+    env: [{name: ROLE, value: controller}]
+"""
+
+
+def test_a_template_adds_its_fields_and_ours_win():
+    plain = objects.pods(FULL, request(), "run", None)[0]["spec"]
+    pod = objects.pods(replace(FULL, pod_template_text=TEMPLATE), request(), "run", None)[0]
+    check(pod)
+    spec = pod["spec"]
+    worker, proxy = spec["containers"]
+    assert pod["metadata"]["labels"].items() >= {"team": "a", "elastic-train/run": "run"}.items()
+    assert pod["metadata"]["annotations"] == {"networks": "rdma"}
+    assert (spec["runtimeClassName"], spec["restartPolicy"], worker["image"]) == ("nvidia", "Never", FULL.image)
+    assert proxy == {"name": "proxy", "image": "proxy"}
+    part, node = plain["containers"][0]["env"]
+    assert worker["env"] == [{"name": "NCCL_DEBUG", "value": "INFO"}, node, part]
+    assert worker["resources"]["limits"].items() >= {"rdma/hca": 1, "cpu": "64"}.items()
+    assert spec["volumes"] == [plain["volumes"][2], {"name": "cache", "emptyDir": {}}, *plain["volumes"][:2]]
+    assert spec["tolerations"] == [{"key": "theirs", "operator": "Exists"}, *plain["tolerations"]]
+    assert [each["topologyKey"] for each in spec["topologySpreadConstraints"]] == ["rack"]
+
+
+def test_the_controller_gets_the_template_without_the_workers_devices():
+    ours = {"metadata": {}, "spec": {"containers": [{"name": "controller", "image": "ours"}]}}
+    spec = objects.finished_pod(replace(FULL, pod_template_text=TEMPLATE), ours)["spec"]
+    controller = spec["containers"][0]
+    assert [entry["name"] for entry in controller["env"]] == ["NCCL_DEBUG", "ELASTIC_TRAIN_NODE", "ROLE"]
+    assert "resources" not in controller
+    assert "automountServiceAccountToken" not in spec
+
+
+def test_restricted_covers_all_containers_and_is_not_the_default():
+    assert "securityContext" not in repr(objects.pods(FULL, request(), "run", None))
+    settings = replace(FULL, pod_template_text=TEMPLATE, pod_security="restricted", run_as_user=1000)
+    spec = objects.mesh(settings, request(), "run", None, bare=True)["spec"]["podTemplate"]
+    assert spec["securityContext"] == {
+        "runAsNonRoot": True,
+        "runAsUser": 1000,
+        "fsGroup": 7,
+        "seccompProfile": {"type": "Localhost", "localhostProfile": "ours.json"},
+    }
+    contexts = [container["securityContext"] for container in (*spec["containers"], *spec["initContainers"])]
+    assert contexts == [{"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}] * 3
