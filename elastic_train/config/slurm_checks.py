@@ -18,6 +18,8 @@ _MEMORY = re.compile(r"\d+[KMGT]?", re.IGNORECASE | re.ASCII)
 _TIME_FIELD = re.compile(r"[0-9]{1,9}")
 _CLOCK = (3600, 60, 1)
 _DAY_S = 24 * 3600
+_MOUNT = re.compile(r"/[^,:\"\x00-\x1f]*(?::/[^,:\"\x00-\x1f]*(?::[a-z+-]+)?)?")
+_GPU_OPTIONS = ("--gpus", "-G", "--tres-per-task")
 _ENDLESS = ("INFINITE", "UNLIMITED")
 
 _KEYS = {
@@ -68,6 +70,27 @@ def slurm(config: RunConfig) -> Iterator[Problem]:
             )
     yield from _times(config)
     yield from _accelerators(config)
+    yield from _container(config)
+
+
+def slurm_notes(config: RunConfig) -> Iterator[str]:
+    """Yield warnings about requests that SLURM grants, but with less than a replica needs."""
+    if config.scheduler.kind != "slurm":
+        return
+    settings = config.scheduler.slurm
+    if not (settings.gpus_per_node or settings.gres or any(word.startswith(_GPU_OPTIONS) for word in settings.extra)):
+        yield (
+            f"the jobs request no GPUs, so they may train on the CPU, even on exclusive nodes: set "
+            f"{_SLURM}.gpus_per_node to use GPUs"
+        )
+    if not (settings.exclusive or settings.cpus_per_task or any("--cpus-per-gpu" in word for word in settings.extra)):
+        yield (
+            f"{setting_text(config, f'{_SLURM}.exclusive')} gives all ranks of a node one core on most clusters: set "
+            f"{_SLURM}.cpus_per_task"
+        )
+    ranks = config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
+    if 0 < settings.cpus_per_task < ranks:
+        yield f"{setting_text(config, f'{_SLURM}.cpus_per_task')} is for all {ranks} ranks of a node together: raise it"
 
 
 def time_limit_s(text: str) -> float | None:
@@ -115,6 +138,22 @@ def _options(config: RunConfig, name: str, own: dict[str, str]) -> Iterator[Prob
             yield Problem((key, replacement), f"{setting} has a key of its own: set {replacement}")
         elif word in _OURS or short in _OURS:
             yield Problem((key,), f"{setting} is set by elastic_train itself: leave it out")
+
+
+def _container(config: RunConfig) -> Iterator[Problem]:
+    settings, image, mounts = config.scheduler.slurm, f"{_SLURM}.container_image", f"{_SLURM}.container_mounts"
+    yield from _options(config, "container_options", {})
+    for key in (f"{_SLURM}.container_runtime", mounts, f"{_SLURM}.container_options"):
+        if not settings.container_image and value_of(config, key) != keys()[key].default:
+            yield Problem((key, image), f"{setting_text(config, key)} needs a container: set {image}")
+    if settings.container_image.startswith(("-", "~")):
+        yield Problem((image,), f"{setting_text(config, image)} is not an image: write its name, or its path from /")
+    for mount in settings.container_mounts:
+        if not _MOUNT.fullmatch(mount):
+            yield Problem(
+                (mounts,),
+                f"{mounts}: {value_text(mount)} is not one mount: write /PATH, /SOURCE:/TARGET or /SOURCE:/TARGET:ro",
+            )
 
 
 def _times(config: RunConfig) -> Iterator[Problem]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from elastic_train.config.section import Count, PositiveInt, Strings, section
 
 
@@ -64,6 +66,20 @@ class SlurmConfig:
 
     srun_options: Strings = ()
     """Further options of srun, which starts a replica's nodes, one in each string, as in "--mpi=none"."""
+
+    container_image: str = ""
+    """Image in which the replicas run, as the runtime names it: a file, or an image in a registry. Empty: no container.
+    scheduler.python is then a path in the image."""
+
+    container_runtime: Literal["apptainer", "pyxis"] = "apptainer"
+    """apptainer: the nodes' command of that name. pyxis: NVIDIA's plugin of srun, with Enroot."""
+
+    container_mounts: Strings = ()
+    """Folders for the container, each PATH, SOURCE:TARGET or SOURCE:TARGET:ro. The working folder and the folder above
+    the run's are always mounted."""
+
+    container_options: Strings = ()
+    """Further options of apptainer exec or of Pyxis, one in each string, as in "--writable-tmpfs"."""
 
     controller_partition: str = ""
     """Partition of the controller's job, which needs no accelerator; empty: scheduler.slurm.partition."""

@@ -19,7 +19,8 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_
 from elastic_train.orchestrator import run_folder
 from elastic_train.orchestrator.scheduler import check_scheduler, slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
-from elastic_train.orchestrator.scheduler.slurm import TIME_IS_UP, controller_script, job_environment
+from elastic_train.orchestrator.scheduler.slurm import TIME_IS_UP, controller_script
+from elastic_train.orchestrator.scheduler.slurm_site import job_environment, without_gpus
 from elastic_train.replica.checkpoint.storage import has_resumable
 
 logger = logging.getLogger(__name__)
@@ -65,8 +66,8 @@ def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path |
         ) from error
     _config_file(folder, name).write_text(to_toml(config), encoding="utf-8")
     try:
-        return slurm_commands.sbatch(script, job_environment(os.environ, {})), folder
-    except JobRefused as refusal:
+        return slurm_commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder
+    except (JobRefused, slurm_commands.SubmitLimitReached) as refusal:
         _forget(folder, name)
         raise EnvironmentProblem(f"SLURM does not take the controller's job: {refusal}") from refusal
     except QueueUnreachable as error:
@@ -86,8 +87,10 @@ def _forget(folder: Path, name: str) -> None:
 
 
 def _script(config: RunConfig, name: str, folder: Path, resume: Path | None) -> str:
+    # The controller needs SLURM's commands, so it runs outside the container that has scheduler.python.
+    python = "" if config.scheduler.slurm.container_image else config.scheduler.python
     command = [
-        *(config.scheduler.python or sys.executable, "-P", "-m", "elastic_train", "controller-job"),
+        *(python or sys.executable, "-P", "-m", "elastic_train", "controller-job"),
         str(_config_file(folder, name)),
         *("--run_dir", str(folder)),
         *(("--resume", str(resume.resolve())) if resume else ()),

@@ -41,7 +41,7 @@ CommunicationParameters=NoCtldInAddrAny
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
-CryptoType=crypto/munge
+CliFilterPlugins=user_defaults
 AuthInfo=socket={directory}/munge.socket,cred_expire=10
 StateSaveLocation={directory}/state
 SlurmdSpoolDir={directory}/spool-%n
@@ -84,11 +84,13 @@ class TestbedFailed(RuntimeError):
 class SlurmTestbed:
     """One testbed, in its folder."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, programs: Path | None = None) -> None:
         """
         Args:
             directory: an absolute path, short enough for a socket in it (60 characters or so).
+            programs: a folder whose ``usr`` has another SLURM than the machine's, from ``slurm_programs``.
         """
+        self._programs = programs
         self.directory = directory
         self.conf = directory / "slurm.conf"
         self._facts = directory / "testbed.json"
@@ -96,7 +98,10 @@ class SlurmTestbed:
     @property
     def environment(self) -> dict[str, str]:
         """Variables that point SLURM's commands at this testbed."""
-        return {"SLURM_CONF": str(self.conf)}
+        variables = {"SLURM_CONF": str(self.conf)}
+        if self._programs:
+            variables["PATH"] = f"{self._programs}/usr/bin:{self._programs}/usr/sbin:{os.environ['PATH']}"
+        return variables
 
     @property
     def log(self) -> Path:
@@ -140,10 +145,16 @@ class SlurmTestbed:
 
     def start_node(self, node: str) -> None:
         """Start a node that is down, and wait until jobs can have it, or one has it."""
+        self._launch(node)
+        self._wait_for(node)
+
+    def _launch(self, node: str) -> None:
         number = self._number()
         # SLURM's own way into namespaces, "ip netns exec", hides control groups, without which slurmd ends.
         inside = ("nsenter", f"--net=/run/netns/{_namespace(number, node)}", "unshare", "--uts", "--mount")
         script = f"hostname {node} && {self._with_hosts} && exec slurmd -D -N {node}"
+        if self._programs:
+            script += f" -d {self._programs}/usr/sbin/slurmstepd"
         with (self.log / f"slurmd-{node}.console").open("ab") as console:
             subprocess.Popen(
                 (*inside, "sh", "-c", script),
@@ -151,8 +162,10 @@ class SlurmTestbed:
                 stdout=console,
                 stderr=console,
                 start_new_session=True,
-                env={**os.environ, **self.environment},
+                env={**_without_site_variables(), **self.environment},
             )
+
+    def _wait_for(self, node: str) -> None:
         self._wait(lambda: self.node_state(node) in _SERVING, f"node {node} does not start")
 
     def kill_node(self, node: str) -> None:
@@ -205,9 +218,10 @@ class SlurmTestbed:
         for node, host in hosts.items():
             _make_node(number, node, host)
         nodes = "\n".join(_NODE.format(name=name, host=host) for name, host in hosts.items())
-        self.conf.write_text(
-            _CONF.format(number=number, machine=machine, address=address, directory=self.directory, nodes=nodes)
-        )
+        conf = _CONF.format(number=number, machine=machine, address=address, directory=self.directory, nodes=nodes)
+        if self._programs:
+            conf += f"PluginDir={next(self._programs.glob('usr/lib/*/slurm-wlm'))}\n"
+        self.conf.write_text(conf, encoding="utf-8")
         (self.directory / "gres.conf").write_text(f"NodeName={','.join(NODES)} Name=gpu File=/dev/null\n")
         known = {"localhost": "127.0.0.1", machine: f"{address}.1", **hosts}
         (self.directory / "hosts").write_text("".join(f"{host} {name}\n" for name, host in known.items()))
@@ -218,7 +232,9 @@ class SlurmTestbed:
         self.slurm("unshare", "--mount", "sh", "-c", f"{self._with_hosts} && exec slurmctld -f {self.conf}")
         self._wait(lambda: "is UP" in self.slurm("scontrol", "ping"), "slurmctld does not start")
         for node in NODES:
-            self.start_node(node)
+            self._launch(node)
+        for node in NODES:
+            self._wait_for(node)
 
     @property
     def _with_hosts(self) -> str:
@@ -387,6 +403,12 @@ def _kill(pid: int, number: signal.Signals) -> None:
         return
 
 
+def _without_site_variables() -> dict[str, str]:
+    """The environment without the variables that a test sets to mislead the product."""
+    prefixes = ("SLURM_", "SBATCH_", "SRUN_", "SQUEUE_", "SCANCEL_", "SINFO_")
+    return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+
+
 def _run(
     *words: str, environment: Mapping[str, str] | None = None, timeout_s: float = _COMMAND_S, check: bool = True
 ) -> str:
@@ -403,7 +425,7 @@ def _run(
             text=True,
             timeout=timeout_s,
             stdin=subprocess.DEVNULL,
-            env={**os.environ, **(environment or {})},
+            env={**_without_site_variables(), **(environment or {})},
         )
     except FileNotFoundError as error:
         raise TestbedFailed(f"there is no command {words[0]}") from error

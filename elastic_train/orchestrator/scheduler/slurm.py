@@ -6,7 +6,7 @@ import math
 import os
 import shlex
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from elastic_train.config import RunConfig
@@ -20,15 +20,12 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
+from elastic_train.orchestrator.scheduler.slurm_containers import contained, container_setup
+from elastic_train.orchestrator.scheduler.slurm_site import job_environment
+from elastic_train.process_setup import current_folder
 
 TIME_IS_UP = "USR1"
 """Signal to the controller's job before its time is over. Not SIGTERM, by which SLURM and people end a job for good."""
-
-_KEPT = frozenset({"SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT"})
-_LEFT_OVER = ("SLURM_", "SLURMD_", "SBATCH_SIGNAL", "PMI_", "PMIX_")
-_DEVICES = frozenset(
-    {"CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"}
-)
 
 _GRACE_S = 10.0
 """Added to the replica's own time to drain."""
@@ -58,6 +55,8 @@ class SlurmQueue(BatchQueue):
         self._logs.mkdir(parents=True, exist_ok=True)
         try:
             return slurm_commands.sbatch(script, job_environment(os.environ, request.environment))
+        except slurm_commands.SubmitLimitReached:
+            raise
         except QueueUnreachable:
             with self._lock:
                 self._doubtful.add(request.name)
@@ -67,18 +66,13 @@ class SlurmQueue(BatchQueue):
         slurm_commands.test(self._script(request), job_environment(os.environ, request.environment))
 
     def look(self, job: str) -> JobLook:
-        answered = slurm_commands.squeue(job)
-        answer = None if answered is None else slurm_commands.find(answered, job)
-        if answer is None:
-            # squeue may omit a live job. Only an explicit "no such job" counts as its end.
-            state = slurm_commands.state(job)
-            if not state:
-                return JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
-            if slurm_commands.is_end(state):
-                # Newer versions of squeue do not list it then.
-                return JobLook(phase=JobPhase.ENDED, reason=state)
-            raise QueueUnreachable(f"squeue does not list job {job}, which SLURM knows as {state}")
-        return JobLook(phase=answer.phase, reason=answer.reason, hosts=slurm_commands.names(answer.nodes))
+        shown = slurm_commands.show_job(job)
+        if shown is None:
+            return JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
+        return JobLook(phase=shown.phase, reason=shown.reason, hosts=slurm_commands.names(shown.nodes))
+
+    def leaving(self, hosts: Collection[str]) -> Mapping[str, str]:
+        return slurm_commands.draining(hosts) if hosts else {}
 
     def cancel(self, job: str) -> None:
         slurm_commands.scancel(job)
@@ -94,6 +88,8 @@ class SlurmQueue(BatchQueue):
             output=self._logs / f"{request.name}.log",
             exclude=self._excluded(request.avoid),
             grace_s=self._grace_s,
+            # The logs are in RUN/logs/hosts. The folder above RUN also has the runs that this one may resume.
+            folders=(Path(current_folder()), self._logs.parent.parent.parent),
         )
 
     def _excluded(self, avoid: tuple[str, ...]) -> str:
@@ -116,19 +112,36 @@ class SlurmQueue(BatchQueue):
                 self._doubtful.discard(name)
 
 
-def hosts_script(request: JobRequest, settings: SlurmConfig, *, output: Path, exclude: str, grace_s: float) -> str:
+def hosts_script(
+    request: JobRequest,
+    settings: SlurmConfig,
+    *,
+    output: Path,
+    exclude: str,
+    grace_s: float,
+    folders: Sequence[Path] = (),
+) -> str:
     """The script of one replica's job: its command once on each node.
 
     Args:
         output: file for the hosts' output.
         exclude: nodes to exclude, as a SLURM hostlist.
         grace_s: seconds before the time limit at which the replica gets a drain request.
+        folders: to mount, if the command runs in a container.
     """
+    resources = {
+        "gpus-per-node": str(settings.gpus_per_node or ""),
+        "gres": settings.gres,
+        "cpus-per-task": str(settings.cpus_per_task or ""),
+        "mem": settings.mem,
+    }
     options = {
         "job-name": request.name,
         "nodes": str(request.hosts),
+        "ntasks": str(request.hosts),
         "ntasks-per-node": "1",
         "output": _pattern(output),
+        "error": _pattern(output),
         # Signals the processes on the nodes, not the shell.
         "signal": f"TERM@{math.ceil(grace_s)}",
         **_shared(settings),
@@ -137,27 +150,27 @@ def hosts_script(request: JobRequest, settings: SlurmConfig, *, output: Path, ex
         "reservation": settings.reservation,
         "constraint": settings.constraint,
         "time": settings.time_limit,
-        "gpus-per-node": str(settings.gpus_per_node or ""),
-        "gres": settings.gres,
-        "cpus-per-task": str(settings.cpus_per_task or ""),
-        "mem": settings.mem,
+        **resources,
         "exclude": exclude,
     }
     # The controller submits a new job instead. It would reject the workers of a requeued one.
     flags = ["no-requeue", *(["exclusive"] if settings.exclusive else [])]
     srun = [
-        *("srun", "--ntasks-per-node=1", "--export=ALL"),
+        # The step is the whole job, for all its time, whatever ~/.slurm/defaults says.
+        *("srun", f"--nodes={request.hosts}", f"--ntasks={request.hosts}", "--ntasks-per-node=1"),
+        *("--time=0", "--export=ALL"),
         # When one host ends, the others need time to shut down and confirm it. They do not stay on: the controller
         # releases the whole allocation, and SLURM ends a job whose node fails.
-        "--kill-on-bad-exit=0",
+        *("--kill-on-bad-exit=0", "--wait=0"),
         # All cores of the job are for the one task of each node, and the ranks that it starts.
         "--cpu-bind=none",
         *(["--label"] if request.hosts > 1 else []),
-        # SLURM 22.05 and newer does not take it from the job.
-        *([f"--cpus-per-task={settings.cpus_per_task}"] if settings.cpus_per_task else []),
+        # SLURM 22.05 does not take the cores from the job, and a user's defaults replace the others.
+        *(f"--{name}={value}" for name, value in resources.items() if value),
         *settings.srun_options,
     ]
-    return _script(options, flags, settings.extra, settings.setup, [*srun, *request.command])
+    setup = (*settings.setup, *container_setup(settings))
+    return _script(options, flags, settings.extra, setup, [*srun, *contained(request, settings, folders)])
 
 
 def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, *, output: Path, drain_s: float) -> str:
@@ -172,8 +185,10 @@ def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, 
         "job-name": name,
         "nodes": "1",
         "ntasks": "1",
+        "ntasks-per-node": "1",
         "cpus-per-task": str(settings.controller_cpus),
         "output": _pattern(output),
+        "error": _pattern(output),
         "open-mode": "append",
         "signal": f"B:{TIME_IS_UP}@{math.ceil(drain_s)}",
         **_shared(settings),
@@ -184,20 +199,6 @@ def controller_script(name: str, command: Sequence[str], settings: SlurmConfig, 
     }
     flags = ["requeue" if settings.controller_requeue else "no-requeue"]
     return _script(options, flags, settings.controller_extra, settings.setup, command)
-
-
-def job_environment(environ: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """Return a job's environment: ``environ`` without the variables of an enclosing job and its node.
-
-    Args:
-        own: variables to add.
-    """
-    kept = {
-        name: value
-        for name, value in environ.items()
-        if name in _KEPT or not (name in _DEVICES or name.startswith(_LEFT_OVER))
-    }
-    return kept | dict(own)
 
 
 def _shared(settings: SlurmConfig) -> dict[str, str]:
@@ -234,7 +235,9 @@ def _option(option: str) -> str:
 
 def _value(value: str) -> str:
     """Quote a value for sbatch, which handles quotes and comments like a shell, but little else."""
-    return f'"{value}"' if any(char.isspace() or char == "#" for char in value) else value
+    if not any(char.isspace() or char in "#'\"\\" for char in value):
+        return value
+    return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _pattern(path: Path) -> str:

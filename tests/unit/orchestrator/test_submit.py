@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, SchedulerConfig, load_config
+from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.config.torchtitan_schema import JobConfig
 from elastic_train.orchestrator import submit
 from elastic_train.orchestrator.scheduler import slurm_commands
@@ -61,6 +62,12 @@ def test_the_job_runs_the_interpreter_of_the_hosts(config: RunConfig, tmp_path: 
     elsewhere = replace(config, scheduler=replace(config.scheduler, python="/opt/env/bin/python"))
     shown = submit.describe(elsewhere, name="a", run_dir=tmp_path, resume=None)
     assert "\nexec /opt/env/bin/python -P -m elastic_train controller-job " in shown
+
+
+def test_the_job_runs_outside_the_replicas_container(config: RunConfig, tmp_path: Path) -> None:
+    scheduler = replace(config.scheduler, python="/in/image", slurm=SlurmConfig(container_image="a.sif"))
+    shown = submit.describe(replace(config, scheduler=scheduler), name="a", run_dir=tmp_path, resume=None)
+    assert f"\nexec {sys.executable} -P " in shown
 
 
 def test_a_folder_that_holds_a_run_is_refused_before_it_is_submitted(

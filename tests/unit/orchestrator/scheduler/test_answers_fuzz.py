@@ -20,7 +20,7 @@ from elastic_train.orchestrator.scheduler import kubernetes_api, slurm_commands
 from elastic_train.orchestrator.scheduler.controller_link import LINE_BYTES, as_word, whole_lines
 from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 from elastic_train.orchestrator.scheduler.kubernetes_objects import PARTS_LABEL
-from elastic_train.orchestrator.scheduler.queue import JobLook, JobPhase, JobRefused, QueueUnreachable
+from elastic_train.orchestrator.scheduler.queue import JobLook, JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink, WorkerRendezvous
 from tests.support.mutations import DEEP, damaged, fuzz, json_like
@@ -46,38 +46,21 @@ def check_look(look: Callable[[], JobLook]) -> None:
 # SLURM
 
 
-def listed(state: Any, **fields: Any) -> dict[str, Any]:
-    return {"errors": [], "jobs": [{"job_id": 3, "job_state": state, **fields}]}
-
-
-SQUEUES = [
-    listed("FAILED", exit_code=256, state_reason="NonZeroExitCode"),
-    listed(["FAILED"], exit_code={"signal": {"id": {"set": True, "number": 9}}, "return_code": 1}),
-    listed("PENDING", state_reason="Resources", state_description="x"),
-    listed("RUNNING", nodes="n[1-2]"),
-    listed(["RUNNING"], job_resources={"nodes": {"allocation": [{"name": "n1"}]}}),
-    {"errors": [{"error": "down"}], "jobs": []},
+SHOWN = [
+    b"JobId=3 JobState=FAILED Reason=NonZeroExitCode ExitCode=1:0 NodeList=n1",
+    b"JobId=3 JobState=RUNNING Reason=None ExitCode=0:0 NodeList=n[1-2]",
 ]
 
 
 @fuzz(200)
-@given(st.one_of(map(json_like, SQUEUES)))
-@example(DEEP)
-@example(json.dumps(listed("RUNNING", nodes="n[1\0]")).encode())
-@example(json.dumps(listed("RUNNING", job_resources={"nodes": {"allocation": [{"name": 1}]}})).encode())
-def test_squeues_output_is_a_status_or_no_answer(output: bytes) -> None:
-    with contextlib.suppress(QueueUnreachable):
-        if reply := slurm_commands.find(output.decode(errors="replace"), "3"):
-            assert isinstance(reply.reason, str)
+@given(st.one_of(map(damaged, SHOWN)))
+@example(b"JobId=3 JobState=RUNNING NodeList=n[1\0]")
+def test_scontrols_output_is_a_status_or_no_answer(output: bytes) -> None:
+    with printing(output), contextlib.suppress(QueueUnreachable):
+        if shown := slurm_commands.show_job("3"):
             # It becomes an argument of scontrol.
-            assert b"\0" not in reply.nodes.encode()
-            assert not reply.nodes.startswith("-")
-
-
-@pytest.mark.parametrize("code", [2**32 - 2, 0x7F, -1])
-def test_an_exit_code_that_is_no_wait_status_is_left_out(code: int) -> None:
-    reply = slurm_commands.find(json.dumps(listed("NODE_FAIL", exit_code=code)), "3")
-    assert reply == slurm_commands.SqueueReply(phase=JobPhase.ENDED, reason="NODE_FAIL", nodes="")
+            assert "\0" not in shown.nodes
+            assert not shown.nodes.startswith("-")
 
 
 @fuzz()
@@ -91,8 +74,8 @@ def test_the_output_of_slurms_other_commands_is_a_value_or_an_error(stdout: byte
     with printing(stdout, code, stderr):
         with contextlib.suppress(QueueUnreachable, JobRefused):
             assert set(slurm_commands.sbatch("", {})) <= set("0123456789")
-        for call in (slurm_commands.state, slurm_commands.is_preempted, slurm_commands.scancel):
-            with contextlib.suppress(QueueUnreachable):
+        for call in (slurm_commands.draining, slurm_commands.is_preempted, slurm_commands.scancel):
+            with contextlib.suppress(QueueUnreachable, JobRefused):
                 call("3")
         with contextlib.suppress(QueueUnreachable):
             assert all(slurm_commands.names("n[1-2]"))

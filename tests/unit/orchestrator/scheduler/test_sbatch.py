@@ -3,7 +3,7 @@ from pathlib import Path
 
 from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler.queue import JobRequest
-from elastic_train.orchestrator.scheduler.slurm import controller_script, hosts_script, job_environment
+from elastic_train.orchestrator.scheduler.slurm import controller_script, hosts_script
 
 SECRET = "d41d8cd98f00b204"
 COMMAND = ("/opt/env/bin/python", "-m", "worker", "--folder", "/data/a b")
@@ -19,14 +19,16 @@ def test_a_script_of_nothing_but_defaults() -> None:
         "#!/bin/bash\n"
         "#SBATCH --job-name=replica-0-a-1\n"
         "#SBATCH --nodes=1\n"
+        "#SBATCH --ntasks=1\n"
         "#SBATCH --ntasks-per-node=1\n"
         "#SBATCH --output=/runs/1/logs/a.log\n"
+        "#SBATCH --error=/runs/1/logs/a.log\n"
         "#SBATCH --signal=TERM@30\n"
         "#SBATCH --export=ALL\n"
         "#SBATCH --no-requeue\n"
         "#SBATCH --exclusive\n"
-        "exec srun --ntasks-per-node=1 --export=ALL --kill-on-bad-exit=0 --cpu-bind=none "
-        "/opt/env/bin/python -m worker --folder '/data/a b'\n"
+        "exec srun --nodes=1 --ntasks=1 --ntasks-per-node=1 --time=0 --export=ALL --kill-on-bad-exit=0 --wait=0 "
+        "--cpu-bind=none /opt/env/bin/python -m worker --folder '/data/a b'\n"
     )
 
 
@@ -50,7 +52,7 @@ def test_every_key_is_an_option() -> None:
     )
     lines = script_of(settings, hosts=2, exclude="n[1-2],n7").splitlines()
     options = [line.removeprefix("#SBATCH ") for line in lines if line.startswith("#SBATCH ")]
-    assert options[4:] == [
+    assert options[6:] == [
         "--signal=TERM@30",
         "--account=llm",
         "--nice=100",
@@ -71,7 +73,13 @@ def test_every_key_is_an_option() -> None:
     ]
     assert lines[-3:-1] == ["module load rocm", "export NCCL_DEBUG=INFO"]
     words = shlex.split(lines[-1])
-    assert words[: words.index(COMMAND[0])][-3:] == ["--label", "--cpus-per-task=96", "--mpi=none"]
+    assert words[: words.index(COMMAND[0])][-5:] == [
+        "--label",
+        "--gpus-per-node=8",
+        "--cpus-per-task=96",
+        "--mem=0",
+        "--mpi=none",
+    ]
     assert tuple(words[words.index(COMMAND[0]) :]) == COMMAND
     assert "--gres=gpu:8" in script_of(SlurmConfig(gres="gpu:8"))
 
@@ -94,8 +102,10 @@ def test_the_controllers_job_is_told_before_its_time_is_over_and_comes_again() -
         "#SBATCH --job-name=elastic-train-a\n"
         "#SBATCH --nodes=1\n"
         "#SBATCH --ntasks=1\n"
+        "#SBATCH --ntasks-per-node=1\n"
         "#SBATCH --cpus-per-task=2\n"
         "#SBATCH --output=/r/c.log\n"
+        "#SBATCH --error=/r/c.log\n"
         "#SBATCH --open-mode=append\n"
         "#SBATCH --signal=B:USR1@120\n"
         "#SBATCH --account=llm\n"
@@ -110,20 +120,3 @@ def test_the_controllers_job_is_told_before_its_time_is_over_and_comes_again() -
     once = SlurmConfig(controller_partition="cpu", partition="gpu", controller_requeue=False)
     assert "--partition=cpu\n" in controller_script("a", ["x"], once, output=Path("/c"), drain_s=1)
     assert "#SBATCH --no-requeue\n" in controller_script("a", ["x"], once, output=Path("/c"), drain_s=1)
-
-
-def test_a_job_within_a_job_does_not_inherit_its_shape() -> None:
-    here = {
-        "PATH": "/bin",
-        "SLURM_CONF": "/etc/slurm.conf",
-        "SLURM_MEM_PER_CPU": "100",
-        "SLURMD_NODENAME": "n1",
-        "CUDA_VISIBLE_DEVICES": "",
-        "SBATCH_ACCOUNT": "llm",
-    }
-    assert job_environment(here, {"TOKEN": SECRET}) == {
-        "PATH": "/bin",
-        "SLURM_CONF": "/etc/slurm.conf",
-        "SBATCH_ACCOUNT": "llm",
-        "TOKEN": SECRET,
-    }

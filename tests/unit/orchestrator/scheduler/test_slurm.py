@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -80,16 +81,12 @@ def asked(name: str = "replica-0-a-1", *, avoid: tuple[str, ...] = ()) -> JobReq
     return JobRequest(name=name, hosts=1, command=("worker",), environment={"TOKEN": SECRET}, avoid=avoid)
 
 
-def listed(state: str, **fields: object) -> str:
-    return json.dumps({"jobs": [{"job_id": 5, "job_state": state, **fields}]})
-
-
 def test_a_job_is_handed_over_with_its_secret_in_the_environment_alone(cluster, queue_of, tmp_path) -> None:
     cluster.answer("sbatch", (0, "5;main\n", "sbatch: lua: thank you\n"))
     queue = queue_of(exclude="n9")
     assert queue.submit(asked(avoid=("n1", "n2"))) == "5"
     (call,) = cluster.calls("sbatch")
-    assert call["arguments"] == ["--parsable"]
+    assert call["arguments"] == ["--parsable", *re.findall(r"^#SBATCH (.*)", call["input"], re.MULTILINE)]
     assert call["token"] == SECRET
     assert SECRET not in call["input"]
     assert "#SBATCH --exclude=n9,n1,n2\n" in call["input"]
@@ -122,7 +119,7 @@ def test_it_is_asked_whether_a_job_would_be_taken(cluster, queue_of) -> None:
     queue = queue_of(partition="main")
     queue.rehearse(asked())
     (call,) = cluster.calls("sbatch")
-    assert call["arguments"] == ["--test-only"]
+    assert call["arguments"][0] == "--test-only"
     assert "#SBATCH --partition=main\n" in call["input"]
     with pytest.raises(JobRefused, match="allocation failure: Invalid partition name specified"):
         queue.rehearse(asked())
@@ -136,6 +133,9 @@ def test_it_is_asked_whether_a_job_would_be_taken(cluster, queue_of) -> None:
         "sbatch: error: Batch job submission failed: Unable to contact slurm controller (connect failure)",
         "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation",
         "sbatch: error: Batch job submission failed: Zero Bytes were transmitted or received",
+        "sbatch: error: Batch job submission failed: Protocol authentication error",
+        "sbatch: error: Batch job submission failed: Rate limit exceeded. Please retry momentarily",
+        "sbatch: error: Batch job submission failed: Controller is in standby mode, try a different controller",
     ],
 )
 def test_a_job_that_may_have_been_taken_is_cancelled_by_its_name(cluster, queue_of, said) -> None:
@@ -163,39 +163,34 @@ def test_one_that_is_taken_without_a_number_is_doubtful_too(cluster, queue_of) -
     assert cluster.arguments("scancel") == [["--quiet", "5"], ["--quiet", "--name=first"]]
 
 
-def test_one_empty_answer_ends_no_job(cluster, queue_of) -> None:
-    cluster.answer(
-        "squeue",
-        (0, '{"jobs": []}', ""),
-        (0, "", ""),
-        (1, "", AWAY),
-        (0, listed("RUNNING", nodes="n[1-2]"), ""),
-    )
-    cluster.answer("scontrol", (0, "JobId=5 JobName=a JobState=RUNNING\n", ""), (0, "n1\nn2\n", ""))
+def test_a_full_quota_is_asked_again_and_leaves_no_doubt(cluster, queue_of) -> None:
+    said = "sbatch: error: QOSMaxSubmitJobPerUserLimit\nsbatch: error: Batch job submission failed: Job violates policy"
+    cluster.answer("sbatch", (1, "", said), (0, "6\n", ""))
     queue = queue_of()
-    with pytest.raises(QueueUnreachable, match="squeue does not list job 5, which SLURM knows"):
-        queue.look("5")
-    with pytest.raises(QueueUnreachable, match="squeue printed nothing"):
-        queue.look("5")
-    with pytest.raises(QueueUnreachable, match="Unable to contact slurm controller"):
-        queue.look("5")
-    assert queue.look("5") == JobLook(phase=JobPhase.RUNNING, hosts=("n1", "n2"))
-    assert cluster.arguments("scontrol")[-1] == ["show", "hostnames", "n[1-2]"]
+    with pytest.raises(QueueUnreachable, match="QOSMaxSubmitJobPerUserLimit"):
+        queue.submit(asked())
+    assert queue.submit(asked()) == "6"
+    assert not cluster.calls("scancel")
 
 
-@pytest.mark.parametrize(
-    "missing", [(0, '{"jobs": []}', ""), (1, "", "slurm_load_jobs error: Invalid job id specified")]
-)
-def test_a_job_has_ended_when_slurm_says_that_there_is_none(cluster, queue_of, missing) -> None:
-    cluster.answer("squeue", missing)
+def test_a_job_has_ended_only_when_slurm_says_so(cluster, queue_of) -> None:
+    running = (0, "CLUSTER: big\nJobId=5 JobName=a JobState=RUNNING NodeList=n[1-2]\n", "")
     unknown = (1, "", "slurm_load_jobs error: Invalid job id specified")
-    cluster.answer("scontrol", (1, "", AWAY), (0, "", ""), unknown)
+    cluster.answer("scontrol", (1, "", AWAY), (0, "", ""), running, (0, "CLUSTER: big\nn1\nn2\n", ""), unknown)
     queue = queue_of()
     with pytest.raises(QueueUnreachable, match="Unable to contact"):
         queue.look("5")
     with pytest.raises(QueueUnreachable, match="scontrol"):
         queue.look("5")
+    assert queue.look("5") == JobLook(phase=JobPhase.RUNNING, hosts=("n1", "n2"))
     assert queue.look("5") == JobLook(phase=JobPhase.ENDED, reason="SLURM does not know it any more")
+    assert not cluster.calls("squeue")
+
+
+def test_nodes_that_are_being_emptied_are_named_with_the_reason(cluster, queue_of) -> None:
+    listed = "CLUSTER: big\nn1|allocated|none\nn2|draining@|reboot\nn3|failing|fan\nn4|down*|gone\nn5|drained|x\n"
+    cluster.answer("sinfo", (0, listed, ""))
+    assert queue_of().leaving(("n1", "n2", "n3", "n4")) == {"n2": "draining@: reboot", "n3": "failing: fan"}
 
 
 def test_nothing_is_wrong_with_cancelling_what_is_over(cluster, queue_of) -> None:
@@ -208,7 +203,7 @@ def test_nothing_is_wrong_with_cancelling_what_is_over(cluster, queue_of) -> Non
     queue = queue_of()
     queue.cancel("5")
     queue.cancel("5")
-    with pytest.raises(QueueUnreachable, match="permission denied"):
+    with pytest.raises(JobRefused, match="permission denied"):
         queue.cancel("5")
 
 
@@ -226,27 +221,25 @@ def test_nodes_that_are_not_named_are_excluded(cluster, queue_of) -> None:
 
 def test_what_a_command_said_before_it_was_given_up_is_told(monkeypatch) -> None:
     def run(words: tuple[str, ...], **_: object) -> None:
-        raise subprocess.TimeoutExpired(words, 30, stderr=b"squeue: error: resolve_ctls_from_dns_srv: Unknown host\n")
+        raise subprocess.TimeoutExpired(words, 30, stderr=b"scontrol: error: resolve_ctls_from_dns_srv: Unknown host\n")
 
     monkeypatch.setattr(subprocess, "run", run)
-    with pytest.raises(QueueUnreachable, match=r"squeue did not .* within 30 s: resolve_ctls_from_dns_srv: Unknown"):
-        slurm_commands.squeue("5")
+    with pytest.raises(QueueUnreachable, match=r"scontrol did not .* within 30 s: resolve_ctls_from_dns_srv: Unknown"):
+        slurm_commands.show_job("5")
 
 
 def test_a_command_that_does_not_answer_is_given_up(cluster, queue_of, monkeypatch) -> None:
     monkeypatch.setattr(slurm_commands, "_ANSWER_S", 0.2)
-    program = Path(os.environ["PATH"].split(os.pathsep)[0]) / "squeue"
+    program = Path(os.environ["PATH"].split(os.pathsep)[0]) / "scontrol"
     program.write_text("#!/bin/sh\nexec sleep 60\n")
-    with pytest.raises(QueueUnreachable, match=r"squeue did not answer within 0\.2 s"):
+    with pytest.raises(QueueUnreachable, match=r"scontrol did not answer within 0\.2 s"):
         queue_of().look("5")
 
 
 def test_what_is_missing_is_said_before_the_run(cluster, monkeypatch) -> None:
-    cluster.answer("squeue", (0, '{"jobs": []}', ""), (1, "", AWAY), (1, "", "squeue: unrecognized option '--json'"))
+    cluster.answer("squeue", (0, "", ""), (1, "", AWAY))
     slurm_commands.check()
     with pytest.raises(EnvironmentProblem, match="but SLURM does not answer: Unable to contact"):
-        slurm_commands.check()
-    with pytest.raises(EnvironmentProblem, match=r"which takes SLURM 21\.08 or newer: unrecognized option"):
         slurm_commands.check()
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(EnvironmentProblem, match="there is no sbatch here: start on a login node"):

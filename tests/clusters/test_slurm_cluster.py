@@ -1,14 +1,21 @@
-"""A real SLURM of four nodes on this machine: what is asked of it, and runs on what it gives."""
+"""A real SLURM of four nodes on this machine: what is asked of it, and runs on what it gives.
+
+Its site sets variables that would break every job and filter every answer.
+"""
 
 import contextlib
+import json
 import os
+import pwd
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -19,9 +26,11 @@ from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, JobRequest
 from elastic_train.orchestrator.scheduler.slurm import SlurmQueue
-from scripts.testbed.launched_run import LaunchedRun, config_path
+from scripts.testbed import slurm_programs
+from scripts.testbed.kubernetes_programs import ClusterFailed
+from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
-from tests.process.conftest import LEISURELY, Launch
+from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
 from tests.support.waiting import wait_until
 
@@ -33,22 +42,42 @@ RUN = (
     *("--scheduler.kind", "slurm", "--scheduler.poll_s", "1", "--orchestrator.replicas", "2"),
     *("--training.steps", "100000", *LEISURELY, "--recovery.standby", "false"),
 )
+SITE = {
+    "SBATCH_EXPORT": "NONE",
+    "SBATCH_JOB_NAME": "site",
+    "SBATCH_OUTPUT": "/dev/null",
+    "SBATCH_ERROR": "/dev/null",
+    "SBATCH_ARRAY_INX": "1-3",
+    "SBATCH_WAIT": "1",
+    "SBATCH_SIGNAL": "KILL@1",
+    "SBATCH_NO_REQUEUE": "1",
+    "SRUN_EXPORT_ENV": "NONE",
+    "SRUN_CPUS_PER_TASK": "64",
+    "SLURM_EXPORT_ENV": "NONE",
+    "SLURM_NTASKS": "9",
+    "SQUEUE_STATES": "FAILED",
+    "SQUEUE_PARTITION": "urgent",
+    "SINFO_PARTITION": "none",
+    "SCANCEL_PARTITION": "urgent",
+    "SCANCEL_INTERACTIVE": "true",
+    "SLURM_TIME_FORMAT": "relative",
+}
+on_both = pytest.mark.parametrize("slurm", ["installed", "newer"], indirect=True)
+on_newer = pytest.mark.parametrize("slurm", ["newer"], indirect=True)
 
 
 @pytest.fixture
-def slurm(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmTestbed]:
+def slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmTestbed]:
     """A cluster with nothing on it; at the end no process may be left on its nodes but what SLURM is made of."""
+    with skipped_if_missing():
+        programs = slurm_programs.newer_slurm() if getattr(request, "param", "") == "newer" else None
     # Not below pytest's own folder, whose name is too long for a socket.
     folder = Path(tempfile.mkdtemp(prefix="slurm-"))
-    made = SlurmTestbed(folder)
+    made = SlurmTestbed(folder, programs)
     try:
-        try:
+        with skipped_if_missing():
             made.up()
-        except TestbedFailed as reason:
-            if os.environ.get("CI"):
-                raise
-            pytest.skip(f"no SLURM can be started here: {reason}")
-        for name, value in made.environment.items():
+        for name, value in (made.environment | SITE).items():
             monkeypatch.setenv(name, value)
         yield made
         made.slurm("scancel", "--user=root")
@@ -57,6 +86,29 @@ def slurm(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmTestbed]:
     finally:
         made.down()
         shutil.rmtree(folder)
+
+
+@contextlib.contextmanager
+def skipped_if_missing() -> Iterator[None]:
+    try:
+        yield
+    except (TestbedFailed, ClusterFailed) as reason:
+        if os.environ.get("CI"):
+            raise
+        pytest.skip(f"no SLURM can be started here: {reason}")
+
+
+@pytest.fixture
+def run_of(slurm: SlurmTestbed, tmp_path: Path) -> Iterator[Callable[..., LaunchedRun]]:
+    """Starts a run, which may leave no process."""
+    runs: list[LaunchedRun] = []
+
+    def start(*flags: str) -> LaunchedRun:
+        runs.append(LaunchedRun("llama3_tiny.toml", tmp_path / "run", flags))
+        return runs[-1]
+
+    yield start
+    assert not [process for run in runs for process in run.end()]
 
 
 def _strangers(slurm: SlurmTestbed) -> Iterator[psutil.Process]:
@@ -88,10 +140,27 @@ def end_of(queue: SlurmQueue, job: str) -> str:
     return queue.look(job).reason
 
 
-def test_a_job_waits_for_its_nodes_and_runs_once_on_each(slurm: SlurmTestbed, tmp_path: Path) -> None:
-    queue = queue_of(tmp_path / "a %j", gpus_per_node=1, cpus_per_task=2, time_limit="10", comment="run # 7")
+@on_both
+def test_a_job_waits_for_its_nodes_and_runs_once_on_each(
+    slurm: SlurmTestbed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rivals = {"PARTITION": "urgent", "TIMELIMIT": "1", "MEM_PER_CPU": "9000", "GRES": "gpu:4", "CPUS_PER_GPU": "8"}
+    for name, value in {**rivals, "ACCOUNT": "site"}.items():
+        monkeypatch.setenv(f"SBATCH_{name}", value)
+    logs = tmp_path / 'it\'s "a" %j'
+    queue = queue_of(
+        logs, partition="main", gpus_per_node=1, cpus_per_task=2, mem="1G", time_limit="10", comment="run # 7"
+    )
     first = queue.submit(asked("first", 3))
     assert hosts_of(queue, first) == NODES[:3]
+    granted = slurm.slurm("squeue", "--noheader", "--format=%j|%P|%l|%m|%k|%a")
+    assert granted.strip() == "first|main|10:00|1G|run # 7|site"
+
+    assert queue.leaving(NODES) == {}
+    slurm.slurm("scontrol", "update", "NodeName=n[3-4]", "State=DRAIN", "Reason=bad | fan")
+    assert queue.leaving(NODES[:3]) == {"n3": "draining: bad | fan"}
+    slurm.slurm("scontrol", "update", "NodeName=n[3-4]", "State=RESUME")
+
     second = queue.submit(asked("second", 2))
     wait_until(lambda: queue.look(second).reason, within_s=SLURM_S)
     assert queue.look(second).phase is JobPhase.PENDING
@@ -100,7 +169,7 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(slurm: SlurmTestbed, tm
     assert end_of(queue, first).startswith(("CANCELLED", "COMPLETING"))
     there = hosts_of(queue, second)
     assert len(there) == 2
-    said = tmp_path / "a %j" / "second.log"
+    said = logs / "second.log"
     expected = {f"{part}: {part} {node} secret" for part, node in enumerate(there)}
     wait_until(lambda: said.exists() and expected <= set(said.read_text().splitlines()), within_s=SLURM_S)
 
@@ -112,6 +181,7 @@ def test_a_job_waits_for_its_nodes_and_runs_once_on_each(slurm: SlurmTestbed, tm
     assert queue.look("9999").phase is JobPhase.ENDED
 
 
+@on_both
 def test_only_nodes_that_are_wanted_are_given(slurm: SlurmTestbed, tmp_path: Path) -> None:
     queue = queue_of(tmp_path, nodelist="n[2-4]", exclude="n2")
     assert hosts_of(queue, queue.submit(asked("a", avoid=("n3",)))) == ("n4",)
@@ -126,7 +196,36 @@ def test_only_nodes_that_are_wanted_are_given(slurm: SlurmTestbed, tmp_path: Pat
     listed = slurm.slurm("squeue", "--noheader", "--format=%j")
     assert listed.split() == ["a"]
 
+    failing = queue.submit(replace(asked("e"), command=("sh", "-c", "exit 3")))
+    wait_until(lambda: queue.look(failing).reason == "FAILED NonZeroExitCode (exit code 3)", within_s=SLURM_S)
 
+
+@on_both
+def test_a_users_defaults_change_no_job(slurm: SlurmTestbed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # SLURM finds the home folder in /etc/passwd, so sbatch and srun each get their own.
+    (tmp_path / "passwd").write_text(f"root:x:0:0::{tmp_path}:/bin/sh\n", encoding="utf-8")
+    for name in ("sbatch", "srun"):
+        inside = f'mount --bind {tmp_path}/passwd /etc/passwd && exec {shutil.which(name)} "$@"'
+        (tmp_path / name).write_text(f"#!/bin/sh\nexec unshare --mount sh -c '{inside}' - \"$@\"\n", encoding="utf-8")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setattr(pwd, "getpwuid", lambda uid: SimpleNamespace(pw_dir=str(tmp_path)))
+    defaults = tmp_path / ".slurm" / "defaults"
+    defaults.parent.mkdir()
+    lines = "account=mine\ntime=1\nnodes=1\nntasks=1\nexport=NONE\nsbatch:*:error=/dev/null\n"
+    defaults.write_text(lines, encoding="utf-8")
+    queue = queue_of(tmp_path, time_limit="10")
+    job = queue.submit(asked("a", 2))
+    said = tmp_path / "a.log"
+    wait_until(lambda: said.exists() and said.read_text(encoding="utf-8").count(" secret") == 2, within_s=SLURM_S)
+    assert slurm.slurm("squeue", "--noheader", "--format=%a %l %D").split() == ["mine", "10:00", "2"]
+    assert slurm.slurm("squeue", "--noheader", f"--steps={job}.0", "--format=%l").strip() == "UNLIMITED"
+    defaults.write_text(f"{lines}array=1-3\n", encoding="utf-8")
+    with pytest.raises(JobRefused, match=r"defaults:7 adds --array to every job"):
+        queue.submit(asked("b"))
+
+
+@on_newer
 @pytest.mark.timeout(END_S)
 def test_a_node_that_dies_ends_its_job_on_all_others(slurm: SlurmTestbed, tmp_path: Path) -> None:
     queue = queue_of(tmp_path)
@@ -162,21 +261,25 @@ def wait_for_both(run: LaunchedRun, after: int = 0) -> None:
 
 @pytest.mark.timeout(3 * END_S)
 def test_replicas_of_two_nodes_wait_for_them_lose_one_and_have_two_taken_away(
-    slurm: SlurmTestbed, launch: Launch
+    slurm: SlurmTestbed, run_of: Callable[..., LaunchedRun]
 ) -> None:
     block = slurm.slurm(
         *("sbatch", "--parsable", "--nodes=3", "--exclusive", "--output=/dev/null", "--wrap=sleep 600")
     ).strip()
     shape = ("--orchestrator.procs_per_replica", "2", "--orchestrator.hosts_per_replica", "2")
     soon = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13", "--scheduler.cool_down_s", "5")
-    run = launch("llama3_tiny.toml", *RUN, *shape, *soon)
+    run = run_of(*RUN, *shape, *soon)
     run.wait_for_event("note", END_S, lambda e: "waits for hosts: Resources (" in e["text"])
     slurm.slurm("scancel", block)
     wait_for_both(run)
     assert sorted(host for replica in (0, 1) for host in hosts_given(run, replica)[0]) == sorted(NODES)
 
-    # As SLURM does it for another job, or a person: the replica leaves before it must.
-    slurm.slurm("scancel", job_of(slurm, 1))
+    # An operator empties one node of a replica. The replica leaves in order, and waits until the node is back.
+    drained = hosts_given(run, 1)[0][1]
+    slurm.slurm("scontrol", "update", f"NodeName={drained}", "State=DRAIN", "Reason=new fan")
+    run.wait_for_event("note", END_S, lambda e: "new fan" in e["text"])
+    wait_until(lambda: slurm.node_state(drained) == "DRAINED", within_s=SLURM_S)
+    slurm.slurm("scontrol", "update", f"NodeName={drained}", "State=RESUME")
     back = run.wait_for_event("joined", END_S, lambda e: e["replica"] == 1)
     (taken,) = named(run, "failure_detected")
     assert (taken["replica"], taken["cause"]) == (1, "preempted")
@@ -220,10 +323,31 @@ def event(run_dir: Path, name: str) -> Record:
     return wait_until(found, within_s=END_S)
 
 
+def in_apptainer(folder: Path) -> tuple[str, ...]:
+    """Return the flags for an image that borrows this machine's programs, and takes no variable by itself."""
+    with skipped_if_missing():
+        programs = slurm_programs.apptainer()
+    for name in ("usr", "etc", "tmp", "proc", "sys", "dev", "root", "var/tmp"):
+        (folder / name).mkdir(parents=True)
+    for name in ("bin", "sbin", "lib", "lib64"):
+        (folder / name).symlink_to(f"usr/{name}")
+    # Only the container has this interpreter.
+    (folder / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n', encoding="utf-8")
+    (folder / "python").chmod(0o755)
+    mounts = sorted({"/usr", str(ROOT), sys.prefix, sys.base_prefix})
+    return (
+        *("--scheduler.python", "/python", "--scheduler.slurm.container_image", str(folder)),
+        *("--scheduler.slurm.container_mounts", json.dumps(mounts)),
+        *("--scheduler.slurm.container_options", '["--cleanenv"]'),
+        *("--scheduler.slurm.setup", json.dumps([f"PATH=$PATH:{programs}"])),
+    )
+
+
+@on_newer
 @pytest.mark.timeout(2 * END_S)
 def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: SlurmTestbed, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    flags = (*RUN, "--checkpoint.enable", "true", "--run_dir", str(run_dir))
+    flags = (*RUN, "--checkpoint.enable", "true", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image"))
     command = [sys.executable, "-m", "elastic_train", "submit", str(config_path("llama3_tiny.toml")), *flags]
     submitted = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert submitted.returncode == 0, submitted.stderr
@@ -240,6 +364,10 @@ def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: Slur
     assert restored["path"] == saved["path"]
     commit = event(second, "sync_committed")
     assert commit["outer_step"] == restored["outer_step"] + 1
+    # As SLURM does it for another job, or a person: the replica leaves before it must, from its container too.
+    slurm.slurm("scancel", job_of(slurm, 1))
+    taken = event(second, "failure_detected")
+    assert (taken["replica"], taken["cause"]) == (1, "preempted")
     slurm.slurm("scancel", "--batch", "--signal=TERM", job)
     assert event(second, "run_finished")["status"] == "interrupted"
     wait_until(lambda: not slurm.slurm("squeue", "--noheader", "--states=PENDING,RUNNING").strip(), within_s=SLURM_S)
