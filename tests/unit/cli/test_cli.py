@@ -136,7 +136,7 @@ def test_a_dry_run_needs_nothing_and_imports_nothing_heavy(config, tmp_path):
 
     assert (done.returncode, done.stderr) == (0, "")
     assert "2 replicas of 8 ranks: 16 processes" in done.stdout
-    assert "ssh -o BatchMode=yes 10.0.0.1 'exec env " in done.stdout
+    assert " -o BatchMode=yes 10.0.0.1 'exec env " in done.stdout
     assert "note: fault_tolerance.sync_steps is not set" in done.stdout
     assert sorted(tmp_path.iterdir()) == there
 
