@@ -331,6 +331,8 @@ def in_apptainer(folder: Path) -> tuple[str, ...]:
         (folder / name).mkdir(parents=True)
     for name in ("bin", "sbin", "lib", "lib64"):
         (folder / name).symlink_to(f"usr/{name}")
+    for name in ("passwd", "group"):
+        shutil.copy(f"/etc/{name}", folder / "etc")
     # Only the container has this interpreter.
     (folder / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n', encoding="utf-8")
     (folder / "python").chmod(0o755)
@@ -338,7 +340,8 @@ def in_apptainer(folder: Path) -> tuple[str, ...]:
     return (
         *("--scheduler.python", "/python", "--scheduler.slurm.container_image", str(folder)),
         *("--scheduler.slurm.container_mounts", json.dumps(mounts)),
-        *("--scheduler.slurm.container_options", '["--cleanenv"]'),
+        # A user's container has no privileges; root's would ask for all.
+        *("--scheduler.slurm.container_options", '["--cleanenv", "--no-privs"]'),
         *("--scheduler.slurm.setup", json.dumps([f"PATH=$PATH:{programs}"])),
     )
 
