@@ -34,6 +34,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 
 _CGROUPS = Path("/sys/fs/cgroup")
 _MOST_NODES = 200
+_BUSY_PROCESSES = 4
 _LEAVE_S = 30.0
 _UNSHARE = ("unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 _ENVIRONMENT_SECRET = "testbed"
@@ -117,6 +118,9 @@ class KubernetesTestbed:
         for hierarchy in _hierarchies():
             for group in (hierarchy / self._cgroup, hierarchy / self._cgroup / node):
                 group.mkdir(exist_ok=True)
+                if (shares := group / "cpu.shares").exists():
+                    # By default all pods together get as much time on a busy machine as one other process.
+                    shares.write_text(str(_BUSY_PROCESSES * 1024), encoding="utf-8")
                 if hierarchy.name == "cpuset":
                     # A new cpuset is empty, and takes no process.
                     for name in ("cpuset.cpus", "cpuset.mems"):

@@ -1,0 +1,199 @@
+"""Runs that `elastic-train manifests` and `kubectl apply` start on a real cluster, under Pod Security restricted."""
+
+import ipaddress
+import itertools
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from elastic_train.events import read_all
+from elastic_train.observe.invariants import violations
+from elastic_train.orchestrator.manifests import INSTANCE_LABEL
+from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed, kubernetes_cluster
+from scripts.testbed.kubernetes_machine import wait_for
+from scripts.testbed.kubernetes_programs import ClusterFailed
+from tests.support.probe_pods import Port, reached, start_probes
+
+RUN = "elastic-train-llama3-tiny"
+TRAIN_S = 200
+LISTEN = "0A"
+
+
+class AppliedRun:
+    """The Job of the tiny config, and the folders of its controllers."""
+
+    def __init__(self, cluster: KubernetesTestbed, namespace: str, *flags: str) -> None:
+        self.cluster, self.namespace, self.dump = cluster, namespace, cluster.runs / namespace
+        self.flags = ("--training.steps", "100000", "--job.dump_folder", str(self.dump), *flags)
+        self.apply()
+
+    def apply(self, *changes: str) -> str:
+        config = CHECKOUT / "configs" / "llama3_tiny.toml"
+        return self.cluster.train(config, *self.flags, *changes, namespace=self.namespace, restricted=True)
+
+    def kubectl(self, *words: str) -> str:
+        return self.cluster.kubectl("-n", self.namespace, *words)
+
+    def pods(self, component: str) -> list[dict]:
+        chosen = (f"--selector=app.kubernetes.io/component={component}", "--field-selector=status.phase=Running")
+        return self.cluster.get("-n", self.namespace, "pods", *chosen)["items"]
+
+    def folders(self) -> list[Path]:
+        return sorted(log.parent for log in self.dump.glob("llama3-tiny-*/events.jsonl"))
+
+    def events(self, kind: str = "", number: int = 1) -> list[dict]:
+        """Events of the controller with that number."""
+        logs = [folder / "events.jsonl" for folder in self.folders()[number - 1 : number]]
+        return [event for log in logs for event in read_all(log) if kind in ("", event["event"])]
+
+    def wait(self, condition: Callable[[], object], failure: str) -> None:
+        polls = itertools.count(1)
+
+        def job_has_failed() -> bool:
+            # kubectl at every poll would take most of a core from the run.
+            if next(polls) % 25:
+                return False
+            status = self.cluster.get("-n", self.namespace, f"job/{RUN}")["status"]
+            return any(each["type"] == "Failed" for each in status.get("conditions", ()))
+
+        wait_for(lambda: condition() or job_has_failed(), failure, TRAIN_S)
+        assert condition(), self.kubectl("logs", f"job/{RUN}")
+
+
+def listening(cluster: KubernetesTestbed, namespace: str, pod: dict) -> set[Port]:
+    """The pod's TCP ports that are not on loopback."""
+    tables = ("/busybox", "cat", "/proc/net/tcp", "/proc/net/tcp6")
+    rows = map(str.split, cluster.kubectl("exec", "-n", namespace, pod["metadata"]["name"], "--", *tables).splitlines())
+    ports = set()
+    for address, port in (row[1].split(":") for row in rows if row[3] == LISTEN):
+        # The kernel prints words of four bytes in its own order; the last word holds a mapped IPv4 address.
+        last = ipaddress.IPv4Address(int(address[-8:], 16).to_bytes(4, sys.byteorder))
+        if not last.is_loopback and last != ipaddress.IPv4Address("0.0.0.1"):
+            ports.add((pod["status"]["podIP"], int(port, 16)))
+    return ports
+
+
+def assert_only_the_run_and_its_monitoring_reach_it(run: AppliedRun) -> None:
+    cluster, namespace = run.cluster, run.namespace
+    (controller,) = run.pods("controller")
+    annotations = controller["metadata"]["annotations"]
+    metrics = (controller["status"]["podIP"], int(annotations["prometheus.io/port"]))
+    run.wait(lambda: metrics in listening(cluster, namespace, controller), "the dashboard does not listen")
+    ports_by_pod = [listening(cluster, namespace, pod) for pod in (controller, *run.pods("worker"))]
+    assert len(ports_by_pod) == 3
+    assert all(ports_by_pod)
+    ports = set().union(*ports_by_pod)
+
+    # The probes run as root. One is on each node, so that every port is tried from its own node and from the other.
+    level = ("label", "--overwrite", f"namespace/{namespace}")
+    cluster.kubectl(*level, "pod-security.kubernetes.io/enforce=baseline")
+    other_run = {"app.kubernetes.io/name": "elastic-train", INSTANCE_LABEL: "elastic-train-other"}
+    strangers = [
+        *start_probes(cluster, namespace, "other-run", other_run),
+        *start_probes(cluster, "default", "same-label", {INSTANCE_LABEL: RUN}),
+    ]
+    members = start_probes(cluster, namespace, "member", {INSTANCE_LABEL: RUN})
+    cluster.kubectl(*level, "pod-security.kubernetes.io/enforce=restricted")
+    cluster.make_namespace("monitoring")
+    scrapers = start_probes(cluster, "monitoring", "prometheus", {})
+    for member in members:
+        wait_for(lambda pod=member: reached(cluster, pod, ports) == ports, f"{member} does not reach all ports", 30)
+    for stranger in strangers:
+        assert reached(cluster, stranger, ports) == set()
+    for scraper in scrapers:
+        wait_for(lambda pod=scraper: reached(cluster, pod, ports) == {metrics}, f"{scraper} reaches other ports", 30)
+    url = f"http://{metrics[0]}:{metrics[1]}{annotations['prometheus.io/path']}"
+    scraped = cluster.kubectl("exec", "-n", "monitoring", scrapers[0].name, "--", "/busybox", "wget", "-qO-", url)
+    assert re.search(r"^elastic_train_\w*outer_step\S* [1-9]", scraped, re.MULTILINE), scraped
+
+    run.kubectl("delete", f"networkpolicy/{RUN}")
+    for stranger in strangers:
+        wait_for(lambda pod=stranger: reached(cluster, pod, ports) == ports, f"{stranger} is still kept out", 30)
+    for probe in (*strangers, *members, *scrapers):
+        cluster.kubectl("delete", "-n", probe.namespace, f"pod/{probe.name}", "--wait=false")
+
+
+def test_a_run_is_closed_to_strangers_is_scraped_and_survives_the_drain_of_a_worker(cluster, namespace):
+    run = AppliedRun(cluster, namespace, "--orchestrator.replicas", "2", "--dashboard.enable", "true")
+
+    def syncs_of_both() -> int:
+        return sum(len(event["participants"]) == 2 for event in run.events("sync_committed"))
+
+    run.wait(syncs_of_both, "the replicas have not synced")
+    assert run.events("run_started")[0]["name"] == "llama3_tiny"
+    assert_only_the_run_and_its_monitoring_reach_it(run)
+    assert not run.events("failure_detected")
+
+    kept = run.pods("controller")[0]["spec"]["nodeName"]
+    (drained,) = {pod["spec"]["nodeName"] for pod in run.pods("worker")} - {kept}
+    try:
+        cluster.kubectl("drain", drained, f"--pod-selector={INSTANCE_LABEL}={RUN},app.kubernetes.io/component=worker")
+        run.wait(lambda: run.events("replica_left"), "the replica has not left in order")
+        before = syncs_of_both()
+        run.wait(lambda: syncs_of_both() > before + 2, "the replicas have not synced again")
+    finally:
+        cluster.kubectl("uncordon", drained)
+    assert [pod["spec"]["nodeName"] for pod in run.pods("worker")] == [kept, kept]
+
+    run.kubectl("delete", f"job/{RUN}")
+    wait_for(lambda: run.events("run_finished"), "the run has not ended", TRAIN_S)
+    assert run.events()[-1]["status"] == "interrupted"
+    assert not any(violations(run.events()).values())
+    left = ("-n", namespace, "pods,secrets", "--selector=elastic-train/run")
+    wait_for(lambda: not cluster.get(*left)["items"], "the run's pods and Secrets are still there", 60)
+    assert len(run.folders()) == 1
+    kinds = "job,configmap,networkpolicy,rolebinding,role,serviceaccount"
+    assert run.kubectl("delete", kinds, "-l", f"{INSTANCE_LABEL}={RUN}").count("deleted") == 4
+
+
+@pytest.mark.usefixtures("cluster")
+def test_the_controller_resumes_after_a_drain_a_suspension_and_the_death_of_its_node(tmp_path):
+    with kubernetes_cluster(tmp_path) as own:
+        checkpoints = ("--checkpoint.enable", "true", "--checkpoint.interval", "20")
+        run = AppliedRun(own, "train", "--orchestrator.replicas", "1", *checkpoints)
+
+        def node() -> str:
+            (controller,) = run.pods("controller")
+            return controller["spec"]["nodeName"]
+
+        def suspend(value: str) -> None:
+            run.kubectl("patch", f"job/{RUN}", "--patch", f'{{"spec": {{"suspend": {value}}}}}')
+
+        def resumed_step(number: int) -> int:
+            run.wait(lambda: run.events("run_started", number), f"controller {number} has not started")
+            notes = "\n".join(event["text"] for event in run.events("note", number))
+            found = re.search(r"goes on from \S+ \(step (\d+) of 100000\)", notes)
+            assert found, notes
+            return int(found[1])
+
+        run.wait(lambda: run.events("checkpoint_saved"), "there is no checkpoint")
+        # The next controller must not read this config either: its notes name the old number of steps.
+        with pytest.raises(ClusterFailed, match="field is immutable"):
+            run.apply("--training.steps", "200000")
+
+        first = node()
+        own.kubectl("drain", first)
+        own.kubectl("uncordon", first)
+        step = resumed_step(2)
+        assert step == run.events("run_finished")[0]["inner_step"] > 0
+
+        # This controller has no checkpoint of its own yet.
+        suspend("true")
+        run.wait(lambda: not own.get("-n", "train", "pods")["items"], "the suspended run still has pods")
+        suspend("false")
+        step = max(step, resumed_step(3))
+        run.wait(lambda: run.events("checkpoint_saved", 3), "the resumed run has no checkpoint")
+        assert run.events("sync_committed", 3)[0]["inner_step"] == step + 20
+
+        dead = node()
+        own.power_off(dead)
+        own.kubectl("taint", "node", dead, "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
+        later = resumed_step(4)
+        assert later > step
+        run.wait(lambda: run.events("sync_committed", 4), "the run does not train after the loss of its node")
+        assert run.events("sync_committed", 4)[0]["inner_step"] == later + 20
+        assert node() != dead
+        assert not own.get("-n", "train", f"job/{RUN}")["status"].get("failed")
