@@ -225,6 +225,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "scheduler.replicas_per_host": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
         "scheduler.ssh_command": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
         "scheduler.python": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
+        "scheduler.environment": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
         "scheduler.start_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS), is_error=True),
         "scheduler.cool_down_s": KeyRule(when=_SCHEDULER("ssh", "slurm", "kubernetes"), is_error=True),
         "scheduler.port": KeyRule(when=_SCHEDULER(*_BATCH_SYSTEMS), is_error=True),

@@ -100,7 +100,8 @@ class LiveView:
 
     def conclude(self, lines: Iterable[str]) -> None:
         """Print the last lines, such as the summary, without a time. It may be called after `stop`."""
-        self._guarded(lambda: self._line("\n".join(map(printable, lines))))
+        if text := "\n".join(map(printable, lines)):
+            self._guarded(lambda: self._line(text))
         self._output.finish()
 
     def progress(self, text: str) -> None:

@@ -18,6 +18,8 @@
 - ``lighthouse_supervisor``: restarts the Lighthouse and the registry
 - ``fork_supervisor``: restarts the fork server
 - ``control_socket``: carries ``inject`` and ``drain`` to a live run
+- ``host_changes``: lists, adds, removes and empties the hosts of a live run
+- ``remote_shell``: the user's ssh config, and the command that logs in to a host
 - ``random_faults``: the random faults of ``[faults]``
 - ``wandb_run``: one run at Weights & Biases for a training run
 - ``wandb_sender``: the process that talks to that service

@@ -70,7 +70,7 @@ class ReplicaActorHandle:
         self._part = part
         self._place = host.place
         isolation_s = None if host.is_here else config.recovery.isolation_timeout_s
-        command = serving_command("" if host.is_here else config.scheduler.python)
+        command = serving_command("" if host.is_here else config.scheduler.python, warm=host.starts_warm)
         self._mesh = host.mesh.spawn_procs({"replica": 1}, name=name, bootstrap_command=command)
         self.actor: ReplicaActor = self._mesh.spawn("replica", ReplicaActor, slot, run_dir, host.place, isolation_s)
         self._on_this_host = host.is_here

@@ -27,7 +27,6 @@ class HostChanges:
         self._ssh = run.scheduler if isinstance(run.scheduler, SshScheduler) else None
         self._placed: dict[int, list[str]] = {}
         """The hosts of each replica that has some."""
-        self._has_removed = asyncio.Event()
         run.log.subscribe(self._apply)
 
     async def answer(self, request: Request) -> Reply:
@@ -42,9 +41,8 @@ class HostChanges:
         return {"ok": True, "text": text, "hosts": self._rows(), "waiting": waiting}
 
     async def keep_emptying(self) -> None:
-        """Drain the replicas on removed hosts. One that starts or heals is drained once it trains."""
-        while True:
-            await self._has_removed.wait()
+        """Drain the replicas on hosts that are removed or marked. One that starts or heals is drained once it trains."""
+        while not self._run.scheduler.is_local:
             for slot in self._slots:
                 if self._must_move(slot) and self._may_leave(slot):
                     await slot.drain(self._run.config.orchestrator.drain_timeout_s)
@@ -63,15 +61,13 @@ class HostChanges:
             for replica, hosts in sorted(self._placed.items())
             if (leaves := [host for host in hosts if host in removed])
         ]
-        if removed:
-            self._has_removed.set()
         text = "; ".join(changes)
         self._run.log.emit("control", request="hosts")
         self._run.log.emit("note", text=text)
         return text
 
     def _must_move(self, slot: ReplicaSlot) -> bool:
-        return any(map(self._is_removed, self._placed.get(slot.slot, ())))
+        return any(map(self._run.scheduler.is_leaving, self._placed.get(slot.slot, ())))
 
     def _may_leave(self, slot: ReplicaSlot) -> bool:
         """The last holder of the state stays as a donor, while another replica can still fetch the state from it."""
@@ -81,11 +77,7 @@ class HostChanges:
         holders = self._run.run_attempt.holders
         if any(other.slot in holders and other.state is ReplicaState.RUNNING for other in others):
             return True
-        assert self._ssh is not None
-        return not (others and self._ssh.serves_a_second_replica)
-
-    def _is_removed(self, host: str) -> bool:
-        return self._ssh is not None and self._ssh.is_removed(host)
+        return not (others and (self._ssh is None or self._ssh.serves_a_second_replica))
 
     def _rows(self) -> list[dict[str, Any]]:
         replicas: dict[str, list[int]] = {host: [] for host in (self._ssh.hosts if self._ssh else ())}
@@ -98,7 +90,7 @@ class HostChanges:
         ]
 
     def _state(self, host: str, *, is_used: bool) -> str:
-        if self._is_removed(host):
+        if self._run.scheduler.is_leaving(host):
             return "leaving"
         if is_used:
             return "used"

@@ -60,7 +60,7 @@ class LighthouseProcess:
         """
         self._run = run
         self._mesh = host.mesh.spawn_procs(
-            {"lighthouse": 1}, name=f"lighthouse_{number}", bootstrap_command=serving_command()
+            {"lighthouse": 1}, name=f"lighthouse_{number}", bootstrap_command=serving_command(warm=host.starts_warm)
         )
         self._actor: Any = self._mesh.spawn(
             "lighthouse",

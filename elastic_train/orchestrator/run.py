@@ -33,6 +33,7 @@ from elastic_train.replica.data.preparation import mended_notes, prepare
 from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.replica.data.sources import check_inputs
 from elastic_train.replica.rank_proxy import server_socket
+from elastic_train.replica.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 from elastic_train.replica.weights.tokenizer import copy_tokenizer
@@ -73,6 +74,14 @@ def run(
         ConfigError: the config does not match that run's checkpoint.
         EnvironmentProblem: this machine cannot run this config, or that run left no valid checkpoint.
     """
+    notes = (*notes, *filter(None, [settle_temporary_folder()]))
+    with serving_if_slow():
+        return _check_and_run(config, notes, name, run_dir, resume, view)
+
+
+def _check_and_run(
+    config: RunConfig, notes: tuple[str, ...], name: str, run_dir: Path | None, resume: Path | None, view: View
+) -> RunResult:
     notes = (*notes, *check_inputs(config))
     _check_accelerators(config)
     check_scheduler(config)
@@ -93,7 +102,7 @@ def run(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
         )
-    passed += filter(None, [settle_temporary_folder(), lighthouse_note(config)])
+    passed += filter(None, [lighthouse_note(config)])
     bypass_proxy(own_hosts(addressed))
     with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
         data, data_notes = _ready_data(config, checkpoint, view.progress)

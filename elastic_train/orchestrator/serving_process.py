@@ -13,21 +13,12 @@ import threading
 from typing import Any
 
 from elastic_train.orchestrator.monarch_env import configure_for_ranks
+from elastic_train.replica.warm_start import bootstrap_command
 
 
-def serving_command(python: str = "") -> Any:
-    """Return the bootstrap command for such a process.
-
-    Args:
-        python: interpreter on the host; empty: the one that runs here.
-    """
-    from monarch.actor import default_bootstrap_cmd
-
-    command = default_bootstrap_cmd()
-    command.args = ["-P", "-m", "elastic_train.orchestrator.serving_process"]
-    if python:
-        command.program = python
-    return command
+def serving_command(python: str = "", *, warm: bool) -> Any:
+    """Return the bootstrap command for such a process. The arguments are those of ``bootstrap_command``."""
+    return bootstrap_command("elastic_train.orchestrator.serving_process", python=python, warm=warm)
 
 
 def main() -> None:

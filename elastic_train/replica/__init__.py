@@ -26,6 +26,7 @@
 - ``weights``: initial weights, export and text generation
 - ``accelerator_checks``: a rank's checks of its accelerator
 - ``rank_process``: the main program of a rank
+- ``warm_start``: starts Monarch's processes where Python starts slowly
 - ``fork_server``: imports libraries once per host and forks the ranks
 - ``rank_proxy``: represents a forked rank to Monarch
 """

@@ -15,12 +15,13 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from enum import StrEnum
 from typing import Any
 
-from monarch.actor import default_bootstrap_cmd, this_host
+from monarch.actor import this_host
 
 from elastic_train.futures import result, within
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, end_all, is_alive
 from elastic_train.replica.rank_proxy import exit_file
 from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, ProcessActor
+from elastic_train.replica.warm_start import bootstrap_command, is_serving
 
 logger = logging.getLogger(__name__)
 
@@ -43,9 +44,7 @@ class Procs:
 
     def __init__(self, name: str, ranks: int, environment: Mapping[str, str]) -> None:
         """Start the processes, without waiting for them."""
-        command = default_bootstrap_cmd().with_env(dict(environment))
-        # -P: no file in the current folder may take a library's place.
-        command.args = ["-P", "-m", "elastic_train.replica.rank_process"]
+        command = bootstrap_command("elastic_train.replica.rank_process", warm=is_serving()).with_env(dict(environment))
         self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
         self.actor: ProcessActor = self.mesh.spawn("process", ProcessActor)
         """Serves requests in each process, even while its trainer is busy."""

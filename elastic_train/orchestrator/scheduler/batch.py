@@ -144,6 +144,7 @@ class BatchScheduler(Scheduler):
         """Sets the jobs of this run apart from those of others."""
         self._asked = 0
         self._was_accepted = False
+        self._marked: set[str] = set()
         self._submissions: set[asyncio.Future[None]] = set()
         self._watching: asyncio.Task[None] | None = None
         self._threads = ThreadPoolExecutor(_CALLS, thread_name_prefix="batch")
@@ -208,26 +209,24 @@ class BatchScheduler(Scheduler):
                     f"the hosts cannot call at {address}, scheduler.port = {port} ({error.strerror or error}): choose "
                     "another port, or 0 for any"
                 ) from error
-            self._watching = asyncio.ensure_future(self._vacate_marked_hosts())
+            self._watching = asyncio.ensure_future(self._watch_marks())
 
-    async def _vacate_marked_hosts(self) -> None:
-        """Warn the hosts that an operator wants emptied, so that their replicas leave in order."""
-        told: set[ConnectedWorker] = set()
+    def is_leaving(self, host: str) -> bool:
+        return host in self._marked
+
+    async def _watch_marks(self) -> None:
+        """Poll which of the run's hosts an operator wants emptied."""
         while True:
             await asyncio.sleep(self._settings.poll_s)
-            workers = [worker for job in self._held for worker in job.callers]
-            told &= set(workers)
+            names = {worker.host for job in self._held for worker in job.callers}
             try:
-                names = {worker.host for worker in workers}
                 marked = await self._in_thread(partial(self._queue.leaving, names)) if names else {}
             except QueueUnreachable as error:
                 logger.warning("the state of the hosts is unknown: %s", error)
                 continue
-            for worker in workers:
-                if worker.host in marked and worker not in told and not worker.link.is_over:
-                    told.add(worker)
-                    self._note(f"{worker.host} is to be emptied ({marked[worker.host]}): its replica leaves")
-                    worker.link.warn()
+            for host in sorted(names & marked.keys() - self._marked):
+                self._note(f"{host} is to be emptied ({marked[host]}): its replica leaves")
+            self._marked = names & marked.keys()
 
     async def _try_allocate(self, name: str) -> BatchAllocation:
         try:
@@ -303,6 +302,7 @@ class BatchScheduler(Scheduler):
                 mesh=getattr(meshes, str(part)),
                 address=worker.address,
                 place=f"{job.request.name}.{part}",
+                starts_warm=worker.link.starts_warm,
                 link=worker.link,
                 why=partial(self._reason, job),
             )

@@ -25,10 +25,18 @@ from elastic_train.orchestrator.addresses import family_of
 from elastic_train.orchestrator.certificates import HostKey, adopt
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, monarch_address, trainer_environment
-from elastic_train.orchestrator.scheduler.controller_link import ENDED, LISTENING, STRIKE, WARN, ControllerLink, call
+from elastic_train.orchestrator.scheduler.controller_link import (
+    ENDED,
+    LISTENING,
+    STRIKE,
+    WARM,
+    ControllerLink,
+    call,
+)
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder, usable_cores
+from elastic_train.replica.warm_start import is_serving, serving_if_slow
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +67,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     configure()
     if note := settle_temporary_folder():
         logger.warning("%s", note)
+    with serving_if_slow():
+        return _serve(given)
+
+
+def _serve(given: argparse.Namespace) -> int:
     accelerators = find(os.environ)
     site = Tls(*given.site_tls) if given.site_tls else None
     try:
@@ -87,7 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if worker == 0:
         _work(monarch_address(dialled, port, tls=given.tls), link)
     with forks:
-        link.send(f"{LISTENING} {port} {dialled}")
+        link.send(f"{LISTENING} {port} {dialled} {WARM if is_serving() else ''}")
         wanted = _wait(worker, link, given.isolation)
     _end_all_below()
     link.send(ENDED)
@@ -162,10 +175,8 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
             except OSError as error:
                 logger.error("the input broke off: %s", error)
                 return True
-            if WARN in lines:
-                _signal_all_below(signal.SIGTERM)
             if STRIKE in lines:
-                _signal_all_below(signal.SIGKILL)
+                _kill_all_below()
                 os.kill(os.getpid(), signal.SIGKILL)
                 # The first process of a container cannot kill itself.
                 os._exit(1)
@@ -174,17 +185,17 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
 def _end_all_below() -> None:
     """Kill and reap all descendants."""
     while True:
-        _signal_all_below(signal.SIGKILL)
+        _kill_all_below()
         try:
             os.waitpid(-1, 0)
         except ChildProcessError:
             return
 
 
-def _signal_all_below(number: signal.Signals) -> None:
+def _kill_all_below() -> None:
     for process in psutil.Process().children(recursive=True):
         try:
-            process.send_signal(number)
+            process.kill()
         except psutil.NoSuchProcess:
             continue
 

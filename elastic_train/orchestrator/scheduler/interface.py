@@ -30,6 +30,8 @@ class Host:
     """Its address for other hosts."""
     place: str = ""
     """Name for its files, unique across all allocations; empty: this machine."""
+    starts_warm: bool = False
+    """Whether Python starts so slowly there that processes are forked (``replica/warm_start.py``)."""
 
     @property
     def is_here(self) -> bool:
@@ -85,6 +87,10 @@ class Scheduler(ABC):
             within_s: time until the processes end by themselves. A lost host cannot confirm their end, so the release
                 waits this long.
         """
+
+    def is_leaving(self, host: str) -> bool:
+        """Return whether an allocated host is to be emptied. Its replicas then leave in order."""
+        return False
 
     async def close(self) -> None:
         """Release all hosts that would outlive the controller, and stop listening."""

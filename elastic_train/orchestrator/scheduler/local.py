@@ -5,11 +5,12 @@ from __future__ import annotations
 from monarch.actor import this_host
 
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
+from elastic_train.replica.warm_start import is_serving
 
 
 def this_machine(address: str) -> Host:
     """This machine, which needs no scheduler."""
-    return Host(name="localhost", mesh=this_host(), address=address)
+    return Host(name="localhost", mesh=this_host(), address=address, starts_warm=is_serving())
 
 
 class LocalScheduler(Scheduler):

@@ -48,8 +48,8 @@ class SshScheduler(WorkerScheduler):
         count = self._config.orchestrator.hosts_per_replica
         return self._hosts.taken > count or self._hosts.has_room(count)
 
-    def is_removed(self, host: str) -> bool:
-        return self._hosts.is_removed(host)
+    def is_leaving(self, host: str) -> bool:
+        return self._hosts.is_leaving(host)
 
     def has_failed(self, host: str) -> bool:
         """Whether the host has failed within ``scheduler.cool_down_s``."""
@@ -85,7 +85,7 @@ class SshScheduler(WorkerScheduler):
         listed = {_bare(host): host for host in self.hosts}
         for host in hosts:
             if _bare(host) not in listed:
-                why = "is removed already" if self.is_removed(host) else "is not a host of this run"
+                why = "is removed already" if self.is_leaving(host) else "is not a host of this run"
                 raise EnvironmentProblem(f"{host} {why}: `elastic-train hosts` lists the hosts")
         return [listed[_bare(host)] for host in hosts]
 
@@ -110,7 +110,7 @@ class SshScheduler(WorkerScheduler):
                 self._note(f"{name} waits for a free host: add one with `elastic-train hosts --add HOST`")
             allocation = await super()._allocation(name)
             # A host may have been removed while its worker started.
-            if not any(map(self.is_removed, allocation.host_names)):
+            if not any(map(self.is_leaving, allocation.host_names)):
                 return allocation
             await self.release(allocation)
 

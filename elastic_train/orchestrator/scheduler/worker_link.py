@@ -32,7 +32,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     KEY,
     LISTENING,
     STRIKE,
-    WARN,
+    WARM,
     as_word,
     from_word,
 )
@@ -76,6 +76,8 @@ class WorkerLink:
         self._over = asyncio.Event()
         self._reading = asyncio.ensure_future(self._read(reader))
         self._beating = asyncio.ensure_future(self._beat())
+        self.starts_warm = False
+        """As ``Host.starts_warm``, once ``port`` has returned one."""
         self.has_ended = False
         """Whether the host has confirmed that all its processes ended."""
 
@@ -123,10 +125,6 @@ class WorkerLink:
         self._reading.cancel()
         self._writer.close()
 
-    def warn(self) -> None:
-        """Send the host a preemption warning. Its replica leaves at its next sync, and gets other hosts."""
-        self._writer.write(f"{WARN}\n".encode())
-
     def strike(self) -> None:
         """Inject a host failure: kill everything on it at once, without confirmation."""
         self._writer.write(f"{STRIKE}\n".encode())
@@ -144,6 +142,7 @@ class WorkerLink:
                         self._certify(self._authority, key)
                     case [word, port, *name] if word == LISTENING and _is_port(port) and not self._port.done():
                         self._dialled = name[0] if name else self._address
+                        self.starts_warm = name[1:] == [WARM]
                         self._port.set_result(int(port))
                     case [word] if word == ENDED:
                         self.has_ended = True

@@ -96,6 +96,11 @@ class RemoteWorker:
             raise HostFailed(f"{await self.lost()}{self._last_log_line(began)}")
         return port
 
+    @property
+    def starts_warm(self) -> bool:
+        """As ``Host.starts_warm``."""
+        return self._link is not None and self._link.starts_warm
+
     def attach(self, name: str) -> Any:
         """Return the HostMesh of the started worker."""
         assert self._link is not None
@@ -255,7 +260,15 @@ class WorkerScheduler(Scheduler):
         except BaseException:
             await worker.end()
             raise
-        return WorkerHost(name=part.host, mesh=mesh, address=address, place=place, part=part, worker=worker)
+        return WorkerHost(
+            name=part.host,
+            mesh=mesh,
+            address=address,
+            place=place,
+            starts_warm=worker.starts_warm,
+            part=part,
+            worker=worker,
+        )
 
 
 class Hosts:
@@ -289,12 +302,12 @@ class Hosts:
         """Offer a host's shares no more. Those in use are given back as usual."""
         self._removed[host] = self._free.pop(host)
 
-    def is_removed(self, host: str) -> bool:
+    def is_leaving(self, host: str) -> bool:
         return host in self._removed
 
     def may_be_used(self, host: str) -> bool:
         """Whether a host is offered, or still has a share in use."""
-        return not self.is_removed(host) or len(self._removed[host]) < self._shares
+        return not self.is_leaving(host) or len(self._removed[host]) < self._shares
 
     def has_failed(self, host: str, now: float) -> bool:
         """Whether the host is cooling down."""
@@ -320,7 +333,7 @@ class Hosts:
 
     def give_back(self, place: HostShare, *, failed: bool, now: float) -> None:
         """Release a share."""
-        (self._removed if self.is_removed(place.host) else self._free)[place.host].append(place.position)
+        (self._removed if self.is_leaving(place.host) else self._free)[place.host].append(place.position)
         self.taken -= 1
         if failed:
             self._failed_at[place.host] = now

@@ -408,25 +408,16 @@ def test_a_refused_cancel_is_told_once() -> None:
     assert asyncio.run(scene()) == ["job 1 could not be cancelled: pods is forbidden"]
 
 
-def test_only_a_host_that_is_to_be_emptied_is_warned() -> None:
+def test_only_a_host_that_an_operator_has_marked_is_leaving() -> None:
     class Draining(Scripted):
         def leaving(self, hosts):
             return {"node1": "new kernel"}
 
-        async def _serve(self, reader, writer):
-            heard = await reader.read()
-            self.warnings[self.hosts.index(writer)] = heard.count(b"warn\n")
-            writer.write(b"ended\n")
-            writer.close()
+    async def scene() -> tuple[list[bool], list[str]]:
+        notes: list[str] = []
+        async with scheduler_of(Draining(RUNNING), notes, hosts=2) as scheduler:
+            await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
+            await asyncio.to_thread(wait_until, lambda: scheduler.is_leaving("node1"), within_s=TIMEOUT_S)
+            return [scheduler.is_leaving(host) for host in ("node0", "node1")], list(notes)
 
-    async def scene() -> tuple[dict[int, int], list[str]]:
-        queue, notes = Draining(RUNNING), []
-        queue.warnings = {}
-        async with scheduler_of(queue, notes, hosts=2) as scheduler:
-            allocation = await asyncio.wait_for(scheduler.allocate("replica_0"), TIMEOUT_S)
-            await asyncio.to_thread(wait_until, lambda: notes, within_s=TIMEOUT_S)
-            await scheduler.release(allocation)
-        return queue.warnings, notes
-
-    # The hosts call in reverse order.
-    assert asyncio.run(scene()) == ({0: 1, 1: 0}, ["node1 is to be emptied (new kernel): its replica leaves"])
+    assert asyncio.run(scene()) == ([False, True], ["node1 is to be emptied (new kernel): its replica leaves"])
