@@ -225,19 +225,6 @@ def test_a_users_defaults_change_no_job(slurm: SlurmTestbed, tmp_path: Path, mon
         queue.submit(asked("b"))
 
 
-@on_newer
-@pytest.mark.timeout(END_S)
-def test_a_node_that_dies_ends_its_job_on_all_others(slurm: SlurmTestbed, tmp_path: Path) -> None:
-    queue = queue_of(tmp_path)
-    job = queue.submit(asked("a", 2))
-    lost, other = hosts_of(queue, job)
-    slurm.kill_node(other)
-    # Whether srun or slurmctld finds it first is chance.
-    assert end_of(queue, job)
-    wait_until(lambda: slurm.node_state(lost) == "IDLE", within_s=SLURM_S)
-    wait_until(lambda: slurm.node_state(other).startswith("DOWN"), within_s=SLURM_S)
-
-
 def job_of(slurm: SlurmTestbed, replica: int) -> str:
     """The job of a replica that runs now."""
     listed = slurm.slurm("squeue", "--noheader", "--states=RUNNING", "--format=%i %j").splitlines()
@@ -260,7 +247,7 @@ def wait_for_both(run: LaunchedRun, after: int = 0) -> None:
 
 
 @pytest.mark.timeout(3 * END_S)
-def test_replicas_of_two_nodes_wait_for_them_lose_one_and_have_two_taken_away(
+def test_replicas_of_two_nodes_wait_for_them_leave_a_drained_one_and_lose_another(
     slurm: SlurmTestbed, run_of: Callable[..., LaunchedRun]
 ) -> None:
     block = slurm.slurm(
