@@ -20,6 +20,7 @@ from elastic_train.orchestrator.scheduler.skypilot_task import task_of
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from scripts.testbed.skypilot import INFRA, SkypilotTestbed
 from scripts.testbed.slurm import TestbedFailed
+from tests.support.waiting import wait_until
 
 WAIT_S = 300
 
@@ -44,7 +45,7 @@ def test_skypilot_has_what_the_fake_has_and_understands_the_config_of_the_docs(
 ) -> None:
     page = (ROOT / "docs" / "skypilot.md").read_text(encoding="utf-8")
     (tmp_path / "run.toml").write_text(page.split("```toml")[1].split("```")[0], encoding="utf-8")
-    scheduler = load_config(tmp_path / "run.toml", {}, {}).scheduler
+    scheduler = load_config(tmp_path / "run.toml", {}, {}).config.scheduler
     settings = dataclasses.replace(
         scheduler.skypilot, fallback_infra=("aws/us-west-2",), buckets=("/b=s3://bucket",), volumes=("/v=name",)
     )
@@ -61,26 +62,43 @@ def test_skypilot_has_what_the_fake_has_and_understands_the_config_of_the_docs(
 
 
 @pytest.mark.timeout(3 * WAIT_S)
-def test_machines_that_no_cloud_has_are_refused_in_the_rehearsal(sky: SkypilotTestbed) -> None:
-    queue = SkypilotQueue(SkypilotConfig(sdk_python=str(sky.python), infra=INFRA, cpus="512"))
+def test_a_job_gets_a_fallback_and_its_files_and_an_impossible_one_is_refused(
+    sky: SkypilotTestbed, tmp_path: Path
+) -> None:
+    (tmp_path / "file").write_text("copied", encoding="utf-8")
+    settings = SkypilotConfig(
+        sdk_python=str(sky.python),
+        infra="slurm/testbed/urgent",
+        fallback_infra=(INFRA,),
+        file_mounts=(f"~/file={tmp_path}/file",),
+        setup=("mv ~/file ~/installed",),
+        notice_s=0,
+    )
+    said = tmp_path / "said"
+    script = f"echo $(cat ~/installed) $TOKEN $SKYPILOT_NODE_RANK $SLURM_JOB_PARTITION > {said}; exec sleep 600"
+    request = JobRequest(name="job", hosts=1, command=("sh", "-c", script), environment={"TOKEN": "secret"})
+    queue = SkypilotQueue(settings)
     queue.check()
     with pytest.raises(JobRefused, match="512"):
-        queue.rehearse(JobRequest(name="large", hosts=1, command=("true",), environment={}))
+        SkypilotQueue(dataclasses.replace(settings, cpus="512")).rehearse(request)
+
+    sky.inside(sky.slurm.slurm, "scontrol", "update", "partitionname=urgent", "state=inactive")
+    job = queue.submit(request)
+    wait_until(lambda: said.exists() and said.stat().st_size, within_s=WAIT_S)
+    assert said.read_text(encoding="utf-8") == "copied secret 0 main\n"
+    queue.cancel(job)
+    sky.inside(sky.slurm.wait_until_idle, WAIT_S)
 
 
 @pytest.mark.timeout(3 * WAIT_S)
 def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotTestbed, tmp_path: Path) -> None:
-    (tmp_path / "file").write_text("copied", encoding="utf-8")
     settings = {
         "scheduler.kind": "skypilot",
-        "scheduler.poll_s": "15",
+        "scheduler.poll_s": "40",
         "scheduler.skypilot.sdk_python": str(sky.python),
-        "scheduler.skypilot.infra": "slurm/testbed/urgent",
-        "scheduler.skypilot.fallback_infra": f'["{INFRA}"]',
+        "scheduler.skypilot.infra": INFRA,
         "scheduler.skypilot.cpus": "2",
         "scheduler.skypilot.memory": "2",
-        "scheduler.skypilot.file_mounts": f'["~/copied={tmp_path}/file"]',
-        "scheduler.skypilot.setup": f'["cp ~/copied {tmp_path}/$(hostname)"]',
         "orchestrator.advertise_host": sky.slurm.address,
         "orchestrator.replicas": "2",
         "training.steps": "100000",
@@ -89,8 +107,6 @@ def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotT
         "recovery.standby": "false",
     }
     flags = [word for key, value in settings.items() for word in (f"--{key}", value)]
-    # The first choice takes no jobs, so all machines come from the fallback.
-    sky.inside(sky.slurm.slurm, "scontrol", "update", "partitionname=urgent", "state=inactive")
     with LaunchedRun("llama3_tiny.toml", tmp_path / "run", flags, prefix=sky.prefix) as run:
 
         def hosts(replica: int) -> list[str]:
@@ -99,7 +115,6 @@ def test_a_run_loses_a_host_gets_another_and_leaves_that_in_order(sky: SkypilotT
 
         run.wait_for_event("sync_committed", WAIT_S, lambda e: e["participants"] == [0, 1])
         (lost,) = hosts(1)
-        assert (tmp_path / lost).read_text(encoding="utf-8") == "copied"
         sky.inside(sky.slurm.kill_node, lost)
         failure = run.wait_for_event("failure_detected", WAIT_S)
         assert (failure["replica"], failure["cause"]) == (1, "host_lost")

@@ -137,7 +137,7 @@ def look_of(answer: dict[str, Any]) -> JobLook:
     if launch in ("FAILED", "CANCELLED"):
         return JobLook(phase=JobPhase.ENDED, reason=said or f"the launch is {launch}", hosts=hosts)
     if is_asking:
-        reason = said or why or f"the launch is {launch}"
+        reason = said or why or "SkyPilot starts its machines"
         return JobLook(phase=JobPhase.PENDING, reason=reason, hosts=hosts)
     if not cluster:
         return JobLook(phase=JobPhase.ENDED, reason="its machines are gone")
