@@ -18,6 +18,9 @@ from scripts.testbed.kubernetes_machine import kubeconfig, wait_for
 from scripts.testbed.kubernetes_programs import IMAGE
 from scripts.testbed.namespaces import enter
 
+# The testbed's kubeconfig does not check the server's certificate.
+pytestmark = pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
+
 SLEEP = ("/busybox", "sleep", "1000")
 RIGHTS = {"pods": ("create", "list", "deletecollection"), "secrets": ("create", "patch", "deletecollection")}
 
@@ -125,7 +128,8 @@ def test_the_check_names_each_missing_right(cluster, namespace, make, tmp_path):
         ]
         # The testbed enforces the permissions of owner references.
         rules.append({"apiGroups": [""], "resources": ["secrets"], "verbs": ["delete"]})
-        binding = {"roleRef": {"kind": "Role", "name": name}, "subjects": [{"kind": "ServiceAccount", **metadata}]}
+        role = {"apiGroup": rbac, "kind": "Role", "name": name}
+        binding = {"roleRef": role, "subjects": [{"kind": "ServiceAccount", **metadata}]}
         cluster.apply(
             {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata},
             {"apiVersion": f"{rbac}/v1", "kind": "Role", "metadata": metadata, "rules": rules},

@@ -127,7 +127,8 @@ class KubernetesQueue(BatchQueue):
             if self._is_mesh:
                 self._ignore_missing(lambda: api.mesh(objects.mesh_name(job)))
             self._delete(api, job)
-            self._ignore_missing(lambda: api.patch_secret(job, {"metadata": {"ownerReferences": []}}))
+            if self._hands_over_secret:
+                self._ignore_missing(lambda: api.patch_secret(job, {"metadata": {"ownerReferences": []}}))
             # Last, so that a full quota hides no missing right.
             self._create(api, replace(request, name=job, hosts=1))
         except ApiFailed as error:
@@ -137,8 +138,7 @@ class KubernetesQueue(BatchQueue):
         job = request.name
         try:
             made = self._create(self._api, request)
-            # The Secret then goes with its pods. Not where the controller's pod owns it: the cycle would outlive that.
-            if self._is_mesh or self._owner is None:
+            if self._hands_over_secret:
                 self._api.patch_secret(job, {"metadata": {"ownerReferences": [owner.reference() for owner in made]}})
         except ApiFailed as error:
             if error.reason != _TAKEN:
@@ -184,6 +184,14 @@ class KubernetesQueue(BatchQueue):
     @property
     def _is_mesh(self) -> bool:
         return self._settings.provision == "monarchmesh"
+
+    @property
+    def _hands_over_secret(self) -> bool:
+        """Whether a job's pods or mesh become the owners of its Secret, so that it is deleted with them.
+
+        Pods and Secret then own each other, and would outlive a controller's pod.
+        """
+        return self._is_mesh or self._owner is None
 
     def _selector(self, job: str) -> str:
         return f"{objects.MESH_LABEL}={objects.mesh_name(job)}" if self._is_mesh else _of_job(job)
