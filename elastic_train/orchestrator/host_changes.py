@@ -41,7 +41,7 @@ class HostChanges:
         return {"ok": True, "text": text, "hosts": self._rows(), "waiting": waiting}
 
     async def keep_emptying(self) -> None:
-        """Drain the replicas on hosts that are removed or marked. One that starts or heals is drained once it trains."""
+        """Drain the replicas on removed or marked hosts. One that starts or heals is drained once it trains."""
         while not self._run.scheduler.is_local:
             for slot in self._slots:
                 if self._must_move(slot) and self._may_leave(slot):

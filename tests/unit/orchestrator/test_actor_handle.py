@@ -41,7 +41,7 @@ def host_whose_actor_raises(error):
     )
     procs = SimpleNamespace(spawn=lambda *_: actor, stop=lambda _: asyncio.sleep(0))
     return SimpleNamespace(
-        name="here", place="", is_here=True, mesh=SimpleNamespace(spawn_procs=lambda *_, **__: procs)
+        name="here", place="", is_here=True, starts_warm=False, mesh=SimpleNamespace(spawn_procs=lambda *_, **__: procs)
     )
 
 
