@@ -356,6 +356,7 @@ def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: Slur
     assert commit["outer_step"] == restored["outer_step"] + 1
     # As SLURM does it for another job, or a person: the replica leaves before it must, from its container too.
     slurm.slurm("scancel", job_of(slurm, 1))
+    assert event(second, "replica_left")["replica"] == 1
     taken = event(second, "failure_detected")
     assert (taken["replica"], taken["cause"]) == (1, "preempted")
     slurm.slurm("scancel", "--batch", "--signal=TERM", job)
