@@ -29,6 +29,7 @@ This package does not import torch, so that config errors appear at once.
 - ``kubernetes_checks``: checks of [scheduler.kubernetes]
 - ``skypilot_checks``: checks of [scheduler.skypilot]
 - ``kubernetes_forms``: parses resources, labels, taints and volumes
+- ``kubernetes_template``: reads a user's pod template
 - ``fault_spec``: parses an injected fault
 - ``flavors``: the shapes of the Llama 3 models
 - ``derived``: the digest of a config, and its tokens per step

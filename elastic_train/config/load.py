@@ -25,6 +25,7 @@ from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import Key, Problem, keys, sections, value_text
 from elastic_train.config.path_keys import settled_paths
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.slurm_checks import slurm_notes
 from elastic_train.config.timeouts import Adapted
 from elastic_train.config.torchtitan_names import (
     ANY,
@@ -115,6 +116,7 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
         *map(_adjustment_note, adjusted),
         *_checkpoint_notes(given),
         *notes_on_keys(config),
+        *slurm_notes(config),
     ]
     return Loaded(config, tuple(notes))
 

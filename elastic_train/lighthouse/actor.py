@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader
 from pathlib import Path
 from types import ModuleType
@@ -101,13 +100,14 @@ class LighthouseActor(Actor):
             )
         else:
             inner = self._start_lighthouse(LOOPBACK, 0)
+            loop = asyncio.get_running_loop()
             self._gate = Gate(
                 config.host,
                 ports.lighthouse,
                 lighthouse_port=inner,
                 tls=self._gate_tls,
                 token=self._page_token,
-                on_stranger=partial(asyncio.get_running_loop().call_soon_threadsafe, self._strangers.put_nowait),
+                on_stranger=lambda address: loop.call_soon_threadsafe(self._strangers.put_nowait, address),
             )
             lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
         if self._timeout_ms < config.heartbeat_timeout_ms:

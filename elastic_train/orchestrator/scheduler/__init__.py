@@ -14,6 +14,9 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``batch``: the scheduler for any ``BatchQueue``
 - ``slurm``: SLURM's queue and job scripts
 - ``slurm_commands``: runs SLURM's commands and parses their output
+- ``slurm_containers``: wraps a worker in Pyxis or Apptainer
+- ``slurm_jobs``: reads a job's status from scontrol
+- ``slurm_site``: keeps a site's variables and defaults out of jobs
 - ``kubernetes``: Kubernetes' queue
 - ``kubernetes_objects``: the pods, Secret and MonarchMesh of a job
 - ``kubernetes_api``: requests to the API server

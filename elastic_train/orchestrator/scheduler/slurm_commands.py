@@ -242,6 +242,8 @@ def _run(
     try:
         done = subprocess.run(
             words,
+            # scheduler.environment may set the hosts' PATH.
+            executable=shutil.which(words[0]),
             input=given,
             capture_output=True,
             encoding="utf-8",

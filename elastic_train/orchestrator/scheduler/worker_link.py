@@ -238,7 +238,7 @@ class WorkerRendezvous:
             port,
             limit=_HELLO_BYTES,
             ssl=context,
-            ssl_handshake_timeout=context and _HELLO_S,
+            ssl_handshake_timeout=None if context is None else _HELLO_S,
         )
         self.port = int(self._server.sockets[0].getsockname()[1])
 

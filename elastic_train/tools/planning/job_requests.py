@@ -8,7 +8,8 @@ from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator import monarch_env
-from elastic_train.orchestrator.addresses import address_of, bracketed, with_addresses
+from elastic_train.orchestrator.addresses import bracketed, host_address, with_addresses
+from elastic_train.orchestrator.remote_shell import RemoteShell
 from elastic_train.orchestrator.scheduler import make_queue
 from elastic_train.orchestrator.scheduler.queue import BatchQueue, JobRefused, JobRequest, QueueUnreachable
 from elastic_train.orchestrator.scheduler.worker_command import job_request, remote_words, worker_command
@@ -50,7 +51,7 @@ def _ssh(config: RunConfig) -> Request:
     host = config.scheduler.hosts[0]
     address = host.rpartition("@")[2]
     with contextlib.suppress(OSError):
-        address = address_of(host)
+        address = host_address(RemoteShell(config.scheduler.ssh_command), host)
     return Request(
         title="the remote shell to the first host; the others have their own name and --address, and --position counts "
         "the replicas that share one",

@@ -48,10 +48,10 @@ def test_a_remote_shell_gets_monarchs_settings_and_the_program(make):
 
 
 def test_a_host_of_unknown_address_is_named(make, monkeypatch):
-    def unknown(host: str) -> str:
+    def unknown(shell, host: str) -> str:
         raise OSError(-2, "Name or service not known")
 
-    monkeypatch.setattr(job_requests, "address_of", unknown)
+    monkeypatch.setattr(job_requests, "host_address", unknown)
     overrides = {"scheduler.kind": "ssh", "scheduler.hosts": '["me@nowhere"]', "orchestrator.replicas": "1"}
     (request,) = requests_of(make(**overrides))
     assert "--address nowhere " in request.text
