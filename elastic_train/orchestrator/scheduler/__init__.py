@@ -19,6 +19,7 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``slurm_site``: keeps a site's variables and defaults out of jobs
 - ``kubernetes``: Kubernetes' queue
 - ``kubernetes_objects``: the pods, Secret and MonarchMesh of a job
+- ``kubernetes_merge``: merges a pod over the user's template
 - ``kubernetes_api``: requests to the API server
 - ``kubernetes_answers``: checks that server's answers
 - ``kubernetes_yaml``: objects as YAML
