@@ -97,7 +97,7 @@ def _document(text: str) -> dict[str, Any]:
     # Imported late: most configs have no template.
     import yaml
 
-    class Loader(yaml.SafeLoader):
+    class Loader(yaml.SafeLoader):  # type: ignore[misc]
         """Keeps dates as text, as kubectl does."""
 
     Loader.add_constructor("tag:yaml.org,2002:timestamp", Loader.construct_scalar)

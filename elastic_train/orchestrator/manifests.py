@@ -16,7 +16,8 @@ from typing import Any
 
 from elastic_train.config import RunConfig, to_toml
 from elastic_train.config.errors import ConfigError
-from elastic_train.config.kubernetes_forms import label, toleration, volume
+from elastic_train.config.kubernetes_forms import label, volume
+from elastic_train.config.kubernetes_template import with_template_inside
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE
 from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
@@ -201,7 +202,7 @@ def _network_policy(config: RunConfig, metadata: Object, monitoring_namespace: s
 
 def _in_cluster(config: RunConfig, instance: str) -> RunConfig:
     """Return the config for the controller's pod: with the pod's own account, and the network policy's label."""
-    settings = objects.with_template_inside(config.scheduler.kubernetes)
+    settings = with_template_inside(config.scheduler.kubernetes)
     labels = (*(each for each in settings.labels if label(each)[0] != INSTANCE_LABEL), f"{INSTANCE_LABEL}={instance}")
     changed = dataclasses.replace(settings, kubeconfig="", context="", labels=labels)
     dashboard = config.dashboard
@@ -260,19 +261,13 @@ def _controller_pod(config: RunConfig, metadata: Object, arguments: list[str], c
         "volumes": [*sources, {"name": "config", "configMap": config_map}],
     }
     if settings.tolerations:
-        spec["tolerations"] = [_toleration(entry) for entry in settings.tolerations]
+        spec["tolerations"] = [objects.toleration_of(entry) for entry in settings.tolerations]
     if settings.priority_class:
         spec["priorityClassName"] = settings.priority_class
     if settings.host_network:
         spec |= {"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"}
     pod = {"metadata": {"labels": metadata["labels"], "annotations": annotations}, "spec": spec}
     return objects.finished_pod(settings, pod)
-
-
-def _toleration(entry: str) -> Object:
-    taint = toleration(entry)
-    how = {"operator": "Exists"} if taint.value is None else {"operator": "Equal", "value": taint.value}
-    return {"key": taint.key, **how, **({"effect": taint.effect} if taint.effect else {})}
 
 
 def _job(config: RunConfig, metadata: Object, arguments: list[str], config_map: Object) -> Object:

@@ -24,6 +24,7 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 - ``kubernetes_answers``: checks that server's answers
 - ``kubernetes_yaml``: objects as YAML
 - ``skypilot``: SkyPilot's queue
+- ``skypilot_task``: the SkyPilot task of a job
 - ``skypilot_sdk``: calls SkyPilot in its own interpreter
 """
 

@@ -226,7 +226,7 @@ def _pod_spec(settings: KubernetesConfig, request: JobRequest, run: str, index_l
         **({"volumes": sources} if sources else {}),
     }
     if settings.tolerations:
-        spec["tolerations"] = [_toleration(forms.toleration(entry)) for entry in settings.tolerations]
+        spec["tolerations"] = [toleration_of(entry) for entry in settings.tolerations]
     if settings.node_selector:
         spec["nodeSelector"] = dict(map(forms.label, settings.node_selector))
     if settings.priority_class:
@@ -251,7 +251,9 @@ def _metadata(name: str, labels: dict[str, str], owner: Owner | None) -> Object:
     return {"name": name, "labels": labels, **owners}
 
 
-def _toleration(taint: forms.Toleration) -> Object:
+def toleration_of(entry: str) -> Object:
+    """Return an entry of ``tolerations`` as a pod has it."""
+    taint = forms.toleration(entry)
     how = {"operator": "Exists"} if taint.value is None else {"operator": "Equal", "value": taint.value}
     return {"key": taint.key, **how, **({"effect": taint.effect} if taint.effect else {})}
 
