@@ -21,7 +21,8 @@ class DrainRequest:
         self._given = threading.Event()
         self._leave_by = 0.0
         self._accepts_sigterm = threading.Event()
-        self._warned = threading.Event()
+        self.warned = False
+        """No Event: a second SIGTERM can interrupt the handler of the first, which then holds its lock."""
 
     def give(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s``. A later request can only shorten the deadline."""
@@ -49,12 +50,8 @@ class DrainRequest:
         """Record a SIGTERM; return False if it is not accepted. Safe in a signal handler."""
         if not self._accepts_sigterm.is_set():
             return False
-        self._warned.set()
+        self.warned = True
         return True
-
-    @property
-    def warned(self) -> bool:
-        return self._warned.is_set()
 
 
 _current = DrainRequest()

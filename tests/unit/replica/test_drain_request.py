@@ -1,5 +1,7 @@
 """When a replica is to leave, and when it accepts SIGTERM."""
 
+import sys
+
 from elastic_train.replica.drain_request import DrainRequest
 
 LONG_S = 3600.0
@@ -35,3 +37,16 @@ def test_a_warning_is_taken_only_while_sigterm_is_accepted() -> None:
     assert (drain_request.warn(), drain_request.warned) == (True, True)
     drain_request.accept_sigterm(False)
     assert not drain_request.warn()
+
+
+def test_a_warning_takes_no_lock_that_a_second_signal_would_wait_for() -> None:
+    request, calls = DrainRequest(), []
+    request.accept_sigterm(True)
+    sys.setprofile(lambda frame, event, _: calls.append(frame.f_code.co_name) if event == "call" else None)
+    try:
+        request.warn()
+    finally:
+        sys.setprofile(None)
+
+    assert request.warned
+    assert calls == ["warn", "is_set"]
