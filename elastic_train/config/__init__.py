@@ -7,6 +7,7 @@ This package does not import torch, so that config errors appear at once.
 - ``slurm_schema``: [scheduler.slurm]
 - ``kubernetes_schema``: [scheduler.kubernetes]
 - ``skypilot_schema``: [scheduler.skypilot]
+- ``model_schema``: [model], and the shape that it describes
 - ``torchtitan_schema``: torchtitan's sections
 - ``training_schema``: torchtitan's [training] and [validation] sections
 - ``training_schema``: torchtitan's [training] and [validation]
@@ -31,7 +32,7 @@ This package does not import torch, so that config errors appear at once.
 - ``kubernetes_forms``: parses resources, labels, taints and volumes
 - ``kubernetes_template``: reads a user's pod template
 - ``fault_spec``: parses an injected fault
-- ``flavors``: the shapes of the Llama 3 models
+- ``flavors``: the shapes of the models' flavors
 - ``derived``: the digest of a config, and its tokens per step
 - ``reference``: generates the reference of keys and events
 """

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from elastic_train.config.flavors import Flavor
+from elastic_train.config.model_schema import ModelConfig as ModelConfig  # noqa: PLC0414
 from elastic_train.config.section import (
     Count,
     Decay,
@@ -99,30 +99,6 @@ class MetricsConfig:
 
     enable_wandb: bool = False
     """Send metrics to Weights & Biases, which reads its settings from its usual environment variables."""
-
-
-@section
-class ModelConfig:
-    """Model and tokenizer."""
-
-    name: Literal["llama3"] = "llama3"
-    """The family of models."""
-
-    flavor: Flavor = "debugmodel"
-    """The size within the family: torchtitan's flavors, and a tiny one for tests."""
-
-    hf_assets_path: str = ""
-    """Folder with the tokenizer's files as Hugging Face ships them; empty: a byte-level BPE trained on the
-    embedded corpus. torchtitan's default is a folder of its own repository."""
-
-    tokenizer_path: str | None = None
-    """Old name of model.hf_assets_path."""
-
-    converters: Strings = ()
-    """Rewrites of the model's layers, such as float8."""
-
-    print_after_conversion: bool = False
-    """Print the model once its converters have run."""
 
 
 @section

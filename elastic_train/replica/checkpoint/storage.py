@@ -22,6 +22,7 @@ import xxhash
 
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
+from elastic_train.config.model_schema import SIZE_KEYS
 from elastic_train.config.path_keys import is_same_value
 
 MANIFEST = "MANIFEST.json"
@@ -189,7 +190,8 @@ def has_resumable(folder: Path) -> bool:
 
 def training_identity(config: RunConfig) -> dict[str, Any]:
     """Return the config values that must not change when a run resumes from a checkpoint."""
-    return {key: value_of(config, key) for key in _KEYS}
+    sizes = {f"model.{key}": size for key in SIZE_KEYS if (size := getattr(config.model, key)) is not None}
+    return {key: value_of(config, key) for key in _KEYS} | sizes
 
 
 def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: bool = False) -> list[str]:

@@ -1,0 +1,172 @@
+"""The [model] section, and the shape that it describes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Literal
+
+from elastic_train.config.flavors import FLAVORS, Family, Flavor, Shape
+from elastic_train.config.section import Count, Positive, PositiveInt, Strings, section
+
+SIZE_KEYS = {
+    "dim": "dim",
+    "n_layers": "layers",
+    "n_heads": "heads",
+    "n_kv_heads": "kv_heads",
+    "head_dim": "head_dim",
+    "hidden_dim": "hidden",
+    "vocab_size": "vocabulary",
+    "tie_embeddings": "is_tied",
+    "norm_eps": "norm_eps",
+    "max_seq_len": "positions",
+    "rope_theta": "rope_theta",
+    "rope_factor": "rope_factor",
+    "sliding_window": "sliding_window",
+    "num_experts": "experts",
+    "top_k": "top_k",
+    "moe_hidden_dim": "expert_hidden",
+    "num_shared_experts": "shared_experts",
+    "n_dense_layers": "dense_layers",
+    "score_func": "score_func",
+    "route_norm": "route_norm",
+    "route_scale": "route_scale",
+    "num_expert_groups": "expert_groups",
+    "num_limited_groups": "limited_groups",
+    "q_lora_rank": "q_lora_rank",
+    "kv_lora_rank": "kv_lora_rank",
+    "qk_rope_head_dim": "rope_head_dim",
+    "v_head_dim": "v_head_dim",
+    "mscale": "mscale",
+}
+"""The field of ``Shape`` that each key of [model] sets."""
+
+
+@section
+class ModelConfig:
+    """Model and tokenizer."""
+
+    name: Family = "llama3"
+    """The family of models."""
+
+    flavor: Flavor = "debugmodel"
+    """The size within the family: torchtitan's flavors, 20M, 125M and 350M of llama3, and a tiny one of each family.
+    The keys below change single sizes of it."""
+
+    hf_assets_path: str = ""
+    """Folder with the tokenizer's files as Hugging Face ships them; empty: a byte-level BPE trained on the
+    embedded corpus. torchtitan's default is a folder of its own repository."""
+
+    tokenizer_path: str | None = None
+    """Old name of model.hf_assets_path."""
+
+    converters: Strings = ()
+    """Rewrites of the model's layers, such as float8."""
+
+    print_after_conversion: bool = False
+    """Print the model once its converters have run."""
+
+    dim: PositiveInt | None = None
+    """Width of the model."""
+
+    n_layers: PositiveInt | None = None
+    """Layers."""
+
+    n_heads: PositiveInt | None = None
+    """Attention heads."""
+
+    n_kv_heads: PositiveInt | None = None
+    """Heads of keys and values."""
+
+    head_dim: PositiveInt | None = None
+    """Width of a head. In deepseek_v3, the part of queries and keys without RoPE."""
+
+    hidden_dim: PositiveInt | None = None
+    """Width inside the dense feed-forward layers."""
+
+    vocab_size: PositiveInt | None = None
+    """Rows of the embedding. If it is not set, it follows the tokenizer."""
+
+    tie_embeddings: bool | None = None
+    """The output layer has the embedding's weights."""
+
+    norm_eps: Positive | None = None
+    """Epsilon of the RMS norms."""
+
+    max_seq_len: PositiveInt | None = None
+    """Positions that the model is made for."""
+
+    rope_theta: Positive | None = None
+    """Base of RoPE's frequencies."""
+
+    rope_factor: Positive | None = None
+    """RoPE scaling: as in Llama 3.1 for llama3, YaRN for the others; 1: none."""
+
+    sliding_window: PositiveInt | None = None
+    """Tokens that every other layer attends to, in gpt_oss."""
+
+    num_experts: PositiveInt | None = None
+    """Routed experts of a layer."""
+
+    top_k: PositiveInt | None = None
+    """Experts that each token goes to."""
+
+    moe_hidden_dim: PositiveInt | None = None
+    """Width inside an expert."""
+
+    num_shared_experts: Count | None = None
+    """Experts that every token goes to, in deepseek_v3."""
+
+    n_dense_layers: Count | None = None
+    """First layers without experts, in deepseek_v3."""
+
+    score_func: Literal["softmax", "sigmoid"] | None = None
+    """How the router scores experts, in deepseek_v3."""
+
+    route_norm: bool | None = None
+    """Normalize the scores of a token's experts to a sum of 1."""
+
+    route_scale: Positive | None = None
+    """Factor on these scores, in deepseek_v3."""
+
+    num_expert_groups: Count | None = None
+    """Groups of experts, in deepseek_v3; 0: none."""
+
+    num_limited_groups: Count | None = None
+    """Groups from which a token's experts come."""
+
+    q_lora_rank: Count | None = None
+    """Rank of the queries' projection, in deepseek_v3; 0: a full one."""
+
+    kv_lora_rank: PositiveInt | None = None
+    """Rank of the projection to keys and values, in deepseek_v3."""
+
+    qk_rope_head_dim: PositiveInt | None = None
+    """Width of the part of queries and keys with RoPE, in deepseek_v3."""
+
+    v_head_dim: PositiveInt | None = None
+    """Width of a head's values, in deepseek_v3."""
+
+    mscale: Positive | None = None
+    """YaRN's factor on the attention scale, in deepseek_v3."""
+
+
+def shape_of(model: ModelConfig) -> Shape:
+    """Return the flavor's shape with the sizes that are set. Widths that depend on those follow them."""
+    flavor = FLAVORS[model.name][model.flavor]
+    given = {field: value for key, field in SIZE_KEYS.items() if (value := getattr(model, key)) is not None}
+    dim, heads = given.get("dim", flavor.dim), given.get("heads", flavor.heads)
+    following: dict[str, Any] = {}
+    if flavor.kv_heads == flavor.heads:
+        following["kv_heads"] = heads
+    if flavor.head_dim * flavor.heads == flavor.dim:
+        following["head_dim"] = dim // heads
+    if dim != flavor.dim:
+        following["hidden"] = -(-flavor.hidden * dim // (flavor.dim * 64)) * 64
+    return replace(flavor, **(following | given))
+
+
+def shape_in(origin: Mapping[str, Any]) -> Shape:
+    """Return the shape of a checkpoint's model, from the config values that it has stored."""
+    keys = ("name", "flavor", *SIZE_KEYS)
+    return shape_of(ModelConfig(**{key: origin[f"model.{key}"] for key in keys if f"model.{key}" in origin}))
