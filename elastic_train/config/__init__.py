@@ -10,7 +10,6 @@ This package does not import torch, so that config errors appear at once.
 - ``model_schema``: [model], and the shape that it describes
 - ``torchtitan_schema``: torchtitan's sections
 - ``training_schema``: torchtitan's [training] and [validation] sections
-- ``training_schema``: torchtitan's [training] and [validation]
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text
@@ -24,6 +23,7 @@ This package does not import torch, so that config errors appear at once.
 - ``checks``: runs all checks between keys
 - ``key_conditions``: when a key is in force, and which values are unsupported
 - ``timeouts``: which timeout must be shorter than which
+- ``model_checks``: checks of [model]
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``scheduler_checks``: checks of [scheduler]
 - ``slurm_checks``: checks of [scheduler.slurm]

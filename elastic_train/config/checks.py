@@ -12,10 +12,11 @@ from urllib.parse import urlsplit
 
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
-from elastic_train.config.flavors import SHAPES
 from elastic_train.config.key_conditions import misplaced, unsupported
 from elastic_train.config.keys import Problem, setting_text, value_of, value_text
-from elastic_train.config.parallelism import compiles_model, parallelism
+from elastic_train.config.model_checks import sizes, unbuildable
+from elastic_train.config.model_schema import shape_of
+from elastic_train.config.parallelism import compiles_model, model_text, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeouts
@@ -42,9 +43,10 @@ _AT_MOST: tuple[tuple[str, int], ...] = (
 
 def check(config: RunConfig) -> list[Problem]:
     """Return all problems of a config whose values have the right types."""
-    return [
+    return unbuildable(config) or [
         *unsupported(config),
         *misplaced(config),
+        *sizes(config),
         *timeouts(config),
         *_outer_sync(config),
         *_peer_ckpt(config),
@@ -60,11 +62,11 @@ def check(config: RunConfig) -> list[Problem]:
 def _outer_sync(config: RunConfig) -> Iterator[Problem]:
     setting = partial(setting_text, config)
     diloco = config.diloco
-    layers = SHAPES[config.model.flavor].layers
+    layers = shape_of(config.model).layers
     if diloco.fragments > layers:
         yield Problem(
             ("diloco.fragments", "model.flavor"),
-            f"{setting('diloco.fragments')} is more than {layers} layers of {setting('model.flavor')}",
+            f"{setting('diloco.fragments')} is more than {layers} layers of {model_text(config)}",
         )
     if diloco.sync_every % diloco.fragments:
         yield Problem(

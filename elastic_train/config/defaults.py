@@ -17,15 +17,12 @@ def adapted(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:
 def _implied(config: RunConfig) -> Iterator[Adapted]:
     """Yield the values that follow from other keys."""
     degrees, recovery = config.parallelism, config.recovery
-    ranks = math.prod(
-        (
-            degrees.data_parallel_replicate_degree,
-            max(1, degrees.data_parallel_shard_degree),
-            degrees.tensor_parallel_degree,
-            degrees.pipeline_parallel_degree,
-            degrees.context_parallel_degree,
-        )
-    )
+    sharing = degrees.tensor_parallel_degree * degrees.context_parallel_degree
+    if degrees.data_parallel_shard_degree == -1:
+        sharing = math.lcm(sharing, degrees.expert_parallel_degree)
+    else:
+        sharing *= max(1, degrees.data_parallel_shard_degree)
+    ranks = sharing * degrees.data_parallel_replicate_degree * degrees.pipeline_parallel_degree
     if ranks > config.orchestrator.procs_per_replica:
         # torchtitan's files have no such key: torchrun gave the number.
         yield Adapted("orchestrator.procs_per_replica", ranks, "the degrees of [parallelism] need that many ranks")

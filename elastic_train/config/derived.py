@@ -8,6 +8,7 @@ import json
 from typing import Any
 
 from elastic_train.config.keys import value_of
+from elastic_train.config.model_schema import SIZE_KEYS
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.training_schema import TrainingConfig
 
@@ -52,6 +53,7 @@ def digest(config: RunConfig) -> str:
     for key in _LATER:
         if agreed["training"][key] == getattr(TrainingConfig(), key):
             del agreed["training"][key]
+    agreed["model"] = {key: size for key, size in agreed["model"].items() if key not in SIZE_KEYS or size is not None}
     text = json.dumps(agreed, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:_HEX_DIGITS]
 

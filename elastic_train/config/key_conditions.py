@@ -13,7 +13,9 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Any
 
+from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.keys import Problem, changed, keys, setting_text, value_of, value_text
+from elastic_train.config.model_schema import shape_of
 from elastic_train.config.schema import RunConfig
 
 ANY = object()
@@ -84,6 +86,23 @@ class KeyRule:
     """Whether setting the key while it is not in force is an error, and not just a note."""
 
 
+def _has_experts(config: RunConfig) -> bool:
+    model = config.model
+    return model.name != "llama3" and model.flavor in FLAVORS[model.name] and shape_of(model).experts > 0
+
+
+_FAMILY = partial(equals, "model.name")
+_MODEL = ("model.name", "model.flavor")
+_EXPERTS = Condition("a model with experts", _MODEL, lambda config, on_cpu: _has_experts(config))
+_DENSE_LAYERS = Condition(
+    "a model with dense layers",
+    _MODEL,
+    lambda config, on_cpu: config.model.name == "deepseek_v3" or not _has_experts(config),
+)
+_OF_DEEPSEEK = (
+    "num_shared_experts", "n_dense_layers", "score_func", "route_scale", "num_expert_groups", "num_limited_groups",
+    "q_lora_rank", "kv_lora_rank", "qk_rope_head_dim", "v_head_dim", "mscale",
+)  # fmt: skip
 _SAVES = equals("checkpoint.enable", True)
 _EVALUATES = equals("validation.enable", True)
 _PROFILES = equals("profiling.enable_profiling", True)
@@ -100,7 +119,6 @@ _BATCH_SYSTEMS = ("slurm", "kubernetes", "skypilot")
 
 _IN_PROCESS = "data is read in the trainer's own process, which keeps its position exact"
 _NO_LOADING = "a run starts from new parameters, from checkpoint.initial_load_path or, with --resume, from a checkpoint"
-_NO_EXPERTS = "Llama 3 has no experts"
 _GONE = "torchtitan no longer has it"
 _NO_PYTHON_CONFIGS = "torchtitan's Python configs do not exist here"
 
@@ -120,6 +138,14 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         ),
         "model.converters": KeyRule(off=(), why="low-precision training such as float8 is not available"),
         "model.print_after_conversion": KeyRule(off=False, why="no converter runs"),
+        "model.n_kv_heads": KeyRule(when=_FAMILY("llama3", "qwen3", "gpt_oss"), is_error=True),
+        "model.hidden_dim": KeyRule(when=_DENSE_LAYERS, is_error=True),
+        "model.sliding_window": KeyRule(when=_FAMILY("gpt_oss"), is_error=True),
+        "model.num_experts": KeyRule(when=_FAMILY("qwen3", "deepseek_v3", "gpt_oss"), is_error=True),
+        "model.top_k": KeyRule(when=_EXPERTS, is_error=True),
+        "model.moe_hidden_dim": KeyRule(when=_EXPERTS, is_error=True),
+        "model.route_norm": KeyRule(when=_EXPERTS, is_error=True),
+        **{f"model.{key}": KeyRule(when=_FAMILY("deepseek_v3"), is_error=True) for key in _OF_DEEPSEEK},
         "optimizer.early_step_in_backward": KeyRule(off=False, why=_GONE),
         "training.enable_cpu_offload": KeyRule(when=ACCELERATOR),
         "training.mixed_precision_param": KeyRule(when=ACCELERATOR, anyway="float32"),
@@ -136,12 +162,12 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "parallelism.pipeline_parallel_schedule": KeyRule(when=_PIPELINE),
         "parallelism.pipeline_parallel_schedule_csv": KeyRule(when=_PIPELINE),
         "parallelism.pipeline_parallel_microbatch_size": KeyRule(when=_PIPELINE),
-        "parallelism.pipeline_parallel_expert_parallel_overlap": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "parallelism.pipeline_parallel_expert_parallel_overlap": KeyRule(when=NEVER, why=_GONE),
         "parallelism.context_parallel_load_balancer": KeyRule(when=above("parallelism.context_parallel_degree", 1)),
         "parallelism.context_parallel_rotate_method": KeyRule(off="allgather", why="torchtitan no longer has another"),
-        "parallelism.expert_parallel_degree": KeyRule(off=1, why=_NO_EXPERTS),
-        "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, why=_NO_EXPERTS),
-        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, why=_NO_EXPERTS),
+        "parallelism.expert_parallel_degree": KeyRule(when=_EXPERTS, is_error=True),
+        "parallelism.expert_tensor_parallel_degree": KeyRule(when=NEVER, why=_GONE),
+        "parallelism.expert_parallel_comm_backend": KeyRule(when=NEVER, why="tokens always travel by all-to-all"),
         "checkpoint.enable_ft_dataloader_checkpoints": KeyRule(
             when=_SAVES, off=True, why="the positions in the data are always part of the state"
         ),
@@ -150,7 +176,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "checkpoint.initial_load_in_hf_quantized": KeyRule(
             when=equals("checkpoint.initial_load_in_hf", True),
             off=False,
-            why="torchtitan reads no quantized weights of Llama 3",
+            why="quantized weights are not read",
         ),
         "checkpoint.export_dtype": KeyRule(when=equals("checkpoint.last_save_model_only", True)),
         "checkpoint.async_mode": KeyRule(when=NEVER, why="checkpoints are always written in the background"),
@@ -198,7 +224,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
             off=False, why="an evaluation reads the same data again and again, on purpose"
         ),
         "debug.deterministic_warn_only": KeyRule(when=equals("debug.deterministic", True)),
-        "debug.moe_force_load_balance": KeyRule(off=False, why=_NO_EXPERTS),
+        "debug.moe_force_load_balance": KeyRule(when=_EXPERTS, is_error=True),
         "lighthouse.port": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
@@ -273,9 +299,8 @@ def misplaced(config: RunConfig) -> Iterator[Problem]:
         when = condition(key)
         if _row(key).is_error and not when.holds(config, False):
             others = " and ".join(setting_text(config, other) for other in when.keys)
-            yield Problem(
-                (key, *when.keys), f"{setting_text(config, key)} has no meaning with {others}: set {when.text}"
-            )
+            remedy = f"it needs {when.text}" if when.keys == _MODEL else f"set {when.text}"
+            yield Problem((key, *when.keys), f"{setting_text(config, key)} has no meaning with {others}: {remedy}")
 
 
 def notes(config: RunConfig) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Literal
@@ -67,7 +68,7 @@ class ModelConfig:
     """Print the model once its converters have run."""
 
     dim: PositiveInt | None = None
-    """Width of the model."""
+    """Width of the model. The widths of heads, feed-forward layers and experts follow it unless they are set."""
 
     n_layers: PositiveInt | None = None
     """Layers."""
@@ -85,7 +86,8 @@ class ModelConfig:
     """Width inside the dense feed-forward layers."""
 
     vocab_size: PositiveInt | None = None
-    """Rows of the embedding. If it is not set, it follows the tokenizer."""
+    """Rows of the embedding. Unset: the tokenizer's size, rounded up to a multiple of 128. The flavors of torchtitan
+    and the tiny ones keep their own vocabulary if the tokenizer fits and no other size is set."""
 
     tie_embeddings: bool | None = None
     """The output layer has the embedding's weights."""
@@ -106,7 +108,7 @@ class ModelConfig:
     """Tokens that every other layer attends to, in gpt_oss."""
 
     num_experts: PositiveInt | None = None
-    """Routed experts of a layer."""
+    """Routed experts of a layer. It gives a dense qwen3 experts."""
 
     top_k: PositiveInt | None = None
     """Experts that each token goes to."""
@@ -151,18 +153,33 @@ class ModelConfig:
     """YaRN's factor on the attention scale, in deepseek_v3."""
 
 
+def has_own_sizes(model: ModelConfig) -> bool:
+    """Return whether a key changes the flavor in more than its vocabulary."""
+    return any(getattr(model, key) is not None for key in SIZE_KEYS if key != "vocab_size")
+
+
 def shape_of(model: ModelConfig) -> Shape:
-    """Return the flavor's shape with the sizes that are set. Widths that depend on those follow them."""
-    flavor = FLAVORS[model.name][model.flavor]
+    """Return the flavor's shape with the sizes that are set. Sizes that depend on those follow them."""
+    flavors = FLAVORS[model.name]
+    flavor = flavors[model.flavor]
     given = {field: value for key, field in SIZE_KEYS.items() if (value := getattr(model, key)) is not None}
     dim, heads = given.get("dim", flavor.dim), given.get("heads", flavor.heads)
+    # The debug models, which hold without a flavor, have the inner widths of far larger ones.
+    proportions = flavors[model.flavor.replace("debugmodel", "tiny")]
     following: dict[str, Any] = {}
-    if flavor.kv_heads == flavor.heads:
-        following["kv_heads"] = heads
-    if flavor.head_dim * flavor.heads == flavor.dim:
+    if heads != flavor.heads:
+        following["kv_heads"] = heads if flavor.kv_heads == flavor.heads else math.gcd(heads, flavor.kv_heads)
+    if (dim, heads) != (flavor.dim, flavor.heads) and proportions.head_dim * proportions.heads == proportions.dim:
         following["head_dim"] = dim // heads
     if dim != flavor.dim:
-        following["hidden"] = -(-flavor.hidden * dim // (flavor.dim * 64)) * 64
+        for width in ("hidden", "expert_hidden"):
+            following[width] = -(-getattr(proportions, width) * dim // (proportions.dim * 64)) * 64
+    if "experts" in given:
+        following["top_k"] = min(flavor.top_k or 2, given["experts"])
+        if not flavor.experts:
+            following |= {"hidden": 0, "expert_hidden": dim}
+    if given.get("expert_groups") == 0:
+        following["limited_groups"] = 0
     return replace(flavor, **(following | given))
 
 

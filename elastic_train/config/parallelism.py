@@ -12,8 +12,8 @@ from itertools import islice
 from math import lcm, prod
 from pathlib import Path
 
-from elastic_train.config.flavors import SHAPES
 from elastic_train.config.keys import Problem, setting_text
+from elastic_train.config.model_schema import has_own_sizes, shape_of
 from elastic_train.config.schema import RunConfig
 
 _FORMER_NAMES = {"output": "lm_head"}
@@ -71,7 +71,7 @@ def microbatches(config: RunConfig) -> int:
 
 def modules(config: RunConfig) -> list[str]:
     """The modules that are split, in the order of the forward pass."""
-    layers = [f"layers.{number}" for number in range(SHAPES[config.model.flavor].layers)]
+    layers = [f"layers.{number}" for number in range(shape_of(config.model).layers)]
     return ["tok_embeddings", *layers, "norm", "lm_head"]
 
 
@@ -130,7 +130,7 @@ def _places(config: RunConfig) -> int:
     """Return the number of layers to distribute, counting in the embedding and the output layer."""
     parallelism = config.parallelism
     return (
-        SHAPES[config.model.flavor].layers
+        shape_of(config.model).layers
         + parallelism.pipeline_parallel_first_stage_less_layers
         + parallelism.pipeline_parallel_last_stage_less_layers
     )
@@ -140,7 +140,7 @@ def parallelism(config: RunConfig) -> Iterator[Problem]:
     """Yield what is wrong with the degrees of one replica."""
     setting = partial(setting_text, config)
     degrees, procs = config.parallelism, config.orchestrator.procs_per_replica
-    shape, flavor = SHAPES[config.model.flavor], setting("model.flavor")
+    shape, flavor = shape_of(config.model), model_text(config)
     others = {
         f"parallelism.{name}": getattr(degrees, name)
         for name in (
@@ -195,8 +195,38 @@ def parallelism(config: RunConfig) -> Iterator[Problem]:
             'parallelism.enable_async_tensor_parallel = true needs compile.enable = true and "model" in '
             "compile.components",
         )
+    if shape.experts and degrees.expert_parallel_degree > 1:
+        yield from _experts(config)
     if degrees.pipeline_parallel_degree > 1:
         yield from _pipeline(config)
+
+
+def model_text(config: RunConfig) -> str:
+    """Return how a message names the model."""
+    return "the model" if has_own_sizes(config.model) else setting_text(config, "model.flavor")
+
+
+def expert_ranks(config: RunConfig) -> int:
+    """Return the ranks that expert parallelism can use: it takes those of FSDP, context and tensor parallelism."""
+    degrees = config.parallelism
+    others = degrees.data_parallel_replicate_degree * degrees.pipeline_parallel_degree
+    return config.orchestrator.procs_per_replica // others
+
+
+def _experts(config: RunConfig) -> Iterator[Problem]:
+    key, procs = "parallelism.expert_parallel_degree", "orchestrator.procs_per_replica"
+    degree, experts = config.parallelism.expert_parallel_degree, shape_of(config.model).experts
+    if experts % degree:
+        yield Problem(
+            (key, "model.num_experts", "model.flavor"),
+            f"{setting_text(config, key)} does not divide {experts} experts of {model_text(config)}",
+        )
+    if expert_ranks(config) % degree:
+        yield Problem(
+            (key, procs),
+            f"{setting_text(config, key)} does not divide the {expert_ranks(config)} ranks that shard the model with "
+            f"{setting_text(config, procs)}: it adds no ranks, but uses those of FSDP, context and tensor parallelism",
+        )
 
 
 def lacking(config: RunConfig, *, accelerated: bool) -> str:
@@ -225,19 +255,19 @@ def lacking(config: RunConfig, *, accelerated: bool) -> str:
 def _pipeline(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of the pipeline. Stop at the first one that makes further checks meaningless."""
     setting = partial(setting_text, config)
-    degrees, shape = config.parallelism, SHAPES[config.model.flavor]
+    degrees, shape = config.parallelism, shape_of(config.model)
     degree, schedule_key = "parallelism.pipeline_parallel_degree", "parallelism.pipeline_parallel_schedule"
     if shape.is_tied:
         yield Problem(
             (degree, "model.flavor"),
-            f"{setting(degree)} is not supported with {setting('model.flavor')}, whose output layer has the "
+            f"{setting(degree)} is not supported with {model_text(config)}, whose output layer has the "
             "weights of the embedding: the first and the last stage would share them",
         )
         return
     if degrees.pipeline_parallel_degree > shape.layers:
         yield Problem(
             (degree, "model.flavor"),
-            f"{setting(degree)} is more than {shape.layers} layers of {setting('model.flavor')}",
+            f"{setting(degree)} is more than {shape.layers} layers of {model_text(config)}",
         )
         return
     size, batch = "parallelism.pipeline_parallel_microbatch_size", "training.local_batch_size"
@@ -270,7 +300,7 @@ def _pipeline(config: RunConfig) -> Iterator[Problem]:
 def _stages(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
     """Yield the problems of the stages."""
     setting = partial(setting_text, config)
-    degrees, flavor = config.parallelism, setting("model.flavor")
+    degrees, flavor = config.parallelism, model_text(config)
     ranks, count = degrees.pipeline_parallel_degree, stage_count(config)
     by_name, by_layers = "parallelism.module_fqns_per_model_part", "parallelism.pipeline_parallel_layers_per_stage"
     key = by_name if degrees.module_fqns_per_model_part is not None else by_layers
@@ -294,7 +324,7 @@ def _stages(config: RunConfig, schedule: Schedule) -> Iterator[Problem]:
         "parallelism.pipeline_parallel_last_stage_less_layers",
     )
     less = (degrees.pipeline_parallel_first_stage_less_layers, degrees.pipeline_parallel_last_stage_less_layers)
-    layers = SHAPES[config.model.flavor].layers
+    layers = shape_of(config.model).layers
     smallest = (layers + sum(less)) // count
     if smallest < max(1, *less):
         yield Problem(
@@ -309,9 +339,7 @@ def _named_stages(config: RunConfig) -> Iterator[Problem]:
     named = [name for names in stages(config) for name in names]
     for name in named:
         if name not in order:
-            yield Problem(
-                (key, "model.flavor"), f'{key}: "{name}" is not a module of {setting_text(config, "model.flavor")}'
-            )
+            yield Problem((key, "model.flavor"), f'{key}: "{name}" is not a module of {model_text(config)}')
         elif named.count(name) > 1:
             yield Problem((key,), f'{key}: "{name}" is in more than one place')
     missing = [name for name in order if name not in named]

@@ -106,7 +106,7 @@ RENAMED: Mapping[str, Renamed] = MappingProxyType(
 REMOVED: Mapping[str, Removed] = MappingProxyType(
     {
         "job.use_for_integration_test": Removed(ANY, _GONE),
-        "model.norm_type": Removed("rmsnorm", "leave it out, as Llama 3 normalizes by RMSNorm"),
+        "model.norm_type": Removed("rmsnorm", "leave it out, as all models normalize by RMSNorm"),
         "parallelism.enable_compiled_autograd": Removed(False, _GONE),
         "experimental.enable_compiled_autograd": Removed(False, _GONE),
         "parallelism.pipeline_parallel_split_points": Removed([], _SPLIT),

@@ -16,7 +16,8 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from elastic_train.config import RunConfig
-from elastic_train.config.flavors import SHAPES, Shape
+from elastic_train.config.flavors import Shape
+from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import kept_microbatches, modules_of_ranks
 
 _BYTES = {"float32": 4, "bfloat16": 2}
@@ -119,7 +120,7 @@ def share_of(config: RunConfig) -> Share:
 
 
 def _share(config: RunConfig, units: list[list[Weight]]) -> Share:
-    tensor, shape = config.parallelism.tensor_parallel_degree, SHAPES[config.model.flavor]
+    tensor, shape = config.parallelism.tensor_parallel_degree, shape_of(config.model)
     shards = config.data_parallel_shard_degree * config.parallelism.context_parallel_degree
     of_layer = layer(shape)
     return Share(
@@ -133,7 +134,7 @@ def _share(config: RunConfig, units: list[list[Weight]]) -> Share:
 
 def _stages(config: RunConfig) -> list[list[list[Weight]]]:
     """Return the FSDP units of each pipeline rank."""
-    shape = SHAPES[config.model.flavor]
+    shape = shape_of(config.model)
     # The last norm is counted with the output layer.
     around = {"tok_embeddings": embedding(shape), "norm": None, "lm_head": head(shape)}
     ranks = [[around.get(name, layer(shape)) for name in names] for names in modules_of_ranks(config)]
@@ -241,7 +242,7 @@ def _gathered(config: RunConfig, share: Share) -> int:
 
 
 def _activations(config: RunConfig, share: Share) -> int:
-    shape, mode = SHAPES[config.model.flavor], config.activation_checkpoint.mode
+    shape, mode = shape_of(config.model), config.activation_checkpoint.mode
     element = _BYTES[config.training.mixed_precision_param]
     kept = activations_per_token(shape, mode, element)
     # The backward pass recomputes one layer's activations at a time.
@@ -258,7 +259,7 @@ def _loss(config: RunConfig, *, in_chunks: bool) -> int:
     pipelined = config.parallelism.pipeline_parallel_degree > 1
     sequences = config.parallelism.pipeline_parallel_microbatch_size if pipelined else config.training.local_batch_size
     tokens = _tokens(config, sequences)
-    logits = tokens * SHAPES[config.model.flavor].vocabulary // config.parallelism.tensor_parallel_degree
+    logits = tokens * shape_of(config.model).vocabulary // config.parallelism.tensor_parallel_degree
     # A pipeline has the whole loss inside its schedule.
     return _LOSS_BYTES * logits // (_LOSS_CHUNKS if in_chunks and not pipelined else 1)
 

@@ -8,7 +8,7 @@ from functools import partial
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.model_schema import shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
 from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of, total
@@ -90,7 +90,7 @@ def plan_of(config: RunConfig) -> RunPlan:
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     return RunPlan(
         flavor=config.model.flavor,
-        parameters=total(SHAPES[config.model.flavor]),
+        parameters=total(shape_of(config.model)),
         allocations=tuple(
             AllocationPlan(name=f"replica_{slot}", ranks=_ranks(procs, config.orchestrator.hosts_per_replica))
             for slot in range(replicas)

@@ -1,0 +1,89 @@
+"""Checks that [model] describes a model: the flavor is of the family, and the sizes fit together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from elastic_train.config.flavors import FLAVORS, Shape
+from elastic_train.config.keys import Problem, setting_text, value_text
+from elastic_train.config.model_schema import SIZE_KEYS, shape_of
+from elastic_train.config.schema import RunConfig
+
+# Far above every published model. Building a model takes time for each layer, and RoPE's table memory for each position.
+_AT_MOST = {"n_layers": 1024, "n_heads": 4096, "num_experts": 1 << 14, "vocab_size": 1 << 24, "max_seq_len": 1 << 24}
+_LARGEST = 1 << 20
+"""Of every other whole number."""
+
+
+def unbuildable(config: RunConfig) -> list[Problem]:
+    """Return the problems after which the model's shape is unknown, or too large for further checks."""
+    model = config.model
+    if model.flavor not in FLAVORS[model.name]:
+        families = " or ".join(value_text(name) for name, flavors in FLAVORS.items() if model.flavor in flavors)
+        text = (
+            f"{setting_text(config, 'model.flavor')} is not a flavor of {setting_text(config, 'model.name')}: set "
+            f"model.name = {families}, or choose one of {', '.join(FLAVORS[model.name])}"
+        )
+        return [Problem(("model.flavor", "model.name"), text)]
+    return [
+        Problem((f"model.{key}",), f"{setting_text(config, f'model.{key}')} is too large: set it to {most} at most")
+        for key in SIZE_KEYS
+        if isinstance(size := getattr(model, key), int) and size > (most := _AT_MOST.get(key, _LARGEST))
+    ]
+
+
+def sizes(config: RunConfig) -> Iterator[Problem]:
+    """Yield the sizes that do not fit together."""
+    shape = shape_of(config.model)
+    for names, text in (*_attention(config, shape), *(_experts(shape) if shape.experts else ())):
+        values = {key: f"model.{key} = {value_text(getattr(shape, SIZE_KEYS[key]))}" for key in names}
+        yield Problem((*(f"model.{key}" for key in names), "model.flavor"), text.format(**values))
+    if config.training.seq_len > shape.positions:
+        yield Problem(
+            ("training.seq_len", "model.max_seq_len"),
+            f"{setting_text(config, 'training.seq_len')} is more than the model's positions, model.max_seq_len = "
+            f"{shape.positions}: raise that key, or shorten the sequences",
+        )
+
+
+def _attention(config: RunConfig, shape: Shape) -> Iterator[tuple[tuple[str, ...], str]]:
+    flavor = FLAVORS[config.model.name][config.model.flavor]
+    is_derived = config.model.head_dim is None and shape.head_dim == shape.dim // shape.heads
+    if is_derived and shape.dim % shape.heads and (shape.dim, shape.heads) != (flavor.dim, flavor.heads):
+        yield ("dim", "n_heads"), "{dim} is not divisible by {n_heads}: change one of them, or set model.head_dim"
+    elif shape.family == "deepseek_v3":
+        if shape.rope_head_dim % 2:
+            yield ("qk_rope_head_dim",), "{qk_rope_head_dim} must be even, because RoPE turns pairs of numbers"
+    elif shape.head_dim % 2 and is_derived:
+        yield ("dim", "n_heads", "head_dim"), "{dim} and {n_heads} give {head_dim}, which must be even for RoPE"
+    elif shape.head_dim % 2:
+        yield ("head_dim",), "{head_dim} must be even, because RoPE turns pairs of numbers"
+    if shape.heads % shape.kv_heads:
+        yield ("n_kv_heads", "n_heads"), "{n_kv_heads} does not divide {n_heads}: each serves equally many heads"
+    if shape.rope_factor < 1:
+        yield ("rope_factor",), "{rope_factor} must be at least 1, which means no scaling"
+    if shape.rope_theta <= 1:
+        yield ("rope_theta",), "{rope_theta} must be above 1; 10000.0 is usual"
+
+
+def _experts(shape: Shape) -> Iterator[tuple[tuple[str, ...], str]]:
+    groups, limited = shape.expert_groups, shape.limited_groups
+    if shape.top_k > shape.experts:
+        yield ("top_k", "num_experts"), "{top_k} is more than {num_experts}"
+    if shape.dense_layers >= shape.layers:
+        yield ("n_dense_layers", "n_layers"), "{n_dense_layers} leaves none of {n_layers} with experts: lower it"
+    if not groups:
+        if limited:
+            yield ("num_limited_groups",), "{num_limited_groups} needs groups: set model.num_expert_groups"
+    elif shape.experts % groups or shape.experts < 2 * groups:
+        yield (
+            ("num_expert_groups", "num_experts"),
+            "{num_expert_groups} must divide {num_experts} into groups of at least 2 experts",
+        )
+    elif not 1 <= limited <= groups:
+        yield ("num_limited_groups", "num_expert_groups"), "{num_limited_groups} must be from 1 to {num_expert_groups}"
+    elif shape.top_k > limited * shape.experts // groups:
+        yield (
+            ("top_k", "num_limited_groups"),
+            f"{{top_k}} is more than the {limited * shape.experts // groups} experts in {{num_limited_groups}}",
+        )
