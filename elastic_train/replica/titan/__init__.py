@@ -2,7 +2,9 @@
 
 - ``fixes``: patches for the installed torch and device; import it before torchtitan
 - ``translate``: converts a run's config to torchtitan's
-- ``models``: the Llama 3 flavors and their random initial weights
+- ``families``: torchtitan's config of a model, from its shape
+- ``cpu_kernels``: attention and experts that train on a CPU
+- ``models``: a model for this device, and its random initial weights
 - ``steps``: a joiner's throw-away step, and moving the LR schedule
 - ``step_metrics``: metrics for the console, TensorBoard and ``metrics.jsonl``
 """

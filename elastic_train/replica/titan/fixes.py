@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import warnings
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
@@ -53,6 +54,8 @@ def _import_without_compiler(module: str) -> None:
 if DEVICE.kind == "cpu":
     # It compiles flex attention, which a CPU does not train with. The compiler is a fifth of all imports.
     _import_without_compiler("torchtitan.models.common.attention")
+    # The router of experts asks for float32, which a CPU computes in anyway.
+    warnings.filterwarnings("ignore", message="In CPU autocast, but the target dtype is not supported")
 
 
 def _takes_microbatches(step: Callable[..., Any]) -> Callable[..., Any]:

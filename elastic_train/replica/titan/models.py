@@ -1,4 +1,4 @@
-"""The Llama 3 flavors (torchtitan's, and a smaller ``tiny``) and their random initial weights.
+"""A model of any shape for this process's device, and its random initial weights.
 
 Each weight depends only on the run's seed, the parameter's name and its position in the parameter. So a model starts
 the same on any device and in any sharding, and each rank draws only its own shards.
@@ -26,18 +26,14 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torchtitan.components.checkpointer.utils import canonical_fqn
-from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm, compute_ffn_hidden_dim
-from torchtitan.models.common.attention import ScaledDotProductAttention
-from torchtitan.models.common.config_utils import get_attention_config, make_ffn_config, make_gqa_config
 from torchtitan.models.common.param_init import skip_param_init
-from torchtitan.models.llama3 import llama3_configs, model_registry
-from torchtitan.models.llama3.model import Llama3Model, Llama3TransformerBlock
 from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.protocols.module import Module
 
-from elastic_train.config import ConfigError
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.flavors import Shape
 from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.titan.cpu_kernels import use_cpu_kernels
+from elastic_train.replica.titan.families import family_spec
 
 Initialiser = Callable[[torch.Tensor], object]
 
@@ -46,34 +42,16 @@ _TILE = (128, 1024)
 
 _CONSTANT: tuple[Initialiser, ...] = (nn.init.ones_, nn.init.zeros_, skip_param_init)
 
-TINY_VOCABULARY = 2048
 
-
-def model_spec(flavor: str, *, seed: int | None = 0) -> ModelSpec:
-    """Return the model of a flavor, ready for this process's device.
-
-    On CPU only scaled-dot-product attention trains: flex attention has no backward there, varlen no kernel. It has no
-    document mask, so attention crosses the borders of packed documents.
+def model_spec(shape: Shape, *, seed: int | None = 0) -> ModelSpec:
+    """Return the model of a shape, ready for this process's device.
 
     Args:
         seed: for the initial weights; None: they are NaN until weights are loaded.
-
-    Raises:
-        ConfigError: no such flavor.
     """
-    if flavor == "tiny":
-        spec = dataclasses.replace(model_registry("debugmodel"), flavor="tiny", model=_tiny())
-    elif flavor in llama3_configs:
-        spec = model_registry(flavor)
-    else:
-        raise ConfigError(f"model.flavor: no Llama 3 flavor {flavor!r}; there are tiny, {', '.join(llama3_configs)}")
-    for layer in spec.model.layers:
-        # torchtitan has the factor of Llama 3.1 everywhere, and the weights of 1B and 3B are Llama 3.2's.
-        layer.attention.rope.scaling_factor = SHAPES[flavor].rope_factor
-        if fixes.DEVICE.kind == "cpu":
-            layer.attention.inner_attention = ScaledDotProductAttention.Config()
-        # The same distribution as torchtitan's initialiser of the fused projection, which draws all of it on each rank.
-        layer.attention.qkv_linear.wqkv.param_init = layer.feed_forward.w1.param_init
+    spec = family_spec(shape)
+    if fixes.DEVICE.kind == "cpu":
+        use_cpu_kernels(spec.model)
     return dataclasses.replace(spec, parallelize_fn=_adapted(spec.parallelize_fn, seed))
 
 
@@ -94,49 +72,6 @@ def _adapted(parallelize: Callable[..., nn.Module], seed: int | None) -> Callabl
         return model
 
     return parallelized
-
-
-def _tiny() -> Llama3Model.Config:
-    """Two layers of width 64: a quarter of a million parameters, most of them in the embeddings."""
-    dim, heads = 64, 4
-    linear = {"weight": partial(nn.init.trunc_normal_, std=0.02), "bias": nn.init.zeros_}
-    output = {"weight": partial(nn.init.trunc_normal_, std=dim**-0.5), "bias": nn.init.zeros_}
-    norm = {"weight": nn.init.ones_}
-    layers = [
-        Llama3TransformerBlock.Config(
-            attention_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
-            ffn_norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
-            attention=make_gqa_config(
-                dim=dim,
-                n_heads=heads,
-                n_kv_heads=None,
-                wqkv_param_init=linear,
-                wo_param_init=linear,
-                inner_attention=get_attention_config("flex"),
-                fuse_qkv=True,
-                rope=ComplexRoPE.Config(dim=dim // heads, max_seq_len=131072, theta=500000, scaling="llama"),
-            ),
-            feed_forward=make_ffn_config(
-                dim=dim,
-                hidden_dim=compute_ffn_hidden_dim(dim, multiple_of=64),
-                w1_param_init=linear,
-                w2w3_param_init=linear,
-            ),
-        )
-        for _ in range(2)
-    ]
-    return Llama3Model.Config(
-        dim=dim,
-        vocab_size=TINY_VOCABULARY,
-        tok_embeddings=Embedding.Config(
-            num_embeddings=TINY_VOCABULARY,
-            embedding_dim=dim,
-            param_init={"weight": partial(nn.init.normal_, std=1.0)},
-        ),
-        norm=RMSNorm.Config(normalized_shape=dim, param_init=norm),
-        lm_head=Linear.Config(in_features=dim, out_features=TINY_VOCABULARY, param_init=output),
-        layers=layers,
-    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,7 +98,7 @@ def draw_by_place(model: nn.Module, seed: int) -> None:
     """Make ``init_weights`` of a model or pipeline stage draw each rank's shards by their position.
 
     Raises:
-        TypeError: an initialiser is not one that torchtitan's Llama uses.
+        TypeError: an initialiser is not one that torchtitan's language models use.
     """
     _set_initialisers(model, lambda name, initialiser: _by_place(initialiser, seed, name))
 
@@ -180,10 +115,14 @@ def normal_part(distribution: Normal, key: Sequence[int], offset: Sequence[int],
     """Return the part of an endless matrix of random numbers that begins at ``offset``, as float32.
 
     Args:
-        key: the seed of the matrix.
+        key: the seed of the matrix. With three dimensions, each expert has a matrix of its own.
     """
     part = np.empty(size, np.float32)
     if not part.size:
+        return part
+    if part.ndim > len(_TILE):
+        for number in range(size[0]):
+            part[number] = normal_part(distribution, (*key, offset[0] + number), offset[1:], size[1:])
         return part
 
     def fill(tile: tuple[int, ...]) -> None:

@@ -24,6 +24,7 @@ from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ActivationCheckpointConfig, ConfigError, OptimizerConfig, RunConfig
+from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import lacking, microbatches, schedule_name, stage_count, stages
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.loader import held_out_loader, training_loader
@@ -56,9 +57,9 @@ def translate(
         new_weights: draw the initial weights; otherwise they are NaN until weights are loaded.
 
     Raises:
-        ConfigError: the model does not exist, or this rank's device does not support a setting.
+        ConfigError: this rank's device does not support a setting.
     """
-    spec = model_spec(config.model.flavor, seed=(config.debug.seed or 0) if new_weights else None)
+    spec = model_spec(shape_of(config.model), seed=(config.debug.seed or 0) if new_weights else None)
     training, parallelism, on_cpu = config.training, config.parallelism, fixes.DEVICE.kind == "cpu"
     if problem := lacking(config, accelerated=not on_cpu):
         raise ConfigError(problem)
