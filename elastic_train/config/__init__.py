@@ -33,6 +33,7 @@ This package does not import torch, so that config errors appear at once.
 - ``kubernetes_template``: reads a user's pod template
 - ``fault_spec``: parses an injected fault
 - ``flavors``: the shapes of the models' flavors
+- ``hf_config``: between Hugging Face's ``config.json`` and a shape
 - ``derived``: the digest of a config, and its tokens per step
 - ``reference``: generates the reference of keys and events
 """
