@@ -10,6 +10,7 @@
 - ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
 - ``reduce``: collectives between replicas, the weighted mean, error feedback
 - ``compress``: codecs for pseudo-gradients
+- ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
 - ``outer_state``: fragments, anchor, momentum and the outer optimizer
 - ``commit``: the two-phase commit, its guard, and the committed state
 - ``in_doubt``: how a survivor decides when a peer dies during the vote

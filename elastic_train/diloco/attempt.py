@@ -22,7 +22,7 @@ import torch
 
 from elastic_train.device import cache_spans, new_stream, side_stream
 from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
+from elastic_train.diloco.outer_state import PLAIN_MEAN, FlatFragment, OuterOptimizer
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, averaging_weights, classify
@@ -201,8 +201,14 @@ class AttemptRunner:
 
         step = writer.step if counts else lambda bucket, start: None
         run_stages(self._wire, fragment, self._bucket_numel, fill, reduce, step)
-        if fragment.numel == 0:
+        if fragment.buffers_start == 0:
             self._at_point("reduce")
+        if (start := fragment.buffers_start) < fragment.numel:
+            # Every rank holds the buffers whole. Reduced apart and uncompressed, they get the same bits on all ranks.
+            bucket = self._wire.buffer("model buffers", fragment.numel - start, torch.float32)
+            fill(bucket, start)
+            Reducer(self._wire, None).reduce(bucket, weights)
+            step(bucket, start)
         if not writer.is_finite:
             # This replica or a peer reported finite data, and then sent non-finite data.
             raise NonFiniteMean("the average of the pseudo-gradients is not finite")
@@ -213,9 +219,10 @@ class AttemptRunner:
 def run_stages(
     wire: PeerGroup, fragment: FlatFragment, bucket_numel: int, fill: Stage, reduce: Stage, step: Stage
 ) -> None:
-    """Pass a fragment through the stages. ``reduce`` runs in the calling thread. No stage outlives this call."""
-    starts = range(0, fragment.numel, bucket_numel)
-    size = min(bucket_numel, fragment.numel)
+    """Pass a fragment's parameters through the stages. ``reduce`` runs in this thread. No stage outlives this call."""
+    numel = fragment.buffers_start
+    starts = range(0, numel, bucket_numel)
+    size = min(bucket_numel, numel)
     ring = [wire.buffer(f"bucket {number}", size, torch.float32) for number in range(min(_BUFFERS, len(starts)))]
     if len(starts) <= 1:
         for stage in (fill, reduce, step) if ring else ():
@@ -230,7 +237,7 @@ def run_stages(
         if after is not None:
             after.result()
         with side_stream(device, after_main=False, stream=streams[stage]):
-            stage(ring[number % _BUFFERS][: fragment.numel - starts[number]], starts[number])
+            stage(ring[number % _BUFFERS][: numel - starts[number]], starts[number])
 
     streams = dict(zip((fill, reduce, step), _streams(device), strict=True))
     with ThreadPoolExecutor(1, "sync_fill") as filler, ThreadPoolExecutor(1, "sync_step") as stepper:
@@ -252,12 +259,15 @@ def _streams(device: torch.device) -> list[torch.cuda.Stream | None]:
 
 
 class CandidateWriter:
-    """The last stage: writes a fragment's candidate from the buckets of the mean, which come in order."""
+    """The last stage: writes a fragment's candidate from the buckets of the mean, which come in order.
+
+    A bucket holds either parameters or buffers.
+    """
 
     def __init__(self, outer: OuterOptimizer, fragment: FlatFragment) -> None:
         self._outer = outer
         self._committed, self._candidate = fragment.committed, fragment.candidate
-        self._numel = fragment.numel
+        self._numel, self._buffers_start = fragment.numel, fragment.buffers_start
         self._hashes: list[int] = []
         self._hashed = 0
         self.is_finite = True
@@ -274,7 +284,8 @@ class CandidateWriter:
     def _step(self, mean: torch.Tensor, start: int) -> None:
         span = slice(start, start + mean.numel())
         anchor, momentum = self._candidate.anchor[span], self._candidate.momentum[span]
-        self._outer.step(
+        outer = self._outer if start < self._buffers_start else PLAIN_MEAN
+        outer.step(
             mean if mean.device == anchor.device else anchor.copy_(mean),
             self._committed.anchor[span],
             self._committed.momentum[span],
@@ -306,11 +317,13 @@ class StoredGradient:
 
     def begin(self, fragment: FlatFragment) -> torch.Tensor:
         """Start computing into the returned tensor. The parameters must not change until ``finish`` returns."""
-        stored = self._buffer[: fragment.numel]
+        stored, start = self._buffer[: fragment.numel], fragment.buffers_start
+        # The buffers cannot wait for the thread: torchtitan moves the experts' bias before ``finish`` is called.
+        fragment.pseudo_gradient(stored[start:], start)
 
         def compute() -> None:
             with side_stream(fragment.parameter_device if stored.is_cpu else stored.device):
-                fragment.pseudo_gradient(stored)
+                fragment.pseudo_gradient(stored[:start])
 
         self._computing = self._thread.submit(compute)
         return stored

@@ -15,6 +15,7 @@ from itertools import accumulate
 import torch
 from torch import nn
 
+from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.peer_ckpt.client import Allocate
 from elastic_train.peer_ckpt.shards import BlockHash, StateMismatch, combine, device_blocks, host_blocks, local
 
@@ -28,7 +29,7 @@ def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
     Fragment ``f`` holds layers f, f + n, f + 2n, ... Everything else (embedding, norm, output), the largest first,
     goes to the fragment that is the smallest so far, the first of equals. A module that shares parameters with one
     already placed goes with it. So every parameter is in exactly one fragment, and depends on shapes alone: the same
-    on every replica. One fragment is the whole model.
+    on every replica. A persistent buffer goes with its module. One fragment is the whole model.
 
     Raises:
         ValueError: more fragments than layers, or parameters shared by modules that are in different fragments.
@@ -43,6 +44,9 @@ def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
         around += [child for name, child in part.named_children() if name != "layers"]
         # Parameters of the model itself: left out, they would never be averaged.
         around += [nn.ParameterList([parameter]) for parameter in part.parameters(recurse=False)]
+        for name, buffer in persistent_buffers(part, recurse=False):
+            around.append(nn.Module())
+            around[-1].register_buffer(name, buffer)
     around.sort(key=lambda module: sum(p.numel() for p in module.parameters()), reverse=True)
     groups = _Groups(fragments)
     for number, layer in enumerate(layers):
@@ -63,7 +67,7 @@ class _Groups:
 
     def add(self, module: nn.Module, wanted: int | None = None) -> None:
         """Place a module in the fragment wanted, where its shared parameters are, or in the smallest."""
-        parameters = list(module.parameters())
+        parameters = [tensor for _, tensor in synced_tensors(module)]
         fresh = [p for p in parameters if id(p) not in self._fragment]
         allowed = {self._fragment[id(p)] for p in parameters if id(p) in self._fragment}
         allowed |= {wanted} if wanted is not None else set()
@@ -97,7 +101,10 @@ class OuterState:
 
 
 class FlatFragment:
-    """The parameters of one fragment, as a flat range of numbers, and their outer state."""
+    """The parameters of one fragment, as a flat range of numbers, and their outer state.
+
+    The persistent buffers are at the end of the range. All methods treat them as parameters.
+    """
 
     def __init__(
         self,
@@ -115,13 +122,15 @@ class FlatFragment:
             allocate: allocates them, if they live on the host. None: use ordinary memory.
             blank: leave that memory unwritten, because it may hold the state of a joiner's previous incarnation.
         """
-        named = list(module.named_parameters())
+        named = synced_tensors(module)
         self._views = [local(parameter.detach()) for _, parameter in named]
         self.layout = tuple(
             (name, tuple(view.shape), str(view.dtype)) for (name, _), view in zip(named, self._views, strict=True)
         )
         """Names, local shapes and types, in order: the same on the same rank of every replica."""
         self._starts = [0, *accumulate(view.numel() for view in self._views)]
+        self.buffers_start = self._starts[len(list(module.parameters()))]
+        """Offset of the first buffer; ``numel`` if there is none."""
         self.numel = self._starts.pop()
         self.parameter_device = self._views[0].device if self._views else device
         self.pin_memory = pin_memory
@@ -279,6 +288,10 @@ class OuterOptimizer:
         momentum_out.add_(d)
         direction = d.add_(momentum_out, alpha=self.momentum) if self.nesterov else momentum_out
         torch.add(anchor, direction, alpha=-self.lr, out=anchor_out)
+
+
+PLAIN_MEAN = OuterOptimizer(lr=1.0, momentum=0.0, nesterov=False, weight_decay=0.0)
+"""The outer step of buffers. No gradient moves them, and momentum would carry the experts' bias past its balance."""
 
 
 def outer_lr_hint(outer_lr: float, replicas: int) -> str | None:

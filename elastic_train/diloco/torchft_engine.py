@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
 
 import torch
 from torch import nn
@@ -32,6 +33,8 @@ from elastic_train.diloco.engine import (
     SyncKind,
     Trained,
 )
+from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
+from elastic_train.diloco.outer_state import PLAIN_MEAN
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.shards import (
     combine_hashes,
@@ -67,6 +70,25 @@ class _Fragments(DiLoCo):
         return None
 
 
+class _WithBuffers(nn.Module):
+    """Shows a fragment's persistent buffers as parameters, because torchft syncs only ``named_parameters``."""
+
+    def __init__(self, fragment: nn.Module) -> None:
+        super().__init__()
+        self.fragment = fragment
+
+    def named_parameters(self, *_: Any, **__: Any) -> Iterator[tuple[str, Any]]:
+        return iter(synced_tensors(self.fragment))
+
+
+def _outer_groups(fragment: nn.Module) -> list[dict[str, Any]]:
+    """Return the outer optimizer's groups: the parameters, and the buffers if there are any."""
+    groups: list[dict[str, Any]] = [{"params": [p for p in fragment.parameters() if p.requires_grad]}]
+    if buffers := [buffer for _, buffer in persistent_buffers(fragment)]:
+        groups.append({"params": buffers, **asdict(PLAIN_MEAN)})
+    return groups
+
+
 class TorchftEngine(OuterSync):
     """torchft's DiLoCo: uniform mean over the quorum, Nesterov SGD on the anchor by ``torch.optim.SGD``."""
 
@@ -95,7 +117,7 @@ class TorchftEngine(OuterSync):
         self._interval = Interval(schedule)
         self._outer = [
             torch.optim.SGD(
-                [p for p in fragment.parameters() if p.requires_grad],
+                _outer_groups(fragment),
                 lr=config.outer_lr,
                 momentum=config.outer_momentum,
                 nesterov=config.outer_nesterov,
@@ -105,7 +127,7 @@ class TorchftEngine(OuterSync):
         ]
         self._diloco = _Fragments(
             manager,
-            list(fragments),
+            [_WithBuffers(fragment) for fragment in fragments],
             inner_optimizer,
             self._outer,
             sync_every=config.sync_every,

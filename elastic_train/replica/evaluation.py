@@ -14,6 +14,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule
 
 from elastic_train.diloco.engine import Sync
+from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
@@ -105,14 +106,14 @@ class Evaluation:
 
     @contextmanager
     def _at_anchor(self) -> Iterator[None]:
-        """Set the parameters to the anchor for the block, then restore them."""
+        """Set parameters and persistent buffers to the anchor for the block, then restore them."""
         trainer = self._trainer
         diloco = trainer.run_config.diloco
         if diloco.fragments == 1 and not diloco.overlap_steps:
             # Right after a commit, the parameters equal the anchor.
             yield
             return
-        shards = [local(p.detach()) for part in trainer.model_parts for p in part.parameters()]
+        shards = [local(tensor.detach()) for part in trainer.model_parts for _, tensor in synced_tensors(part)]
         own = [shard.to("cpu", copy=True) for shard in shards]
         trainer.engine.write_anchor()
         try:

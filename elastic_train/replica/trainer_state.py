@@ -15,6 +15,7 @@ import xxhash
 
 from elastic_train.config import RunConfig
 from elastic_train.diloco.engine import OuterSync
+from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.torchft_engine import TorchftEngine
@@ -122,11 +123,11 @@ def _load_counters(trainer: RankTrainer, source: Mapping[str, Any], rng: torch.T
 def export_state(trainer: RankTrainer) -> dict[str, Any]:
     """Return host copies of this rank's whole training state, with their hash.
 
-    ``theta`` model shards, ``inner`` optimizer moments, ``outer`` anchor and outer momentum, ``step`` nominal step
+    ``theta`` shards and buffers, ``inner`` moments, ``outer`` anchor and outer momentum, ``step`` nominal step
     (the LR schedule follows it), ``tokens`` seen, ``rng``, ``positions`` committed data positions of all shards.
     """
     state: dict[str, Any] = {
-        "theta": export_tensors(_parameters(trainer)),
+        "theta": export_tensors(_model_tensors(trainer)),
         "inner": [export_optimizer(optimizer) for optimizer in trainer.optimizers],
         "outer": _torchft_engine(trainer).export_state(),
         "step": trainer.step,
@@ -144,7 +145,7 @@ def load_state(trainer: RankTrainer, state: Mapping[str, Any]) -> None:
     Raises:
         StateMismatch: the state does not fit this rank's shards.
     """
-    load_tensors(_parameters(trainer), state["theta"])
+    load_tensors(_model_tensors(trainer), state["theta"])
     for optimizer, source in zip(trainer.optimizers, state["inner"], strict=True):
         load_optimizer(optimizer, source)
     _torchft_engine(trainer).load_state(state["outer"])
@@ -162,11 +163,11 @@ def _states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
     return [optimizer.state.get(p, {}) for group in optimizer.param_groups for p in group["params"]]
 
 
-def _parameters(trainer: RankTrainer) -> list[tuple[str, torch.Tensor]]:
+def _model_tensors(trainer: RankTrainer) -> list[tuple[str, torch.Tensor]]:
     return [
-        (f"{part}.{name}", parameter)
+        (f"{part}.{name}", tensor)
         for part, module in enumerate(trainer.model_parts)
-        for name, parameter in module.named_parameters()
+        for name, tensor in synced_tensors(module)
     ]
 
 

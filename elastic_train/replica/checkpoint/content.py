@@ -6,6 +6,8 @@ parameters. Tensors are sharded as in memory, and resharded on reading.
 
 In memory the outer state is one flat tensor per fragment and rank (``diloco.outer_state``). A checkpoint stores it by
 parameter, so that it can be read with any number of ranks and fragments.
+
+Persistent buffers count as parameters here. They are in the same sections, under their own names.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError
+from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.storage import Checkpoint
@@ -89,11 +92,13 @@ def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> i
 
 
 def parameters(trainer: RankTrainer, dtype: torch.dtype | None = None) -> dict[str, Any]:
-    """Return host copies of parameters and buffers, with floats in ``dtype``. All ranks must call this."""
+    """Return host copies of the parameters, in ``dtype``, and of the buffers. All ranks must call this."""
     state: dict[str, Any] = host_copy(ModelWrapper(trainer.model_parts).state_dict())
     if dtype is None:
         return state
-    return {name: value.to(dtype) if value.is_floating_point() else value for name, value in state.items()}
+    # The experts' bias keeps its type: its steps are finer than bfloat16.
+    buffers = {canonical_fqn(name) for part in trainer.model_parts for name, _ in persistent_buffers(part)}
+    return {name: value if name in buffers else value.to(dtype) for name, value in state.items()}
 
 
 @torch.no_grad()
@@ -168,10 +173,10 @@ def like_parameters(model_parts: Sequence[nn.Module]) -> dict[str, torch.Tensor]
     }
 
 
-def named_parameters(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, nn.Parameter]]:
-    """Yield the parameters under torchtitan's checkpoint names."""
+def named_parameters(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the parameters and persistent buffers under torchtitan's checkpoint names."""
     for part in model_parts:
-        for name, parameter in part.named_parameters():
+        for name, parameter in synced_tensors(part):
             yield canonical_fqn(name), parameter
 
 
@@ -180,7 +185,7 @@ def _parts(model_parts: Sequence[nn.Module], fragments: int, flat: Flat) -> Iter
     names = {id(parameter): name for name, parameter in named_parameters(model_parts)}
     for index, module in enumerate(split(model_parts, fragments)):
         start = 0
-        for parameter in module.parameters():
+        for _, parameter in synced_tensors(module):
             stop = start + local(parameter.detach()).numel()
             yield names[id(parameter)], flat[str(index)][start:stop]
             start = stop

@@ -6,6 +6,7 @@ from torch import nn
 
 from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
+from elastic_train.config.flavors import FLAVORS
 from elastic_train.diloco.outer_state import split
 from elastic_train.replica.titan.models import model_spec
 
@@ -35,7 +36,7 @@ def owners(model: nn.Module, fragments: list[nn.Module]) -> dict[str, list[int]]
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_every_parameter_of_a_llama_is_in_one_fragment(fragments: int) -> None:
     with torch.device("meta"):
-        model = model_spec("tiny").model.build()
+        model = model_spec(FLAVORS["llama3"]["tiny"]).model.build()
 
     groups = split([model], fragments)
 

@@ -1,0 +1,37 @@
+"""The tensors of a model that replicas keep equal: its parameters, and its persistent buffers.
+
+A persistent buffer, such as the bias that balances experts, changes in training and decides the model's output. Other
+buffers are left out: each rank computes its RoPE cache, and every optimizer step zeroes the experts' token counts.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+Named = list[tuple[str, torch.Tensor]]
+
+
+def persistent_buffers(module: nn.Module, *, recurse: bool = True) -> Named:
+    """Return the buffers that ``state_dict`` has. That method is avoided because its hooks may run collectives.
+
+    Raises:
+        ValueError: one holds no floating-point numbers, so it has no mean.
+    """
+    found: Named = []
+    for name, buffer in module.named_buffers(recurse=recurse):
+        owner, _, own_name = name.rpartition(".")
+        if own_name in module.get_submodule(owner)._non_persistent_buffers_set:
+            continue
+        if not buffer.is_floating_point():
+            raise ValueError(
+                f"the model's buffer {name} is {buffer.dtype}, which replicas cannot average: "
+                "give it a floating-point type, or register it with persistent=False"
+            )
+        found.append((name, buffer))
+    return found
+
+
+def synced_tensors(module: nn.Module) -> Named:
+    """Return the parameters, then the persistent buffers. A tied tensor comes once, under its first name."""
+    return [*module.named_parameters(), *persistent_buffers(module)]
