@@ -4,6 +4,9 @@ Flex attention has no backward on a CPU, and varlen attention no kernel. torchti
 bfloat16, which is slow there. The parameters and their names stay the same.
 """
 
+# torchtitan's tensor parallelism finds arguments by their names, which end in the letters of their dimensions.
+# ruff: noqa: N803
+
 from __future__ import annotations
 
 from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
@@ -40,11 +43,11 @@ def use_cpu_kernels(model: Any) -> None:
             routed.inner_experts = ours.Config(**fields)
 
 
-class SinkAttention(Module):  # type: ignore[misc]
-    """Causal attention for gpt-oss. Its sinks need the gradient of the scores' log-sum-exp, which SDPA does not give."""
+class SinkAttention(Module):
+    """Causal attention for gpt-oss. Its sinks need the scores' log-sum-exp, which SDPA does not return."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(Module.Config):  # type: ignore[misc]
+    class Config(Module.Config):
         window: int | None = None
         """Tokens that a query attends to, with its own; None: all before it."""
 
@@ -52,7 +55,6 @@ class SinkAttention(Module):  # type: ignore[misc]
         super().__init__()
         self.window = config.window
 
-    # torchtitan's tensor parallelism finds the three inputs by these names: batch, length, heads, width of a head.
     def forward(
         self,
         q_BLNH: torch.Tensor,
@@ -73,11 +75,11 @@ class SinkAttention(Module):  # type: ignore[misc]
         return out_transform(out, scores.logsumexp(-1).flatten(1, 2).transpose(1, 2))
 
 
-class LoopedExperts(GroupedExperts):  # type: ignore[misc]
+class LoopedExperts(GroupedExperts):
     """SwiGLU experts that compute one after another, in the dtype of their weights."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(GroupedExperts.Config):  # type: ignore[misc]
+    class Config(GroupedExperts.Config):
         pass
 
     def forward(self, x_RD: torch.Tensor, num_tokens_per_expert_E: torch.Tensor) -> torch.Tensor:
@@ -85,11 +87,11 @@ class LoopedExperts(GroupedExperts):  # type: ignore[misc]
         return torch.cat([linear(silu(linear(x, w1)) * linear(x, w3), w2) for x, w1, w2, w3 in experts])
 
 
-class LoopedGptOssExperts(GptOssGroupedExperts):  # type: ignore[misc]
+class LoopedGptOssExperts(GptOssGroupedExperts):
     """gpt-oss's experts, with biases and a clamped SwiGLU, one after another in the dtype of their weights."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(GptOssGroupedExperts.Config):  # type: ignore[misc]
+    class Config(GptOssGroupedExperts.Config):
         pass
 
     def forward(self, x_RD: torch.Tensor, num_tokens_per_expert_E: torch.Tensor) -> torch.Tensor:

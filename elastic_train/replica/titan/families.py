@@ -92,11 +92,11 @@ def _draw_fused_as(linear: Initialisers, layers: list[Any]) -> None:
         layer.attention.qkv_linear.wqkv.param_init = linear
 
 
-class TemperedRoPE(CosSinRoPE):  # type: ignore[misc]
+class TemperedRoPE(CosSinRoPE):
     """YaRN with its attention temperature, which torchtitan's Qwen 3 leaves out and ``transformers`` applies."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(CosSinRoPE.Config):  # type: ignore[misc]
+    class Config(CosSinRoPE.Config):
         pass
 
     def _precompute_cache(self) -> torch.Tensor:
