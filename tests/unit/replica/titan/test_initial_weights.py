@@ -14,11 +14,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
-from torchtitan.models.llama3 import llama3_configs
+from torchtitan.models import llama3
 
 from elastic_train.config import (
     ActivationCheckpointConfig,
@@ -28,6 +29,7 @@ from elastic_train.config import (
     RunConfig,
     TrainingConfig,
 )
+from elastic_train.config.flavors import FLAVORS
 from elastic_train.replica.titan.models import Normal, draw_by_place, model_spec, normal_part
 from elastic_train.replica.titan.translate import translate
 
@@ -37,13 +39,15 @@ STANDARD = Normal(mean=0.0, std=1.0)
 
 @contextlib.contextmanager
 def drawn(ranks: int, rank: int, seed: int = SEED, **settings: Any) -> Iterator[dict[str, torch.Tensor]]:
-    """The parameters of the tiny model that a rank has, by name."""
+    """The parameters of a tiny model that a rank has, by name."""
     sections = {
         "parallelism": ParallelismConfig(**{k: v for k, v in settings.items() if k.endswith("_degree")}),
         "training": TrainingConfig(dtype=settings.get("dtype", "float32"), local_batch_size=2, seq_len=64),
         "activation_checkpoint": ActivationCheckpointConfig(mode=settings.get("checkpointing", "none")),
     }
-    config = RunConfig(model=ModelConfig(flavor="tiny", hf_assets_path="/x"), debug=DebugConfig(seed=seed), **sections)
+    family, flavor = settings.get("model", "llama3 tiny").split()
+    sections["model"] = ModelConfig(name=family, flavor=flavor, hf_assets_path="/x")
+    config = RunConfig(debug=DebugConfig(seed=seed), **sections)
     titan = translate(config, slot=0, run_dir=Path("/x"), new_weights=settings.get("new_weights", True))
     backend_before = get_spmd_backend()
     dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
@@ -81,6 +85,8 @@ def drawn(ranks: int, rank: int, seed: int = SEED, **settings: Any) -> Iterator[
     finally:
         set_spmd_backend(backend_before)
         dist.destroy_process_group()
+        # It would hand this rank's mesh to the next rank that this process plays.
+        _clear_sharding_prop_cache()
 
 
 @pytest.fixture(scope="module")
@@ -119,6 +125,39 @@ def test_a_rank_has_its_part_of_the_same_weights(
             assert torch.equal(value.to_local(), expected.to_local().to(value.dtype)), name
 
 
+@pytest.mark.parametrize("model", ["qwen3 tiny_moe", "deepseek_v3 tiny", "gpt_oss tiny"])
+def test_experts_biases_and_sinks_are_the_same_in_any_sharding(model: str) -> None:
+    with drawn(1, 0, model=model) as parameters:
+        whole = {name: value.to_local().clone() for name, value in parameters.items()}
+    experts = torch.cat([value.flatten(1)[:, :64] for name, value in whole.items() if "inner_experts" in name])
+    assert len(torch.unique(experts, dim=0)) == len(experts)
+
+    layouts = [(3, {}), (4, {"tensor_parallel_degree": 2}), (8, {"expert_parallel_degree": 4})]
+    for ranks, degrees in layouts:
+        with drawn(ranks, ranks - 2, model=model, **degrees) as parameters:
+            assert parameters.keys() == whole.keys()
+            for name, value in parameters.items():
+                expected = distribute_tensor(whole[name], value.device_mesh, value.placements, src_data_rank=None)
+                assert torch.equal(value.to_local(), expected.to_local()), (degrees, name)
+
+
+@pytest.mark.parametrize(("ranks", "tensor"), [(1, 1), (2, 1), (4, 2)])
+def test_tied_weights_are_one_parameter(ranks: int, tensor: int) -> None:
+    with drawn(ranks, 0, model="qwen3 tiny", tensor_parallel_degree=tensor) as parameters:
+        # named_parameters() lists a parameter once.
+        assert "lm_head.weight" not in parameters
+        assert parameters["tok_embeddings.weight"].to_local().std().item() == pytest.approx(0.02, rel=0.05)
+
+
+@pytest.mark.parametrize(("flavor", "squares"), [("tiny", 133748.8995351234), ("debugmodel", 530880.1627777221)])
+def test_a_seed_gives_the_weights_of_the_first_release(flavor: str, squares: float) -> None:
+    model = model_spec(FLAVORS["llama3"][flavor]).model.build()
+    draw_by_place(model, SEED)
+    model.init_weights()
+
+    assert sum(value.double().square().sum().item() for value in model.parameters()) == pytest.approx(squares, rel=1e-9)
+
+
 def test_another_seed_gives_other_weights(whole: dict[str, torch.Tensor]) -> None:
     with drawn(1, 0, seed=SEED + 1) as parameters:
         same = {name for name, value in parameters.items() if torch.equal(value.full_tensor(), whole[name])}
@@ -139,9 +178,10 @@ def test_weights_that_come_from_elsewhere_cannot_be_trained_on_before() -> None:
 
 
 def test_weights_are_distributed_as_torchtitans_own() -> None:
-    theirs = llama3_configs["debugmodel"]("flex").build()
+    torch.manual_seed(0)
+    spec = llama3.model_registry("debugmodel")
+    theirs, ours = spec.model.build(), model_spec(FLAVORS[spec.name]["debugmodel"]).model.build()
     theirs.init_weights()
-    ours = model_spec("debugmodel").model.build()
     draw_by_place(ours, SEED)
     ours.init_weights()
 
@@ -180,7 +220,7 @@ def test_what_lies_outside_is_drawn_again() -> None:
 
 
 def test_an_initialiser_that_is_not_known_is_refused() -> None:
-    model = model_spec("tiny").model.build()
+    model = model_spec(FLAVORS["llama3"]["tiny"]).model.build()
     model.lm_head._param_init = {"weight": partial(nn.init.uniform_, a=-1.0)}
 
     with pytest.raises(TypeError, match=r"lm_head\.weight has an initialiser that cannot be drawn by place"):

@@ -1,75 +1,114 @@
+"""Models of any shape: they are torchtitan's, and they train on a CPU."""
+
+from dataclasses import replace
+from typing import Any
+
 from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import pytest
 import torch
-from torchtitan.models.common.attention import ScaledDotProductAttention
-from torchtitan.models.llama3 import llama3_configs
+from torchtitan.models import deepseek_v3, gpt_oss, llama3, qwen3
+from transformers import Qwen3Config
+from transformers.models.qwen3.modeling_qwen3 import Qwen3RotaryEmbedding
 
-from elastic_train.config import ConfigError
+from elastic_train.config.flavors import FLAVORS, Shape
 from elastic_train.device import Device
-from elastic_train.replica.titan.models import TINY_VOCABULARY, model_spec
+from elastic_train.replica.titan.families import family_spec
+from elastic_train.replica.titan.models import draw_by_place, model_spec
 
-SHAPES = {
-    "tiny": (2, 64, TINY_VOCABULARY),
-    "debugmodel": (6, 256, 2048),
-    "1B": (16, 2048, 128256),
-    "3B": (28, 3072, 128256),
-    "8B": (32, 4096, 128256),
-    "70B": (80, 8192, 128256),
-    "405B": (126, 16384, 128256),
+PACKAGES = {"llama3": llama3, "qwen3": qwen3, "deepseek_v3": deepseek_v3, "gpt_oss": gpt_oss}
+THEIR_FLAVORS = [
+    *(("llama3", flavor) for flavor in llama3.llama3_configs),
+    *(("qwen3", flavor) for flavor in qwen3.qwen3_configs if flavor != "debugmodel_non_fused_qkv"),
+    *(("deepseek_v3", flavor) for flavor in deepseek_v3.deepseekv3_configs),
+    *(("gpt_oss", flavor) for flavor in gpt_oss.gptoss_configs),
+]
+SMALL = {
+    f"{family} {flavor}": shape
+    for family, flavors in FLAVORS.items()
+    for flavor, shape in flavors.items()
+    if flavor.startswith("tiny")
+}
+SMALL |= {
+    "llama3 with wide heads": replace(SMALL["llama3 tiny"], head_dim=24, kv_heads=2, is_tied=True),
+    "deepseek_v3 with groups": replace(
+        SMALL["deepseek_v3 tiny"], shared_experts=0, q_lora_rank=0, v_head_dim=10, expert_groups=2, limited_groups=1
+    ),
 }
 
 
-def test_every_flavor_of_torchtitan_can_be_named() -> None:
-    assert SHAPES.keys() == {"tiny", *llama3_configs}
+def settings(model: Any) -> dict[str, Any]:
+    """All of a model's config: sizes, RoPE, routers, kernels and initialisers."""
+    for layer in model.layers:
+        if hasattr(layer.attention, "qkv_linear"):
+            # A closure in torchtitan. test_initial_weights compares the distributions.
+            layer.attention.qkv_linear.wqkv.param_init = None
+            layer.attention.n_kv_heads = layer.attention.n_kv_heads or layer.attention.n_heads
+    return model.to_dict()
 
 
-@pytest.mark.parametrize("flavor", SHAPES)
-def test_shape(flavor: str) -> None:
-    spec = model_spec(flavor)
+@pytest.mark.parametrize(("family", "flavor"), THEIR_FLAVORS)
+def test_a_flavor_is_torchtitans_own(monkeypatch: pytest.MonkeyPatch, family: str, flavor: str) -> None:
+    monkeypatch.setattr(fixes, "DEVICE", Device("cuda"))
+    theirs = PACKAGES[family].model_registry(flavor)
+    if (family, flavor) in {("llama3", "1B"), ("llama3", "3B")}:
+        for layer in theirs.model.layers:
+            layer.attention.rope.scaling_factor = 32.0  # as in Llama 3.2
 
-    model = spec.model
-    assert (len(model.layers), model.dim, model.vocab_size) == SHAPES[flavor]
-    assert (spec.name, spec.flavor) == ("llama3", flavor)
+    ours = model_spec(FLAVORS[family][flavor])
 
-
-@pytest.mark.parametrize(("kind", "trains_everywhere"), [("cpu", True), ("cuda", False)])
-def test_attention_is_one_that_trains_on_the_device(
-    monkeypatch: pytest.MonkeyPatch, kind: str, trains_everywhere: bool
-) -> None:
-    monkeypatch.setattr(fixes, "DEVICE", Device(kind))  # type: ignore[arg-type]
-
-    attention = {type(layer.attention.inner_attention) for layer in model_spec("tiny").model.layers}
-
-    assert (attention == {ScaledDotProductAttention.Config}) == trains_everywhere
+    assert type(ours.model) is type(theirs.model)
+    assert settings(ours.model) == settings(theirs.model)
+    for field in ("name", "flavor", "pipelining_fn", "post_optimizer_build_fn", "state_dict_adapter"):
+        assert getattr(ours, field) == getattr(theirs, field)
 
 
-def test_tiny_is_smaller_than_all_of_torchtitans() -> None:
-    def parameters(flavor: str) -> int:
-        with torch.device("meta"):
-            return sum(parameter.numel() for parameter in model_spec(flavor).model.build().parameters())
-
-    assert 250_000 < parameters("tiny") < parameters("debugmodel") / 10
-
-
-def test_tiny_learns() -> None:
-    torch.manual_seed(0)
-    model = model_spec("tiny").model.build()
+def built(shape: Shape) -> Any:
+    model = model_spec(replace(shape, positions=64)).model.build()
+    draw_by_place(model, 0)
     model.init_weights()
-    tokens = torch.randint(TINY_VOCABULARY, (2, 17))
-    inputs, labels = tokens[:, :-1], tokens[:, 1:]
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    return model
+
+
+@pytest.mark.parametrize("name", SMALL)
+def test_every_parameter_learns(name: str) -> None:
+    model = built(SMALL[name])
+    tokens = torch.randint(2048, (2, 33), generator=torch.Generator().manual_seed(0))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     losses = []
-    for _ in range(10):
+    for _ in range(8):
         optimizer.zero_grad()
-        loss = torch.nn.functional.cross_entropy(model(inputs).flatten(0, 1), labels.flatten())
+        loss = torch.nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
         loss.backward()
         optimizer.step()
         losses.append(loss.item())
 
-    assert losses[-1] < losses[0] / 2
+    assert losses[-1] < losses[0] - 1
+    assert [path for path, parameter in model.named_parameters() if not parameter.grad.any()] == []
 
 
-def test_a_flavor_that_is_not_there() -> None:
-    with pytest.raises(ConfigError, match=r'model\.flavor: no Llama 3 flavor "?\'?9B.*; there are tiny, debugmodel'):
-        model_spec("9B")
+@pytest.mark.parametrize("name", SMALL)
+def test_a_cpu_has_the_parameters_of_an_accelerator(name: str) -> None:
+    with torch.device("meta"):
+        models = [spec(SMALL[name]).model.build() for spec in (model_spec, family_spec)]
+
+    ours, theirs = ([(path, value.shape) for path, value in model.named_parameters()] for model in models)
+    assert ours == theirs
+
+
+@pytest.mark.parametrize("name", SMALL)
+def test_every_norm_has_the_shapes_epsilon(name: str) -> None:
+    norms = [module for module in built(replace(SMALL[name], norm_eps=0.25)).modules() if hasattr(module, "eps")]
+
+    assert {norm.eps for norm in norms} == {0.25}
+
+
+def test_qwen_scales_rope_as_transformers_does() -> None:
+    yarn = {"rope_type": "yarn", "rope_theta": 1e6, "factor": 4.0, "original_max_position_embeddings": 256}
+    theirs = Qwen3RotaryEmbedding(Qwen3Config(head_dim=16, max_position_embeddings=1024, rope_parameters=yarn))
+    shape = replace(SMALL["qwen3 tiny"], positions=1024, rope_factor=4.0)
+
+    cache = model_spec(shape).model.layers[0].attention.rope.build().cache
+
+    expected = torch.cat(theirs(torch.zeros(1), torch.arange(1024)[None]), dim=-1)[0]
+    torch.testing.assert_close(cache, expected, atol=1e-3, rtol=0)
