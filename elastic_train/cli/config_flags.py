@@ -150,13 +150,13 @@ def _is_value(word: str) -> bool:
     return not (word.startswith("-") or is_config)
 
 
-def load(config: Path, flags: Mapping[str, str | None]) -> Loaded:
+def load(config: Path, flags: Mapping[str, str | None], *, is_users: bool = True) -> Loaded:
     """Load a config file with the flags applied, and add the notes for this machine's device.
 
     Raises:
         ConfigError: it is wrong.
     """
-    loaded = load_config(config, given(flags), os.environ)
+    loaded = load_config(config, given(flags), os.environ, is_users=is_users)
     return replace(loaded, notes=(*loaded.notes, *notes_on_cpu(loaded.config))) if _on_cpu(loaded.config) else loaded
 
 

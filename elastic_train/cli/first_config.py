@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import psutil
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER
 from elastic_train.config.keys import value_text
+from elastic_train.config.model_schema import shape_of
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
 from elastic_train.replica.data.selection import Selection
@@ -47,6 +48,7 @@ class InitAnswers:
     split: str = ""
     files: str = ""
     tokenizer: str = ""
+    model: str = ""
     size: str = ""
     scheduler: str = "local"
     replicas: int = 2
@@ -58,6 +60,11 @@ class InitAnswers:
     volume: str = ""
     gpu_type: str = ""
     python: str = ""
+
+    @property
+    def family(self) -> str:
+        """The chosen family, or the first that has the chosen size."""
+        return self.model or next((name for name, flavors in FLAVORS.items() if self.size in flavors), "llama3")
 
     def selection(self) -> dict[str, Any]:
         """Return the choices that select a part of the data."""
@@ -86,23 +93,21 @@ def check_data(answers: InitAnswers) -> None:
         raise EnvironmentProblem(flags) from problem
 
 
-def fitting_sizes(answers: InitAnswers) -> list[str]:
-    """Return the flavors whose vocabulary holds the tokenizer, the smallest first.
+def usual_size(answers: InitAnswers) -> str:
+    """Return the flavor that suits the tokenizer and the machines.
 
     Raises:
-        EnvironmentProblem: the tokenizer is unusable, or fits no flavor.
+        EnvironmentProblem: the tokenizer is unusable.
     """
-    flavors = sorted(SHAPES, key=lambda name: SHAPES[name].layers * SHAPES[name].dim ** 2)
+    flavors = FLAVORS[answers.family]
     if not answers.tokenizer:
-        return flavors
-    most = max(shape.vocabulary for shape in SHAPES.values())
-    tokens = most if answers.is_elsewhere(answers.tokenizer) else Tokenizer.read(_tokenizer(answers)).size
-    if tokens > most:
-        raise EnvironmentProblem(
-            f"the tokenizer in {answers.tokenizer} has {tokens} tokens, and no model has room for more than {most}: "
-            "use a smaller tokenizer"
-        )
-    return [name for name in flavors if SHAPES[name].vocabulary >= tokens]
+        return "tiny"
+    is_elsewhere = answers.is_elsewhere(answers.tokenizer)
+    if not is_elsewhere and Tokenizer.read(_tokenizer(answers)).size <= flavors["tiny"].vocabulary:
+        return "tiny"
+    if answers.scheduler == "local" or answers.gpus == 0:
+        return "20M" if "20M" in flavors else "tiny"
+    return next(name for name, shape in flavors.items() if shape.dim >= _LARGE_DIM and name not in FOR_ANY_TOKENIZER)
 
 
 def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
@@ -113,10 +118,10 @@ def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
         EnvironmentProblem: the data or the tokenizer is unusable.
     """
     check_data(answers)
-    fitting = fitting_sizes(answers)
-    flavor = answers.size or fitting[0]
-    if flavor not in fitting and not answers.is_elsewhere(answers.tokenizer):
-        raise ConfigError(f"the tokenizer has too many tokens for --size {flavor}: choose {', '.join(fitting)}")
+    usual, flavors = usual_size(answers), FLAVORS[answers.family]
+    flavor = answers.size or usual
+    if flavor not in flavors:
+        raise ConfigError(f"--model {answers.family} has no --size {flavor}: choose {', '.join(flavors)}")
     entries = [*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]
     config = _checked(entries)
     is_here = not any(map(answers.is_elsewhere, (answers.data, answers.tokenizer)))
@@ -124,10 +129,11 @@ def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
 
 
 def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
-    shape = SHAPES[flavor]
+    shape = FLAVORS[answers.family][flavor]
     is_large = shape.dim >= _LARGE_DIM
     steps = answers.steps or (10_000 if is_large else 300)
-    yield _Entry("model.flavor", flavor, f"{shape.layers} layers of width {shape.dim}; {shape.vocabulary:,} tokens.")
+    yield _Entry("model.name", answers.family)
+    yield _Entry("model.flavor", flavor, f"{shape.summary}. Keys such as n_layers and dim change single sizes.")
     yield _Entry("model.hf_assets_path", _tokenizer(answers), "Folder of the tokenizer; empty: the embedded one.")
     yield _Entry("training.dataset", _absolute(answers.data), "A file, a folder, or a name on the Hugging Face hub.")
     yield from (_Entry(f"training.dataset_{name}", value) for name, value in answers.selection().items())
@@ -194,7 +200,7 @@ def _gpus(answers: InitAnswers, flavor: str) -> int:
     """Return the accelerators of each replica."""
     if answers.gpus is not None:
         return answers.gpus
-    is_large = SHAPES[flavor].dim >= _LARGE_DIM
+    is_large = FLAVORS[answers.family][flavor].dim >= _LARGE_DIM
     if answers.scheduler != "local":
         return _NODE_GPUS if is_large else int(bool(answers.gpu_type))
     share = len(visible_devices.find(os.environ).ids) // answers.replicas
@@ -239,11 +245,10 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
         return
     memory, total = memory_of(config, accelerated=False), psutil.virtual_memory().total
     needed = (memory.on_host + memory.on_device) * replicas * config.orchestrator.procs_per_replica
-    if needed > total or SHAPES[config.model.flavor].dim >= _LARGE_DIM:
+    if needed > total or shape_of(config.model).dim >= _LARGE_DIM:
         yield (
             f"{config.model.flavor} is too large for this machine, which has no accelerator: it needs about "
-            f"{size_text(needed)} of its {size_text(total)} of memory. The smallest model takes a tokenizer of at most "
-            f"{min(shape.vocabulary for shape in SHAPES.values())} tokens (docs/tutorial.md)"
+            f"{size_text(needed)} of its {size_text(total)} of memory. Choose a smaller one, such as --size 20M"
         )
 
 

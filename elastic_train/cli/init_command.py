@@ -8,13 +8,13 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
 from elastic_train.cli.suggestions import command_line
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.flavors import FLAVORS, Flavor
 
 if TYPE_CHECKING:
     from elastic_train.cli.first_config import InitAnswers
@@ -47,11 +47,12 @@ _QUESTIONS = {
 @click.option("--split", help="Split of the data. [default: train]")
 @click.option("--files", metavar="PATTERN", help="Only these files of the data's folder.")
 @click.option("--tokenizer", metavar="DIR", help="Folder with a tokenizer.json. [default: the embedded one]")
+@click.option("--model", type=click.Choice(list(FLAVORS)), help="Family of the model. [default: llama3]")
 @click.option(
     "--size",
-    type=click.Choice(list(SHAPES), case_sensitive=False),
+    type=click.Choice(get_args(Flavor), case_sensitive=False),
     metavar="FLAVOR",
-    help=f"One of {', '.join(SHAPES)}. [default: the smallest that the tokenizer fits]",
+    help=f"A flavor of the family; of llama3: {', '.join(FLAVORS['llama3'])}. [default: by tokenizer and machines]",
 )
 @click.option("--scheduler", type=click.Choice(_SCHEDULERS), help="Where to train. [default: local, this machine]")
 @click.option("--replicas", type=click.IntRange(min=1), metavar="N", help="Copies of the model. [default: 2]")
@@ -109,14 +110,14 @@ def _check_flags(answers: InitAnswers) -> None:
 
 
 def _ask(answers: InitAnswers) -> InitAnswers:
-    from elastic_train.cli.first_config import check_data, fitting_sizes
+    from elastic_train.cli.first_config import check_data, usual_size
 
     where = click.prompt("Where to train", type=click.Choice(_SCHEDULERS), default=answers.scheduler)
     answers = replace(answers, scheduler=where)
     answers = _until_right(answers, "data", "Data: a file, a folder or a hub name", check_data)
-    answers = _until_right(answers, "tokenizer", "Folder of the tokenizer (empty: the embedded one)", fitting_sizes)
-    sizes = fitting_sizes(answers)
-    size = click.prompt(f"Size ({', '.join(sizes)})", sizes[0], type=click.Choice(sizes, False), show_choices=False)
+    answers = _until_right(answers, "tokenizer", "Folder of the tokenizer (empty: the embedded one)", usual_size)
+    usual, sizes = usual_size(answers), list(FLAVORS[answers.family])
+    size = click.prompt(f"Size ({', '.join(sizes)})", usual, type=click.Choice(sizes, False), show_choices=False)
     replicas = click.prompt("Replicas", answers.replicas, type=click.IntRange(min=1))
     answers = replace(answers, size=size, replicas=replicas)
     if where == "local":

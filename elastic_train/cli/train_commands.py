@@ -43,7 +43,7 @@ def _run(config: Path | None, run_dir: Path | None, resume: Path | None, dry_run
         resume = find_run(resume)
         loaded, name = load(resume / "config.toml", flags), read_run_state(resume).name
     else:
-        loaded, name = load(examples()[_EXAMPLE], flags), _EXAMPLE
+        loaded, name = load(examples()[_EXAMPLE], flags, is_users=False), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
     return _show_plan(loaded) if dry_run else _train(loaded, name, run_dir, resume)

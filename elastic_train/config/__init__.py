@@ -17,6 +17,7 @@ This package does not import torch, so that config errors appear at once.
 - ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
 - ``defaults``: defaults that give way to the user's values
 - ``path_keys``: settles the keys that are paths
+- ``model_files``: settles sizes by the initial weights, and the vocabulary by the tokenizer
 - ``host_list``: parses and expands ``scheduler.hosts``
 - ``torchtitan_names``: keys that other torchtitan releases renamed or removed
 - ``errors``: the exceptions that become exit code 2; "did you mean"
@@ -49,6 +50,7 @@ from elastic_train.config.legacy_schema import (
     QuantizeConfig,
 )
 from elastic_train.config.load import Loaded, load_config
+from elastic_train.config.model_schema import ModelConfig
 from elastic_train.config.scheduler_schema import SchedulerConfig
 from elastic_train.config.schema import (
     DashboardConfig,
@@ -70,7 +72,6 @@ from elastic_train.config.torchtitan_schema import (
     JobConfig,
     LRSchedulerConfig,
     MetricsConfig,
-    ModelConfig,
     OptimizerConfig,
     ParallelismConfig,
     ProfilingConfig,

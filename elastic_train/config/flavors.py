@@ -16,6 +16,11 @@ Flavor = Literal[
     "16B", "236B", "671B", "20b", "120b",
 ]  # fmt: skip
 
+FOR_ANY_TOKENIZER = ("20M", "125M", "350M")
+"""The flavors whose vocabulary always follows the tokenizer."""
+EMBEDDED_VOCABULARY = 2048
+"""Tokens of the embedded tokenizer."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:
@@ -62,6 +67,11 @@ class Shape:
     def kv_dim(self) -> int:
         """Width of the keys of one token."""
         return self.head_dim * self.kv_heads
+
+    @property
+    def summary(self) -> str:
+        """The main sizes in words."""
+        return f"{self.layers} layers of width {self.dim}" + (f", {self.experts} experts" if self.experts else "")
 
     def has_experts(self, layer: int) -> bool:
         """Return whether a layer, counted from 0, has experts."""
@@ -144,4 +154,3 @@ _GPT_OSS = {
 
 FLAVORS: dict[str, dict[str, Shape]] = {"llama3": _LLAMA, "qwen3": _QWEN, "deepseek_v3": _DEEPSEEK, "gpt_oss": _GPT_OSS}
 """By ``model.name`` and ``model.flavor``."""
-SHAPES = _LLAMA

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -23,6 +23,8 @@ from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import Key, Problem, keys, sections, value_text
+from elastic_train.config.model_checks import unbuildable
+from elastic_train.config.model_files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.path_keys import settled_paths
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.slurm_checks import slurm_notes
@@ -89,12 +91,14 @@ class Loaded:
     notes: tuple[str, ...]
 
 
-def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, str]) -> Loaded:
+def load_config(
+    path: Path, overrides: Mapping[str, str], environ: Mapping[str, str], *, is_users: bool = True
+) -> Loaded:
     """Load and check a config.
 
     The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
     torchft. Paths are settled against the current folder: see `path_keys`. Raise a ConfigError with a line for each
-    problem.
+    problem. A file that the user did not choose (`is_users`) gives way to the initial weights with its flavor.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
@@ -104,7 +108,8 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]
-    config, adjusted = _checked(given, problems)
+    chosen = {key for key in given if is_users or key != "model.flavor" or key in flags.given}
+    config, adjusted, model_notes = _checked(given, chosen, problems)
     if fault_tolerance and _SYNC_EVERY not in given:
         notes.append(
             f"fault_tolerance.sync_steps is not set, so {_SYNC_EVERY} = {config.diloco.sync_every} holds "
@@ -114,6 +119,7 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
         *flag_notes,
         *_environment_notes(environment, configured),
         *map(_adjustment_note, adjusted),
+        *model_notes,
         *_checkpoint_notes(given),
         *notes_on_keys(config),
         *slurm_notes(config),
@@ -121,8 +127,10 @@ def load_config(path: Path, overrides: Mapping[str, str], environ: Mapping[str, 
     return Loaded(config, tuple(notes))
 
 
-def _checked(given: Mapping[str, Setting], earlier: list[str]) -> tuple[RunConfig, list[Adapted]]:
-    """Return the final config, and the defaults that gave way. Raise a ConfigError with these and earlier problems."""
+def _checked(
+    given: Mapping[str, Setting], chosen: Collection[str], earlier: list[str]
+) -> tuple[RunConfig, list[Adapted], list[str]]:
+    """Return the final config, the defaults that gave way, and model notes. Raise ConfigError with all problems."""
     beyond = list(_beyond_limits(given))
     config, wrong = _build(given)
     if config is None or beyond:
@@ -134,14 +142,24 @@ def _checked(given: Mapping[str, Setting], earlier: list[str]) -> tuple[RunConfi
         values[_HOSTS] = host_list.expand(config.scheduler.hosts)
     except ConfigError as error:
         problems.append(Problem((_HOSTS,), str(error)))
-    final = {key: Setting(value, key) for key, value in values.items()}
+    weights = sizes_from_weights(config, chosen)
+    problems += weights.problems
+    notes = list(weights.notes)
+    final = {key: Setting(value, key) for key, value in (values | weights.values).items()}
     config, wrong = _build({**given, **final})
+    if config is not None and not unbuildable(config):
+        vocabulary = vocabulary_from_tokenizer(config)
+        problems += vocabulary.problems
+        notes += vocabulary.notes
+        if vocabulary.values:
+            final |= {key: Setting(value, key) for key, value in vocabulary.values.items()}
+            config, wrong = _build({**given, **final})
     wrong += _beyond_limits(final)
     if config is not None:
         problems += check(config)
     if config is None or earlier or wrong or problems:
         raise _refusal([*earlier, *wrong, *(_placed(problem, given) for problem in problems)])
-    return config, adjusted
+    return config, adjusted, notes
 
 
 def _refusal(problems: list[str]) -> ConfigError:

@@ -9,7 +9,7 @@ from elastic_train.config.keys import Problem, setting_text, value_text
 from elastic_train.config.model_schema import SIZE_KEYS, shape_of
 from elastic_train.config.schema import RunConfig
 
-# Far above every published model. Building a model takes time for each layer, and RoPE's table memory for each position.
+# Far above every published model. Each layer takes time to build, and each position memory.
 _AT_MOST = {"n_layers": 1024, "n_heads": 4096, "num_experts": 1 << 14, "vocab_size": 1 << 24, "max_seq_len": 1 << 24}
 _LARGEST = 1 << 20
 """Of every other whole number."""

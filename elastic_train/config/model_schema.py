@@ -41,6 +41,7 @@ SIZE_KEYS = {
     "mscale": "mscale",
 }
 """The field of ``Shape`` that each key of [model] sets."""
+_TITLES = {"llama3": "Llama 3", "qwen3": "Qwen 3", "deepseek_v3": "DeepSeek V3", "gpt_oss": "gpt-oss"}
 
 
 @section
@@ -154,8 +155,9 @@ class ModelConfig:
 
 
 def has_own_sizes(model: ModelConfig) -> bool:
-    """Return whether a key changes the flavor in more than its vocabulary."""
-    return any(getattr(model, key) is not None for key in SIZE_KEYS if key != "vocab_size")
+    """Return whether a key makes another model of the flavor. Vocabulary, positions and the norms' epsilon do not."""
+    minor = ("vocab_size", "max_seq_len", "rope_theta", "rope_factor", "mscale", "norm_eps")
+    return any(getattr(model, key) is not None for key in SIZE_KEYS if key not in minor)
 
 
 def shape_of(model: ModelConfig) -> Shape:
@@ -181,6 +183,12 @@ def shape_of(model: ModelConfig) -> Shape:
     if given.get("expert_groups") == 0:
         following["limited_groups"] = 0
     return replace(flavor, **(following | given))
+
+
+def model_title(model: ModelConfig) -> str:
+    """Return the model's name for people, such as "Qwen 3 0.6B"."""
+    size = f"with {shape_of(model).summary}" if has_own_sizes(model) else model.flavor
+    return f"{_TITLES[model.name]} {size}"
 
 
 def shape_in(origin: Mapping[str, Any]) -> Shape:

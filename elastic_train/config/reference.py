@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from elastic_train.config import host_list, toml_text
+from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.key_conditions import remark
 from elastic_train.config.keys import Key, Section, sections, value_text
 from elastic_train.config.load import MAX_PROBLEMS, MAX_STRING, VARIABLES
@@ -27,6 +28,8 @@ _TOML_HEAD = """\
 Every key of the config with its meaning and its default, written by
 "python -m elastic_train.config.reference". A key without a default is commented out.
 """
+
+_FLAVOR_ROWS = "\n".join(f"| `{name}` | `{'`, `'.join(flavors)}` |" for name, flavors in FLAVORS.items())
 
 _PAGE_HEAD = f"""\
 # Configuration
@@ -47,6 +50,33 @@ has no effect without that setting. A run begins with a note that lists the keys
 A default gives way to what you set, with a note. This holds for timeouts that must be shorter than others, for
 `orchestrator.procs_per_replica` (at least the product of the degrees in `[parallelism]`), and for keys that
 `diloco.engine = "torchft"` fixes. If you set both keys of a conflict, the config is refused.
+
+## The model and its sizes
+
+`model.name` chooses the family, and `model.flavor` a size of it:
+
+| `model.name` | `model.flavor` |
+|---|---|
+{_FLAVOR_ROWS}
+
+The other keys of `[model]` change single sizes of the flavor, or of `debugmodel` if none is named:
+
+    elastic-train run llama3_tiny --model.dim 512 --model.n_layers 8 --model.n_heads 8 --dry_run
+
+Sizes that you leave out follow those that you set. Feed-forward layers and experts grow with `dim`. `head_dim` is
+`dim / n_heads`, except in the released Qwen 3, DeepSeek V3 and gpt-oss flavors whose heads have another width.
+`n_kv_heads` stays a divisor of `n_heads`. A key that means nothing in the family is refused.
+
+The vocabulary is the tokenizer's size, rounded up to a multiple of 128, unless you set `model.vocab_size`. `20M`,
+`125M` and `350M` have that many parameters at 49,152 tokens. The other flavors, if their sizes are unchanged, keep
+their own vocabulary as long as the tokenizer fits. The run's `config.toml` has the result.
+
+With `checkpoint.initial_load_in_hf` and no `model.flavor`, the family and all sizes that you leave out come from the
+`config.json` beside the weights:
+
+    elastic-train run --model.hf_assets_path SmolLM2-135M/ --checkpoint.initial_load_in_hf
+
+This needs the folder on the machine that loads the config. If only the cluster has it, write the sizes out.
 
 ## Paths
 

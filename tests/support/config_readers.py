@@ -14,7 +14,7 @@ from elastic_train.config.keys import sections
 PACKAGE = Path(elastic_train.__file__).parent
 # These judge, plan, show or translate a config, and run nothing by it. What the schema derives is used elsewhere.
 NOT_READERS = ("tools/", "observe/", "replica/titan/translate.py", "config/")
-READS_FOR_OTHERS = "config/schema.py"
+READS_FOR_OTHERS = ("config/schema.py", "config/kubernetes_template.py")
 # People read it in the run's folder.
 RECORDED = {"job.description": frozenset({"config.toml"})}
 
@@ -27,7 +27,7 @@ def readers() -> dict[str, frozenset[str]]:
     found = defaultdict(set)
     for path in sorted(PACKAGE.rglob("*.py")):
         name, text = path.relative_to(PACKAGE).as_posix(), path.read_text()
-        if "onfig" in text and (name == READS_FOR_OTHERS or not name.startswith(NOT_READERS)):
+        if "onfig" in text and (name in READS_FOR_OTHERS or not name.startswith(NOT_READERS)):
             for key in _read_in(list(ast.walk(ast.parse(text)))):
                 found[key].add(name)
     return {key: frozenset(names) for key, names in found.items()} | RECORDED

@@ -97,7 +97,10 @@ def setup(run: Run) -> str:
     processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
     parts = [f"{len(run_state.replicas)} replicas of {processes}"]
     if "model" in settings:
-        parts.insert(0, " ".join(str(settings["model"].get(key, "")) for key in ("name", "flavor")).strip())
+        model = settings["model"]
+        sizes = [f"{key} {model[key]}" for key in ("n_layers", "dim", "num_experts") if key in model]
+        size = f"({', '.join(sizes)})" if sizes else model.get("flavor", "")
+        parts.insert(0, f"{model.get('name', '')} {size}".strip())
     if "diloco" in settings:
         parts.append(f"a sync every {settings['diloco'].get('sync_every')} steps")
     return ", ".join(parts)

@@ -22,7 +22,7 @@ import xxhash
 
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
-from elastic_train.config.model_schema import SIZE_KEYS
+from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.config.path_keys import is_same_value
 
 MANIFEST = "MANIFEST.json"
@@ -39,10 +39,10 @@ _READERS = 4
 
 # A data position is valid only for the same dataset, tokenizer and sequence length.
 _PATHS = ("model.hf_assets_path", "training.dataset", "training.dataset_path")
+_MODEL = ("model.name", "model.flavor")
 _KEYS = (
     "diloco.engine",
-    "model.name",
-    "model.flavor",
+    *_MODEL,
     *_PATHS,
     "training.seq_len",
     "training.dataloader.virtual_shards",
@@ -199,10 +199,34 @@ def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: boo
 
     With ``by_content``, ignore the paths of data and tokenizer. The caller compares their recorded content instead.
     """
-    return [
-        f"{key} was {origin.get(key)!r} and is {value!r}"
-        for key, value in training_identity(config).items()
-        if (key not in origin or not is_same_value(config, key, origin[key])) and not (by_content and key in _PATHS)
+    return _model_differences(origin, config) + [
+        f"{key} was {origin.get(key)!r} and is {value_of(config, key)!r}"
+        for key in _KEYS
+        if (key not in origin or not is_same_value(config, key, origin[key]))
+        and key not in _MODEL
+        and not (by_content and key in _PATHS)
+    ]
+
+
+def _model_differences(origin: Mapping[str, Any], config: RunConfig) -> list[str]:
+    """Compare by shape: a flavor and its sizes written out are the same model."""
+    names = [
+        f"{key} was {origin.get(key)!r} and is {value_of(config, key)!r}"
+        for key in _MODEL
+        if origin.get(key) != value_of(config, key)
+    ]
+    try:
+        before, now = shape_in(origin), shape_of(config.model)
+    except (KeyError, ValueError):
+        return names or ["its sizes of [model] are not valid"]
+    if before == now:
+        return []
+    # Another family or flavor explains the sizes that neither of the two sets.
+    return names + [
+        f"model.{key} was {getattr(before, size)!r} and is {getattr(now, size)!r}"
+        for key, size in SIZE_KEYS.items()
+        if getattr(before, size) != getattr(now, size)
+        and (not names or f"model.{key}" in origin or getattr(config.model, key) is not None)
     ]
 
 

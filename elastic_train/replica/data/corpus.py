@@ -22,6 +22,7 @@ import filelock
 import platformdirs
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.config.flavors import EMBEDDED_VOCABULARY
 from elastic_train.replica.data.selection import TEXT_COLUMN
 from elastic_train.replica.data.text_files import cut
 
@@ -32,7 +33,6 @@ FORMAT_VERSION = 2
 
 CACHE_VARIABLE = "ELASTIC_TRAIN_CACHE"
 
-VOCAB_SIZE = 2048
 BOS = "<|begin_of_text|>"
 EOS = "<|end_of_text|>"
 
@@ -173,7 +173,7 @@ def _write_tokenizer(documents: list[str], folder: Path) -> None:
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(
-        vocab_size=VOCAB_SIZE,
+        vocab_size=EMBEDDED_VOCABULARY,
         special_tokens=[BOS, EOS],
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.model_schema import ModelConfig, shape_of
 from elastic_train.replica.data.csv_files import read_csv
 from elastic_train.replica.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, kind_of
 from elastic_train.replica.data.folder_layout import choose_files
@@ -97,7 +97,7 @@ def check_inputs(config: RunConfig) -> list[str]:
     if config.validation.enable:
         check_source(source_of(config.validation))
     assets = config.model.hf_assets_path
-    return check_tokenizer(assets, config.model.flavor, trial_text(training)) if assets else []
+    return check_tokenizer(assets, config.model, trial_text(training)) if assets else []
 
 
 def source_of(settings: TrainingConfig | ValidationConfig) -> Source:
@@ -187,7 +187,7 @@ def trial_text(source: Source) -> str:
     return "\n".join(text[:_TRIAL_CHARS] for text in texts).encode(errors="ignore").decode()
 
 
-def check_tokenizer(hf_assets_path: str, flavor: str = "", text: str = "") -> list[str]:
+def check_tokenizer(hf_assets_path: str, model: ModelConfig | None = None, text: str = "") -> list[str]:
     """Check the tokenizer in the folder, and return notes. An empty path stands for the embedded one.
 
     Args:
@@ -195,19 +195,16 @@ def check_tokenizer(hf_assets_path: str, flavor: str = "", text: str = "") -> li
 
     Raises:
         EnvironmentProblem: the folder has none that can be read, it names no token that ends a document, it has more
-            tokens than the model of that flavor, or it loses much of the text.
+            tokens than the model, or it loses much of the text.
     """
     if not hf_assets_path:
         return []
     refuse_bare_vocabulary(Path(hf_assets_path).expanduser())
     tokenizer = Tokenizer.read(hf_assets_path)
-    if flavor and tokenizer.size > SHAPES[flavor].vocabulary:
-        fitting = [name for name, shape in SHAPES.items() if shape.vocabulary >= tokenizer.size]
-        other = f"model.flavor to one of {listed(fitting)}, or " if fitting else ""
+    if model is not None and tokenizer.size > (room := shape_of(model).vocabulary):
         raise EnvironmentProblem(
             f'the tokenizer in model.hf_assets_path "{hf_assets_path}" has {tokenizer.size} tokens, and the model '
-            f"{flavor} has room for {SHAPES[flavor].vocabulary}: set {other}model.hf_assets_path to a smaller "
-            'tokenizer ("" is the embedded one)'
+            f"has room for {room}: set model.vocab_size to {tokenizer.size} or more"
         )
     return try_tokenizer(Path(tokenizer.folder), text)
 

@@ -98,7 +98,7 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
         # judge_data reports it.
         text = ""
     try:
-        notes = check_tokenizer(config.model.hf_assets_path, config.model.flavor, text)
+        notes = check_tokenizer(config.model.hf_assets_path, config.model, text)
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return

@@ -31,7 +31,7 @@ def input_notes(config: RunConfig) -> list[str]:
         if settings is config.training:
             text = trial_text(source)
     try:
-        notes += check_tokenizer(config.model.hf_assets_path, config.model.flavor, text)
+        notes += check_tokenizer(config.model.hf_assets_path, config.model, text)
     except EnvironmentProblem as problem:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
     return notes

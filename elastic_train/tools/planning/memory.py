@@ -1,8 +1,9 @@
 """Count the parameters of a rank, and estimate its accelerator and host memory.
 
-Shapes follow ``torchtitan.models.llama3``, with one fused projection to queries, keys and values. Sharding follows
+Shapes follow ``torchtitan.models``, with one fused projection to queries, keys and values. Sharding follows
 torchtitan's order: pipeline stages, tensor parallelism by rows or columns, then FSDP. FSDP splits rows over the data
-and context parallel ranks, and pads the last shards.
+and context parallel ranks, and pads the last shards. Expert parallelism deals out whole experts, in place of tensor
+parallelism, and FSDP splits them over the ranks that are left.
 
 Parameters, gradients and optimizer states are exact. Activations kept for the backward pass are counted per tensor, as
 in "Reducing Activation Recomputation in Large Transformer Models" (arXiv 2205.05198, section 4). Attention is assumed
@@ -18,7 +19,7 @@ from math import prod
 from elastic_train.config import RunConfig
 from elastic_train.config.flavors import Shape
 from elastic_train.config.model_schema import shape_of
-from elastic_train.config.parallelism import kept_microbatches, modules_of_ranks
+from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
 
 _BYTES = {"float32": 4, "bfloat16": 2}
 _OUTER_BYTES = 4
@@ -50,6 +51,8 @@ class Weight:
     shape: tuple[int, ...]
     split: int | None = 0
     """The dimension that tensor parallelism divides; None: every rank of it has the whole."""
+    is_routed: bool = False
+    """Its first dimension counts experts."""
 
     @property
     def numel(self) -> int:
@@ -66,6 +69,9 @@ class Weight:
             rows //= tensor_parallel
         elif self.split is not None:
             rest //= tensor_parallel
+        if self.is_routed and shards > rows:
+            # With more ranks than experts, FSDP splits each expert.
+            return rows * -(-rest // shards)
         return -(-rows // shards) * rest
 
 
@@ -84,17 +90,58 @@ class Share:
     """The same, among the layers."""
 
 
-def layer(shape: Shape) -> list[Weight]:
-    """The parameters of one layer."""
+def layer(shape: Shape, number: int = 0) -> list[Weight]:
+    """The parameters of one layer, counted from 0."""
+    attention = _latent_attention(shape) if shape.family == "deepseek_v3" else _attention(shape)
+    feed_forward = _experts(shape) if shape.has_experts(number) else _feed_forward(shape.dim, shape.hidden)
+    return [*attention, *feed_forward, _whole(shape.dim), _whole(shape.dim)]
+
+
+def _whole(*shape: int) -> Weight:
+    return Weight(shape=shape, split=None)
+
+
+def _attention(shape: Shape) -> list[Weight]:
+    queries = shape.heads * shape.head_dim
+    fused = queries + 2 * shape.kv_dim
+    weights = [Weight(shape=(fused, shape.dim)), Weight(shape=(shape.dim, queries), split=1)]
+    if shape.family == "qwen3":
+        # The norms of queries and keys.
+        weights += [_whole(shape.head_dim)] * 2
+    if shape.family == "gpt_oss":
+        # The biases of both projections, and each head's sink.
+        weights += [Weight(shape=(fused,)), _whole(shape.dim), Weight(shape=(shape.heads,))]
+    return weights
+
+
+def _latent_attention(shape: Shape) -> list[Weight]:
+    q_rank, kv_rank = shape.q_lora_rank, shape.kv_lora_rank
     return [
-        Weight(shape=(shape.dim + 2 * shape.kv_dim, shape.dim)),
-        Weight(shape=(shape.dim, shape.dim), split=1),
-        Weight(shape=(shape.hidden, shape.dim)),
-        Weight(shape=(shape.dim, shape.hidden), split=1),
-        Weight(shape=(shape.hidden, shape.dim)),
-        Weight(shape=(shape.dim,), split=None),
-        Weight(shape=(shape.dim,), split=None),
+        *([_whole(q_rank, shape.dim), _whole(q_rank)] if q_rank else []),
+        Weight(shape=(shape.heads * (shape.head_dim + shape.rope_head_dim), q_rank or shape.dim)),
+        _whole(kv_rank + shape.rope_head_dim, shape.dim),
+        _whole(kv_rank),
+        Weight(shape=(shape.heads * (shape.head_dim + shape.v_head_dim), kv_rank)),
+        Weight(shape=(shape.dim, shape.heads * shape.v_head_dim), split=1),
     ]
+
+
+def _feed_forward(dim: int, hidden: int) -> list[Weight]:
+    return [Weight(shape=(hidden, dim)), Weight(shape=(dim, hidden), split=1), Weight(shape=(hidden, dim))]
+
+
+def _experts(shape: Shape) -> list[Weight]:
+    count, dim, hidden = shape.experts, shape.dim, shape.expert_hidden
+
+    def routed(*sizes: int, split: int | None) -> Weight:
+        return Weight(shape=(count, *sizes), split=split, is_routed=True)
+
+    router, down = _whole(count, dim), routed(dim, hidden, split=2)
+    if shape.family == "gpt_oss":
+        biases = [_whole(count), routed(2 * hidden, split=1), routed(dim, split=None)]
+        return [router, routed(2 * hidden, dim, split=1), down, *biases]
+    shared = _feed_forward(dim, hidden * shape.shared_experts) if shape.shared_experts else []
+    return [router, routed(hidden, dim, split=1), routed(hidden, dim, split=1), down, *shared]
 
 
 def embedding(shape: Shape) -> list[Weight]:
@@ -109,36 +156,51 @@ def head(shape: Shape) -> list[Weight]:
 
 def total(shape: Shape) -> int:
     """Parameters of the whole model."""
-    units = [embedding(shape), head(shape), *[layer(shape)] * shape.layers]
-    return sum(weight.numel for unit in units for weight in unit)
+    return sum(weight.numel for unit in _units(shape).values() for weight in unit)
+
+
+def active(shape: Shape) -> int:
+    """Parameters that one token passes: of the routed experts, only its own."""
+    return sum(
+        weight.numel * shape.top_k // shape.experts if weight.is_routed else weight.numel
+        for unit in _units(shape).values()
+        for weight in unit
+    )
 
 
 def share_of(config: RunConfig) -> Share:
     """Return the share of a replica's fullest rank."""
-    stages = [_share(config, units) for units in _stages(config)]
-    return max(stages, key=lambda share: share.numel)
+    units = _units(shape_of(config.model))
+    stages = [{name: units[name] for name in names if name in units} for names in modules_of_ranks(config)]
+    return max((_share(config, stage) for stage in stages), key=lambda share: share.numel)
 
 
-def _share(config: RunConfig, units: list[list[Weight]]) -> Share:
-    tensor, shape = config.parallelism.tensor_parallel_degree, shape_of(config.model)
+def _units(shape: Shape) -> dict[str, list[Weight]]:
+    """Return the FSDP units by module. The last norm is counted with the output layer."""
+    layers = {f"layers.{number}": layer(shape, number) for number in range(shape.layers)}
+    return {"tok_embeddings": embedding(shape), **layers, "lm_head": head(shape)}
+
+
+def _share(config: RunConfig, units: dict[str, list[Weight]]) -> Share:
+    tensor, expert = config.parallelism.tensor_parallel_degree, config.parallelism.expert_parallel_degree
     shards = config.data_parallel_shard_degree * config.parallelism.context_parallel_degree
-    of_layer = layer(shape)
+
+    def sizes(weight: Weight) -> tuple[int, int]:
+        """Return the elements of the shard, and those that FSDP gathers."""
+        if weight.is_routed and expert > 1:
+            own = replace(weight, split=0)
+            return own.shard(expert, expert_ranks(config) // expert), own.gathered(expert)
+        return weight.shard(tensor, shards), weight.gathered(tensor)
+
+    gathered = {name: sum(sizes(weight)[1] for weight in unit) for name, unit in units.items()}
+    layers = [size for name, size in gathered.items() if name.startswith("layers.")]
     return Share(
-        layers=units.count(of_layer),
-        numel=sum(weight.shard(tensor, shards) for unit in units for weight in unit),
-        gathered=sum(weight.gathered(tensor) for unit in units for weight in unit),
-        largest_unit=max(sum(weight.gathered(tensor) for weight in unit) for unit in units),
-        largest_layer=sum(weight.gathered(tensor) for weight in of_layer),
+        layers=len(layers),
+        numel=sum(sizes(weight)[0] for unit in units.values() for weight in unit),
+        gathered=sum(gathered.values()),
+        largest_unit=max(gathered.values(), default=0),
+        largest_layer=max(layers, default=0),
     )
-
-
-def _stages(config: RunConfig) -> list[list[list[Weight]]]:
-    """Return the FSDP units of each pipeline rank."""
-    shape = shape_of(config.model)
-    # The last norm is counted with the output layer.
-    around = {"tok_embeddings": embedding(shape), "norm": None, "lm_head": head(shape)}
-    ranks = [[around.get(name, layer(shape)) for name in names] for names in modules_of_ranks(config)]
-    return [[unit for unit in units if unit is not None] for units in ranks]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,14 +268,24 @@ def activations_per_token(shape: Shape, mode: str, element: int = 2) -> int:
         element: bytes of a number.
     """
     attention = _NORMALIZER_BYTES * shape.heads
+    # Queries, keys, values and attention's output; and what else attention keeps without recomputation.
+    heads, normed = 2 * (shape.heads * shape.head_dim + shape.kv_dim), 0
+    if shape.family == "qwen3":
+        normed = shape.heads * shape.head_dim + shape.kv_dim
+    elif shape.family == "deepseek_v3":
+        heads = 2 * shape.heads * (shape.head_dim + shape.rope_head_dim + shape.v_head_dim)
+        normed = 2 * (shape.q_lora_rank + shape.kv_lora_rank)
+    # With experts, each of a token's experts has its own copy of input and output. Their load is taken as even.
+    hidden = (shape.top_k + shape.shared_experts) * shape.expert_hidden if shape.experts else shape.hidden
+    copies = 2 * shape.top_k * shape.dim
     match mode:
         case "full":
             return element * shape.dim
         case "selective":
-            return element * (4 * shape.dim + 2 * shape.kv_dim + shape.hidden) + attention
+            return element * (2 * shape.dim + heads + hidden) + attention
     # The compiler keeps no more than mode "none" does.
     norms = 2 * _NORMALIZER_BYTES
-    return element * (6 * shape.dim + 2 * shape.kv_dim + 4 * shape.hidden) + attention + norms
+    return element * (4 * shape.dim + heads + normed + 4 * hidden + copies) + attention + norms
 
 
 def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:

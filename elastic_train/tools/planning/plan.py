@@ -8,10 +8,10 @@ from functools import partial
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.config.model_schema import shape_of
+from elastic_train.config.model_schema import model_title, shape_of
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
-from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of, total
+from elastic_train.tools.planning.memory import Item, Memory, Share, active, memory_of, share_of, total
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
     Traffic,
@@ -64,8 +64,9 @@ class Tokens:
 class RunPlan:
     """Layout, memory, traffic and schedule of a run."""
 
-    flavor: str
+    model: str
     parameters: int
+    active_parameters: int
     allocations: tuple[AllocationPlan, ...]
     processes: int
     """Ranks of all replicas."""
@@ -89,7 +90,8 @@ def plan_of(config: RunConfig) -> RunPlan:
     """Compute the plan from the config alone."""
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
     return RunPlan(
-        flavor=config.model.flavor,
+        model=model_title(config.model),
+        active_parameters=active(shape_of(config.model)),
         parameters=total(shape_of(config.model)),
         allocations=tuple(
             AllocationPlan(name=f"replica_{slot}", ranks=_ranks(procs, config.orchestrator.hosts_per_replica))
@@ -153,7 +155,8 @@ def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) ->
 
 
 def _model(plan: RunPlan) -> Iterator[str]:
-    yield f"Llama 3 {plan.flavor}, {plan.parameters:,} parameters; nothing was started"
+    used = f", {plan.active_parameters:,} for each token" if plan.active_parameters < plan.parameters else ""
+    yield f"{plan.model}, {plan.parameters:,} parameters{used}; nothing was started"
 
 
 def _places(config: RunConfig, plan: RunPlan) -> Iterator[str]:
@@ -178,6 +181,8 @@ def _places(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     )
     used = [f"{degree.what} {degree.ranks}" for degree in plan.degrees if degree.ranks > 1]
     yield f"  a replica's ranks: {' x '.join(used) or 'one, with the whole model'}"
+    if (expert := config.parallelism.expert_parallel_degree) > 1:
+        yield f"  expert parallel {expert}: each has {shape_of(config.model).experts // expert} of a layer's experts"
     yield f"  the fullest rank has {plan.share.numel:,} parameters, of {_count(plan.share.layers, 'layer')}"
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model_schema import shape_of
-from elastic_train.tools.planning.memory import Share, share_of, total
+from elastic_train.tools.planning.memory import Share, active, share_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
 """Bytes per element. ``diloco.compress`` adds a four-byte scale for every 128."""
@@ -106,8 +106,8 @@ def sync_seconds(
 
 
 def interval_seconds(config: RunConfig) -> float:
-    """Return the time from one sync to the next, at six operations for each parameter and token."""
-    operations = 6 * total(shape_of(config.model)) * tokens_of_step(config)
+    """Return the time from one sync to the next, at six operations for each active parameter and token."""
+    operations = 6 * active(shape_of(config.model)) * tokens_of_step(config)
     step_s = operations / (config.orchestrator.procs_per_replica * ACCELERATOR_TFLOPS * 1e12)
     steps = config.diloco.sync_every // config.diloco.fragments
     return steps * max(step_s, config.debug.min_step_s, _SHORTEST_STEP_S)

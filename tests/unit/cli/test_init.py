@@ -8,7 +8,8 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from elastic_train.cli import init_command
 from elastic_train.config import RunConfig, load_config
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model_schema import shape_of
 
 
 @pytest.fixture(autouse=True)
@@ -51,18 +52,26 @@ def test_a_name_stays_text(call, tmp_path):
     assert written().training.dataset == str(tmp_path / name)
 
 
-@pytest.mark.parametrize("size", [300, 2048, 2049])
-def test_the_smallest_model_that_holds_the_tokenizer_is_chosen(call, size):
-    assert call("init", "--tokenizer", tokenizer(size))[0] == 0
-    fitting = [shape.dim for shape in SHAPES.values() if shape.vocabulary >= size]
-    chosen = SHAPES[written().model.flavor]
-    assert (chosen.vocabulary >= size, chosen.dim) == (True, min(fitting))
+@pytest.mark.parametrize(
+    ("size", "flags", "flavor", "vocabulary"),
+    [
+        (300, "", "tiny", 2048),
+        (2048, "", "tiny", 2048),
+        (2049, "", "20M", 2176),
+        (2049, "--size tiny", "tiny", 2176),
+        (2049, "--model gpt_oss", "tiny", 2176),
+        (2049, "--scheduler slurm", "1B", 128_256),
+    ],
+)
+def test_the_model_suits_tokenizer_and_machines(call, size, flags, flavor, vocabulary):
+    assert call("init", "--tokenizer", tokenizer(size), *flags.split())[0] == 0
+    assert (written().model.flavor, shape_of(written().model).vocabulary) == (flavor, vocabulary)
 
 
-@pytest.mark.parametrize("size", SHAPES)
-def test_every_size_gives_a_config(call, size):
-    assert call("init", "--size", size.upper(), "--steps", 1)[0] == 0
-    assert written().model.flavor == size
+@pytest.mark.parametrize(("name", "size"), [(name, size) for name, sizes in FLAVORS.items() for size in sizes])
+def test_every_size_gives_a_config(call, name, size):
+    assert call("init", "--model", name, "--size", size.upper(), "--steps", 1)[0] == 0
+    assert (written().model.name, written().model.flavor) == (name, size)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +95,7 @@ def test_a_cluster_may_have_files_that_this_machine_lacks(call, flags):
     [
         ("--data /no/data", "/no/data"),
         ("--tokenizer texts", "tokenizer.json"),
-        ("--tokenizer tokenizer --size tiny", "too many tokens for --size tiny"),
+        ("--model qwen3 --size 20M", "qwen3 has no --size 20M"),
         ("--scheduler ssh", "needs --hosts"),
         ("--scheduler ssh --hosts a,a", "more than once"),
         ("--partition gpu", "needs --scheduler slurm"),

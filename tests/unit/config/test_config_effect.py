@@ -1,6 +1,7 @@
 """Every key of the config does something, or the user is told that it does not."""
 
 import dataclasses
+import re
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
@@ -15,6 +16,7 @@ from torchtitan.distributed.activation_checkpoint import MemoryBudgetAC
 from elastic_train.config import ConfigError, RunConfig, key_conditions, load
 from elastic_train.config.checks import check
 from elastic_train.config.keys import keys, sections
+from elastic_train.config.model_schema import SIZE_KEYS
 from elastic_train.device import Device
 from elastic_train.replica.titan.translate import translate
 from tests.support.config_readers import readers
@@ -25,6 +27,16 @@ VALUES = {
     "faults.at": ("0.0@5:exit",),
     "faults.kinds": ("exit",),
     "parallelism.pipeline_parallel_schedule": "GPipe",
+    # Values that fit the other sizes, so that no refusal stands in for an effect.
+    "model.dim": 512,
+    "model.max_seq_len": 8192,
+    "model.rope_theta": 1234.0,
+    "model.rope_factor": 2.0,
+    "model.top_k": 1,
+    "model.num_experts": 16,
+    "model.route_norm": False,
+    "model.score_func": "sigmoid",
+    "model.num_shared_experts": 1,
 }
 # So that the embedded tokenizer need not be made.
 GIVEN = {"model.hf_assets_path": "/assets"}
@@ -114,8 +126,10 @@ def unread(theirs: Any) -> Iterator[str]:
         yield "validator."
     if isinstance(theirs.activation_checkpoint, MemoryBudgetAC.Config):
         yield from (f"activation_checkpoint.{name}" for name in ("preserve_rng", "determinism", "debug"))
-    # The model is of the flavor alone, and its parts do not compare.
-    yield from ("parallelism.expert", "debug.moe", "model_spec")
+    # The model's parts do not compare: see `model_text`.
+    yield "model_spec"
+    if not any(getattr(layer, "moe", None) for layer in theirs.model_spec.model.layers):
+        yield from ("parallelism.expert", "debug.moe")
     if fixes.DEVICE.kind == "cpu":
         yield from ("dataloader.pin", "validator.dataloader.pin", "training.enable_cpu", "profiler.enable_memory")
 
@@ -125,6 +139,12 @@ def trained(values: dict[str, Any]) -> dict[str, Any]:
     theirs = translate(replaced(RunConfig(), GIVEN | values), slot=0, run_dir=Path("/run"))
     ignored = tuple(unread(theirs))
     return {path: value for path, value in flat(theirs) if not path.startswith(ignored)}
+
+
+def model_text(values: dict[str, Any]) -> str:
+    """The whole description of torchtitan's model, without the addresses of its functions."""
+    theirs = translate(replaced(RunConfig(), GIVEN | values), slot=0, run_dir=Path("/run"))
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(theirs.model_spec.model))
 
 
 def is_told(path: str, values: dict[str, Any], *, on_cpu: bool) -> bool:
@@ -138,8 +158,9 @@ def is_told(path: str, values: dict[str, Any], *, on_cpu: bool) -> bool:
 
 def changes(path: str, value: Any, around: dict[str, Any]) -> bool:
     """Whether what torchtitan reads is another with this value, or is refused."""
+    read = model_text if path.removeprefix("model.") in SIZE_KEYS else trained
     try:
-        return trained(around | {path: value}) != trained(around)
+        return read(around | {path: value}) != read(around)
     except ConfigError:
         return True
 
@@ -183,7 +204,8 @@ def test_a_key_without_effect_and_without_a_row_is_found(on_cpu, monkeypatch):
 def test_what_is_said_to_have_no_effect_has_none(on_cpu):
     wrong = []
     for path in key_conditions.TABLE.keys() & keys().keys() - readers().keys():
-        idle = not key_conditions.condition(path).holds(RunConfig(), on_cpu)
+        is_refused = key_conditions.TABLE[path].is_error
+        idle = not is_refused and not key_conditions.condition(path).holds(RunConfig(), on_cpu)
         wrong += [path for value in others(path)[:1] if idle and changes(path, value, BESIDE.get(path, {}))]
     assert wrong == []
 

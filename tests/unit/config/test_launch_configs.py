@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import RunConfig, load_config
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.model_schema import shape_of
 from elastic_train.diloco.outer_state import outer_lr_hint
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.tools.planning.job_requests import requests_of
@@ -49,7 +49,7 @@ def test_it_is_a_replica_for_each_node_with_all_its_accelerators(name):
 
     assert len(plan.allocations) == replicas
     assert {allocation.ranks for allocation in plan.allocations} == {(range(ranks),)}
-    assert plan.parameters == total(SHAPES[config.model.flavor])
+    assert plan.parameters == total(shape_of(config.model))
 
 
 @pytest.mark.parametrize("name", CLUSTERS)

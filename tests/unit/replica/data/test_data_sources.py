@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import EnvironmentProblem, ModelConfig
 from elastic_train.replica.data.sources import (
     TITAN_DATASETS,
     Source,
@@ -157,9 +157,9 @@ def test_tokenizer_that_the_model_has_no_room_for(tmp_path: Path) -> None:
     (tmp_path / "merges.txt").touch()
     (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
 
-    check_tokenizer(str(tmp_path), "1B")
-    with pytest.raises(EnvironmentProblem, match="has 2049 tokens, and the model tiny has room for 2048"):
-        check_tokenizer(str(tmp_path), "tiny")
+    check_tokenizer(str(tmp_path), ModelConfig(flavor="1B"))
+    with pytest.raises(EnvironmentProblem, match="has 2049 tokens, and the model has room for 2048"):
+        check_tokenizer(str(tmp_path), ModelConfig(flavor="tiny"))
 
 
 def test_pointer_in_place_of_a_tokenizer(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def test_ranks_get_whole_documents_whatever_the_files_set(tmp_path: Path, encodi
     config = {**ENDS, "chat_template": "{% generation %}"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(config), encoding=encoding)
 
-    assert check_tokenizer(str(tmp_path), "tiny", "a b ab a") == []
+    assert check_tokenizer(str(tmp_path), text="a b ab a") == []
     found = Tokenizer.read(tmp_path)
     copy = ensure_tokenizer(found)
     ranks = HuggingFaceTokenizer(tokenizer_path=str(copy))

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from elastic_train.config import OrchestratorConfig, RunConfig
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.torchtitan_schema import ActivationCheckpointConfig, ModelConfig, TrainingConfig
 from elastic_train.tools.planning.memory import activations_per_token, memory_of, share_of
 
@@ -40,7 +40,7 @@ def kept_by_autograd(mode: str, layers: int) -> int:
 
     from elastic_train.replica.titan.models import model_spec
 
-    model_config = model_spec("8B").model
+    model_config = model_spec(FLAVORS["llama3"]["8B"]).model
     model_config.layers = model_config.layers[:layers]
     backend, dtype = get_spmd_backend(), torch.get_default_dtype()
     try:
@@ -56,7 +56,7 @@ def kept_by_autograd(mode: str, layers: int) -> int:
             with tracker:
                 out = model(torch.zeros(1, TOKENS, dtype=torch.long))
                 snapshot = tracker.get_tracker_snapshot("current")
-            assert out.shape == (1, TOKENS, SHAPES["8B"].vocabulary)
+            assert out.shape == (1, TOKENS, FLAVORS["llama3"]["8B"].vocabulary)
     finally:
         set_spmd_backend(backend)
         torch.set_default_dtype(dtype)
@@ -73,7 +73,7 @@ ON_CPU = {"none": 2 * 6 * 4096, "selective": -(2 * 4096 + 4 * 32), "full": 0}
 def test_a_layer_keeps_what_autograd_keeps(mode):
     of_layer = (kept_by_autograd(mode, layers=3) - kept_by_autograd(mode, layers=1)) // 2
 
-    assert of_layer == TOKENS * (activations_per_token(SHAPES["8B"], mode) + ON_CPU[mode])
+    assert of_layer == TOKENS * (activations_per_token(FLAVORS["llama3"]["8B"], mode) + ON_CPU[mode])
 
 
 def test_states_of_adamw_in_float32_are_16_bytes_for_each_parameter():
@@ -135,7 +135,7 @@ def test_activations_grow_with_the_batch_and_shrink_with_the_ranks_that_share_th
 
 def test_recomputing_everything_keeps_the_inputs_of_layers_and_one_layer():
     full = config(activation_checkpoint=dataclasses.asdict(ActivationCheckpointConfig(mode="full")))
-    shape = SHAPES["8B"]
+    shape = FLAVORS["llama3"]["8B"]
     layer = activations_per_token(shape, "none")
     assert size(full, "activations") == 8192 * (shape.layers * 2 * shape.dim + layer - 2 * shape.dim)
 
@@ -145,7 +145,7 @@ def test_the_first_stage_of_a_pipeline_has_a_micro_batch_for_each_stage_behind_i
     one = size(config(parallelism=pipeline), "activations")
     more = size(config(parallelism=pipeline, training={"local_batch_size": 8}), "activations")
     assert config(parallelism=pipeline).parallelism.pipeline_parallel_microbatch_size == 1
-    kept = activations_per_token(SHAPES["8B"], "selective")
+    kept = activations_per_token(FLAVORS["llama3"]["8B"], "selective")
     assert more - one == 8192 * kept * share_of(config(parallelism=pipeline)).layers
 
 

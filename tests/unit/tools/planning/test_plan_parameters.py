@@ -1,15 +1,18 @@
 """Parameters by count: against torchtitan's models, built without memory."""
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
 from elastic_train.config import OrchestratorConfig, ParallelismConfig, RunConfig
-from elastic_train.config.flavors import SHAPES, Flavor
+from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER, Flavor
 from elastic_train.config.torchtitan_schema import ModelConfig
-from elastic_train.tools.planning.memory import Weight, layer, share_of, total
+from elastic_train.tools.planning.memory import Weight, active, layer, share_of, total
+
+LLAMA_8B = FLAVORS["llama3"]["8B"]
 
 
 def config(flavor: Flavor = "8B", procs: int = 8, **degrees: Any) -> RunConfig:
@@ -20,43 +23,55 @@ def config(flavor: Flavor = "8B", procs: int = 8, **degrees: Any) -> RunConfig:
     )
 
 
-@pytest.mark.parametrize("flavor", SHAPES)
-def test_as_many_as_the_model_has(flavor):
+@pytest.mark.parametrize(("name", "flavor"), [(name, flavor) for name, each in FLAVORS.items() for flavor in each])
+def test_as_many_as_the_model_has_in_the_same_shapes(name, flavor):
     from elastic_train.replica.titan.models import model_spec
 
+    shape = FLAVORS[name][flavor]
     with torch.device("meta"):
-        model = model_spec(flavor).model.build()
+        model = model_spec(shape).model.build()
     # A shared parameter is there once.
-    assert total(SHAPES[flavor]) == sum(math.prod(parameter.shape) for parameter in model.parameters())
+    assert total(shape) == sum(math.prod(parameter.shape) for parameter in model.parameters())
+    for number in (0, shape.layers - 1):
+        assert sorted(weight.shape for weight in layer(shape, number)) == sorted(
+            tuple(parameter.shape) for parameter in model.layers[str(number)].parameters()
+        )
 
 
-@pytest.mark.parametrize("flavor", SHAPES)
-def test_a_layer_has_the_shapes_of_the_model(flavor):
-    from elastic_train.replica.titan.models import model_spec
+@pytest.mark.parametrize("flavor", FOR_ANY_TOKENIZER)
+def test_a_flavor_has_the_size_of_its_name(flavor):
+    assert total(FLAVORS["llama3"][flavor]) == pytest.approx(int(flavor[:-1]) * 1e6, rel=0.03)
 
-    with torch.device("meta"):
-        block = model_spec(flavor).model.layers[0].build()
-    assert sorted(weight.shape for weight in layer(SHAPES[flavor])) == sorted(
-        tuple(parameter.shape) for parameter in block.parameters()
-    )
+
+def test_a_token_passes_only_its_own_experts():
+    # As on the model's card.
+    assert active(FLAVORS["qwen3"]["30B-A3B"]) == pytest.approx(3.3e9, rel=0.02)
+    assert active(LLAMA_8B) == total(LLAMA_8B)
+
+
+def test_expert_parallel_ranks_gather_only_their_own_experts():
+    model = ModelConfig(name="qwen3", flavor="30B-A3B")
+    plain, dealt = (share_of(replace(config(expert_parallel_degree=degree), model=model)) for degree in (1, 4))
+    assert dealt.numel == plain.numel
+    assert plain.largest_layer - dealt.largest_layer == (128 - 32) * 3 * 2048 * 768
 
 
 def test_fsdp_divides_all_of_it():
-    assert share_of(config()).numel == total(SHAPES["8B"]) // 8
+    assert share_of(config()).numel == total(LLAMA_8B) // 8
 
 
 def test_context_parallel_ranks_share_the_parameters_too():
     together = config(data_parallel_shard_degree=4, context_parallel_degree=2)
-    assert share_of(together).numel == total(SHAPES["8B"]) // 8
+    assert share_of(together).numel == total(LLAMA_8B) // 8
 
 
 def test_hsdp_copies_have_them_all_again():
     copies = config(data_parallel_replicate_degree=2, data_parallel_shard_degree=4)
-    assert share_of(copies).numel == total(SHAPES["8B"]) // 4
+    assert share_of(copies).numel == total(LLAMA_8B) // 4
 
 
 def test_tensor_parallel_ranks_all_have_the_norms():
-    shape = SHAPES["8B"]
+    shape = LLAMA_8B
     norms = (2 * shape.layers + 1) * shape.dim
     share = share_of(config(data_parallel_shard_degree=1, tensor_parallel_degree=8))
     assert share.numel == (total(shape) - norms) // 8 + norms
@@ -64,7 +79,7 @@ def test_tensor_parallel_ranks_all_have_the_norms():
 
 
 def test_what_fsdp_gathers_at_once_is_the_output_layer():
-    shape = SHAPES["8B"]
+    shape = LLAMA_8B
     share = share_of(config())
     assert share.largest_unit == shape.vocabulary * shape.dim + shape.dim
     assert share.largest_layer == sum(weight.numel for weight in layer(shape))
@@ -74,7 +89,7 @@ def test_what_fsdp_gathers_at_once_is_the_output_layer():
 def test_a_pipeline_deals_layers_out_as_torchtitan_does(degree):
     from torchtitan.distributed.pipeline_parallel import _generate_llm_fqn_per_model_part
 
-    shape = SHAPES["8B"]
+    shape = LLAMA_8B
     of_layer, of_ends = sum(weight.numel for weight in layer(shape)), shape.vocabulary * shape.dim
     stages = _generate_llm_fqn_per_model_part(degree, shape.layers, 1, 1)
     sizes = [
