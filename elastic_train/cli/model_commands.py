@@ -74,7 +74,8 @@ def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, 
 
             from elastic_train.replica.weights.export import export
 
-            export(run_dir, model)
+            for note in export(run_dir, model).inexact:
+                click.echo(f"note: {note}", err=True)
         generation.generate(
             model, prompt, max_new_tokens=max_new_tokens, temperature=temperature, top_k=top_k, seed=seed
         )
@@ -88,7 +89,7 @@ def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str 
 
     exported = export(run_dir, out, step=step, dtype=dtype)
     what = f"the model of step {exported.checkpoint.facts.step}, {size(exported.size)} in {exported.dtype}"
-    return [*(f"note: {note}" for note in exported.passed), f"{out}: {what}"]
+    return [*(f"note: {note}" for note in (*exported.passed, *exported.inexact)), f"{out}: {what}"]
 
 
 COMMANDS = (export_model, generate)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -128,6 +128,9 @@ def keys_of(config_json: Mapping[str, Any]) -> dict[str, Any]:
     fields["rope_theta"] = _checked(rope, "rope_theta", "rope_theta")
     is_scaled = rope["rope_type"] == ("llama3" if kind == "llama" else "yarn")
     fields["rope_factor"] = _checked(rope, "factor", "rope_factor") if is_scaled else 1.0
+    if is_scaled and kind.startswith("qwen3") and rope.get("original_max_position_embeddings"):
+        # Qwen's advice for long texts adds YaRN, and leaves max_position_embeddings as it was.
+        fields["positions"] = round(_checked(rope, "original_max_position_embeddings", "positions") * rope["factor"])
     if kind.startswith("deepseek"):
         fields["mscale"] = _checked(rope, "mscale_all_dim", "mscale") if rope.get("mscale_all_dim") else 1.0
         if fields["expert_groups"] == 1:
@@ -184,8 +187,7 @@ def _scaling_of(shape: Shape) -> dict[str, Any] | None:
         return {"rope_type": "default"} if shape.family == "gpt_oss" else None
     own: dict[str, dict[str, Any]] = {
         "llama3": _LLAMA_SCALING,
-        # torchtitan's Qwen 3 does not scale the attention.
-        "qwen3": {**_YARN, "attention_factor": 1.0},
+        "qwen3": {**_YARN, "original_max_position_embeddings": round(shape.positions / shape.rope_factor)},
         "deepseek_v3": {**_YARN, "mscale": shape.mscale, "mscale_all_dim": shape.mscale},
         "gpt_oss": {**_YARN, "truncate": False},
     }
@@ -227,12 +229,13 @@ def _completed(config: Mapping[str, Any], kind: str) -> dict[str, Any]:
 def _checked(config: Mapping[str, Any], entry: str, field: str) -> Any:
     """Return an entry as the type of its field in ``Shape``."""
     value = config.get(entry)
-    match Shape.__annotations__[field], value:
-        case ("bool", bool()) | (_, "softmax" | "sigmoid") if field in ("is_tied", "route_norm", "score_func"):
+    kind = Shape.__annotations__[field]
+    if (kind == "bool" and isinstance(value, bool)) or (field == "score_func" and value in ("softmax", "sigmoid")):
+        return value
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        if kind == "int" and isinstance(value, int) and value >= 0:
             return value
-        case ("int", int()) if value >= 0 and not isinstance(value, bool):
-            return value
-        case ("float", int() | float()) if 0 < value < math.inf:
+        if kind == "float" and 0 < value < sys.float_info.max:
             return float(value)
     raise ValueError(f"{entry} is {'missing' if value is None else repr(value)}: use the model's own config.json")
 

@@ -28,7 +28,9 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.hf_config import config_of, model_type_of
+from elastic_train.config.model_schema import shape_in
+from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, holds
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
@@ -39,9 +41,9 @@ from elastic_train.replica.checkpoint.storage import (
 )
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX
-from elastic_train.replica.weights.llama import config_of
 from elastic_train.replica.weights.tokenizer import FOLDER, copy_tokenizer
 from elastic_train.replica.weights.tokenizer_trial import token_ids
+from elastic_train.replica.weights.translation import BALANCE, HF_BALANCE, Translation
 
 Tensors = Mapping[str, torch.Tensor]
 
@@ -56,6 +58,8 @@ class Exported:
     """Bytes of all weights."""
     passed: tuple[str, ...]
     """The reasons for skipping newer checkpoints."""
+    inexact: tuple[str, ...] = ()
+    """The reasons why transformers will compute other logits than the run did."""
 
 
 def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | None = None) -> Exported:
@@ -79,11 +83,10 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
         copy_tokenizer(tokenizer_files, folder)
         tokens = token_ids(tokenizer_files)
         name = str(model.dtype).removeprefix("torch.")
-        shape = SHAPES[checkpoint.facts.origin["model.flavor"]]
         # transformers renamed torch_dtype in version 5, but still reads it.
-        _write_json(folder / CONFIG, {**config_of(shape), **tokens, "torch_dtype": name})
+        _write_json(folder / CONFIG, {**config_of(model.shape), **tokens, "torch_dtype": name})
         _write_json(folder / "generation_config.json", tokens)
-    return Exported(checkpoint=checkpoint, dtype=name, size=size, passed=tuple(passed))
+    return Exported(checkpoint=checkpoint, dtype=name, size=size, passed=tuple(passed), inexact=tuple(model.inexact()))
 
 
 def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list[str]]:
@@ -126,23 +129,51 @@ class CheckpointModel:
         Args:
             dtype: type of the returned tensors; None: as stored.
         """
-        spec = model_spec(checkpoint.facts.origin["model.flavor"])
+        self.shape = shape_in(checkpoint.facts.origin)
+        spec = model_spec(self.shape)
         with torch.device("meta"):
             self._model = spec.model.build()
-        self._adapter = spec.state_dict_adapter(spec.model, None)
+        self._translation = Translation(spec.state_dict_adapter(spec.model, None))
+        self._keeps_balance = model_type_of(self.shape) == "deepseek_v3"
         self._reader = dcp.FileSystemReader(checkpoint.path)
         self._is_anchored = holds(checkpoint.path, OUTER_ANCHOR)
         self.dtype = dtype or self._stored_dtype()
 
     def layout(self) -> Tensors:
         """Return names, shapes and types, as meta tensors."""
-        return self._translated(self._model.state_dict())
+        # The adapters' experts are views, and each would count with the size of all.
+        return {name: value.clone() for name, value in self._translated(self._model.state_dict()).items()}
 
     def parts(self) -> Iterator[Tensors]:
         """Yield the tensors layer by layer, in the order of the layout."""
         for name, unit in self._units():
             read = self._anchor_of if self._is_anchored else self._parameters_of
             yield self._translated(read(f"{name}.", unit))
+
+    def inexact(self) -> Iterator[str]:
+        """Yield what transformers' model cannot express."""
+        kind = model_type_of(self.shape)
+        if not self._keeps_balance and self._has_balance():
+            yield (
+                f"transformers' {kind} has no place for the bias that balances the experts: the export sends some "
+                "tokens to other experts than the run did, so its logits differ"
+            )
+        if kind == "deepseek_v2" and (self.shape.expert_groups or self.shape.route_norm):
+            yield (
+                "transformers' deepseek_v2 ranks groups of experts in another way and ignores model.route_norm, so "
+                'its logits differ; a model with model.score_func = "sigmoid" is exported exactly'
+            )
+
+    def _has_balance(self) -> bool:
+        prefix = f"{OUTER_ANCHOR}." if self._is_anchored else ""
+        balance = {
+            f"{prefix}{name}": torch.empty_like(buffer, device="cpu")
+            for name, buffer in self._model.named_buffers()
+            if name.endswith(BALANCE)
+        }
+        if balance:
+            fill(balance, self._reader)
+        return any(bias.any() for bias in balance.values())
 
     def _units(self) -> Iterator[tuple[str, nn.Module]]:
         model = self._model
@@ -155,7 +186,7 @@ class CheckpointModel:
 
     def _parameters_of(self, prefix: str, unit: nn.Module) -> Tensors:
         state = {
-            name: torch.empty_like(value, device="cpu", dtype=self.dtype)
+            name: torch.empty_like(value, device="cpu", dtype=torch.float32 if name.endswith(BALANCE) else self.dtype)
             for name, value in unit.state_dict(prefix=prefix).items()
         }
         fill(state, self._reader)
@@ -165,7 +196,7 @@ class CheckpointModel:
         """Read the anchor through the module. The anchor has fused parameters, which ``state_dict`` splits."""
         held = {
             name: torch.empty_like(parameter, device="cpu", requires_grad=False)
-            for name, parameter in unit.named_parameters()
+            for name, parameter in synced_tensors(unit)
         }
         fill({f"{OUTER_ANCHOR}.{prefix}{name}": value for name, value in held.items()}, self._reader)
         unit.load_state_dict(held, assign=True)
@@ -174,8 +205,12 @@ class CheckpointModel:
         return state
 
     def _translated(self, state: Tensors) -> Tensors:
-        named: Tensors = self._adapter.to_hf(dict(state))
-        return {name: value.to(self.dtype).contiguous() for name, value in named.items()}
+        # The balance stays in float32, as in DeepSeek's files: its steps are too small for 16 bits.
+        return {
+            name: value.to(torch.float32 if name.endswith(HF_BALANCE) else self.dtype).contiguous()
+            for name, value in self._translation.to_hf(state).items()
+            if self._keeps_balance or not name.endswith(HF_BALANCE)
+        }
 
     def _stored_dtype(self) -> torch.dtype:
         if self._is_anchored:

@@ -1,7 +1,7 @@
 """Finds and checks the initial weights of ``checkpoint.initial_load_path``.
 
 This runs before any process starts, so it imports nothing heavy. Of safetensors files it reads only the headers, which
-have names, types and shapes.
+have names, types and shapes. The name and shape of each weight in a layer are checked when the ranks load it.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.flavors import SHAPES
+from elastic_train.config.flavors import Shape
+from elastic_train.config.hf_config import contradictions, minor_differences
+from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
 from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.weights.llama import contradictions, minor_differences, tensors_of
 from elastic_train.replica.weights.tokenizer import cleaned
 
 CONFIG = "config.json"
@@ -24,6 +25,9 @@ INDEX = "model.safetensors.index.json"
 WEIGHTS = "*.safetensors"
 
 _TYPES = ("F32", "BF16", "F16")
+
+_FREE_KEYS = ("max_seq_len", "rope_theta", "rope_factor")
+"""A run may change these, to train a model on for longer sequences."""
 
 _TOKENIZER = "tokenizer.json"
 _TORCH_INDEX = ".metadata"
@@ -48,7 +52,7 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
     # Resolve links now: outputs/latest will soon point to this run.
     folder = Path(named).expanduser().resolve()
     try:
-        remarks = _check(folder, config.model.flavor, in_hf=checkpoint.initial_load_in_hf)
+        remarks = _check(folder, shape_of(config.model), in_hf=checkpoint.initial_load_in_hf)
     except (IncompatibleWeights, CorruptCheckpoint) as problem:
         raise EnvironmentProblem(f"the run cannot begin from checkpoint.initial_load_path: {problem}") from problem
     begins = dataclasses.replace(checkpoint, initial_load_path=str(folder))
@@ -71,17 +75,17 @@ def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
     return not ours.is_file() or cleaned(ours) != cleaned(theirs)
 
 
-def _check(folder: Path, flavor: str, *, in_hf: bool) -> list[str]:
-    """Check the weights in ``folder``, and return the minor differences from the flavor.
+def _check(folder: Path, shape: Shape, *, in_hf: bool) -> list[str]:
+    """Check the weights in ``folder``, and return the minor differences from the run's model.
 
     Raises:
-        IncompatibleWeights: the folder has no weights of this flavor.
+        IncompatibleWeights: the folder has no weights of this shape.
         CorruptCheckpoint: the folder is a corrupt checkpoint.
     """
     if not folder.is_dir():
         raise IncompatibleWeights(f"there is no folder {folder}")
     if in_hf:
-        return check_folder(folder, flavor)
+        return check_folder(folder, shape)
     if not (folder / _TORCH_INDEX).is_file():
         if (folder / CONFIG).is_file() or any(folder.glob(WEIGHTS)):
             raise IncompatibleWeights(f"{folder} is in Hugging Face's format: set checkpoint.initial_load_in_hf = true")
@@ -89,17 +93,23 @@ def _check(folder: Path, flavor: str, *, in_hf: bool) -> list[str]:
             f"{folder} is not a checkpoint: name a step folder, such as outputs/latest/checkpoint/step-500"
         )
     if (folder / MANIFEST).is_file():
-        was = check(folder).facts.origin.get("model.flavor")
-        if was != flavor:
-            raise IncompatibleWeights(f"{folder} is of the model {was}, and model.flavor is {flavor}")
+        was = shape_in(check(folder).facts.origin)
+        _refuse(
+            (
+                f"model.{key} is {getattr(was, field)!r} there and {getattr(shape, field)!r} here"
+                for key, field in {"name": "family", **SIZE_KEYS}.items()
+                if key not in _FREE_KEYS and getattr(was, field) != getattr(shape, field)
+            ),
+            f"{folder} is of another model than the run's",
+        )
     return []
 
 
-def check_folder(folder: Path, flavor: str) -> list[str]:
-    """Check that a Hugging Face folder has all weights of the flavor, complete and in the right shapes.
+def check_folder(folder: Path, shape: Shape) -> list[str]:
+    """Check that a Hugging Face folder has the complete, unquantized weights of a model of this shape.
 
     Returns:
-        Minor differences between the flavor and the model that the weights were made for.
+        Minor differences between the shape and the model that the weights were made for.
 
     Raises:
         IncompatibleWeights: the check failed.
@@ -107,23 +117,32 @@ def check_folder(folder: Path, flavor: str) -> list[str]:
     files = sorted(folder.glob(WEIGHTS))
     if not files:
         raise IncompatibleWeights(f"{folder} has no {WEIGHTS} file")
-    shape = SHAPES[flavor]
     config = _read_json(folder / CONFIG)
-    _refuse(contradictions(config, shape), f"{folder} is of another model than {flavor}")
+    another = f"{folder} is of another model than the run's"
+    quantized = f"{folder} is quantized, and only {', '.join(_TYPES)} can be read"
+    if config.get("quantization_config"):
+        raise IncompatibleWeights(f"{quantized}: its {CONFIG} has a quantization_config")
+    _refuse(contradictions(config, shape), another)
     missing = {*_read_json(folder / INDEX).get("weight_map", {}).values()} - {file.name for file in files}
     _refuse(missing, f"{folder} lacks files that its index names")
     there: dict[str, tuple[tuple[int, ...], str]] = {}
     for file in files:
         there |= _tensors_in(file)
-    wanted = tensors_of(shape)
-    _refuse((name for name in wanted if name not in there), f"{folder} lacks weights of the model {flavor}")
+    _refuse(
+        (f"{name} is {kind}" for name, (_, kind) in there.items() if kind not in _TYPES and ".layers." in name),
+        quantized,
+    )
+    embedding = (shape.vocabulary, shape.dim)
+    wanted = {
+        "model.embed_tokens.weight": embedding,
+        **{f"model.layers.{number}.input_layernorm.weight": (shape.dim,) for number in range(shape.layers)},
+        "model.norm.weight": (shape.dim,),
+        **({} if shape.is_tied else {"lm_head.weight": embedding}),
+    }
+    _refuse((name for name in wanted if name not in there), f"{folder} lacks weights of the run's model")
     _refuse(
         (f"{name} is {there[name][0]} and not {size}" for name, size in wanted.items() if there[name][0] != size),
-        f"{folder} is of another model than {flavor}",
-    )
-    _refuse(
-        (f"{name} is {there[name][1]}" for name in wanted if there[name][1] not in _TYPES),
-        f"{folder} is quantized, and only {', '.join(_TYPES)} can be read",
+        another,
     )
     return list(minor_differences(config, shape)) if config else []
 

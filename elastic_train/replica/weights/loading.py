@@ -26,11 +26,12 @@ from elastic_train.replica.checkpoint.content import (
     named_parameters,
     what_failed,
 )
+from elastic_train.replica.weights.translation import HF_BALANCE, Translation
 
 
 @torch.no_grad()
 def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseStateDictAdapter | None) -> None:
-    """Load only the parameters from ``folder``. Each rank reads independently.
+    """Load only the model from ``folder``. Each rank reads independently.
 
     Args:
         adapter: translates from Hugging Face's format; None: the folder is a checkpoint.
@@ -41,9 +42,16 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseSt
     model = ModelWrapper(list(model_parts))
     try:
         if adapter is not None:
-            state: dict[str, Any] = adapter.to_hf(model.state_dict())
-            fill(state, dcp.HuggingFaceStorageReader(str(folder)))
-            model.load_state_dict(adapter.from_hf(state))
+            translation, reader = Translation(adapter), dcp.HuggingFaceStorageReader(str(folder))
+            stored = reader.read_metadata().state_dict_metadata
+            state: dict[str, Any] = {
+                name: value
+                for name, value in translation.to_hf(model.state_dict()).items()
+                # DeepSeek V2 has no balance of experts: it begins at 0.
+                if name in stored or not name.endswith(HF_BALANCE)
+            }
+            fill(state, reader)
+            model.load_state_dict(translation.from_hf(state))
         elif holds(folder, OUTER_ANCHOR):
             anchor = like_parameters(model_parts)
             fill({OUTER_ANCHOR: anchor}, dcp.FileSystemReader(folder))
@@ -56,5 +64,5 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseSt
     except (CheckpointException, OSError) as error:
         raise ConfigError(
             f"the weights in {folder} cannot be loaded ({what_failed(error)}): checkpoint.initial_load_path must "
-            "name weights of model.flavor, on a file system that all hosts see"
+            "name weights of the model in [model], on a file system that all hosts see"
         ) from error

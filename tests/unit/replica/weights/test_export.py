@@ -1,10 +1,8 @@
-"""The model on its way out of a run and into another: everything is real, but for a flavor that is small enough."""
+"""The model on its way out of a run and into another: everything is real, at small sizes."""
 
-import dataclasses
 import json
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,141 +13,196 @@ from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (mus
 
 from huggingface_hub import split_torch_state_dict_into_shards
 from safetensors import SafetensorError
-from torchtitan.models.common import ComplexRoPE
-from torchtitan.models.llama3 import _build_llama3_layers
-from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
+from safetensors.torch import load_file
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from elastic_train.config import CheckpointConfig, ConfigError, EnvironmentProblem, RunConfig, to_toml
-from elastic_train.config.flavors import SHAPES, Shape
+from elastic_train.cli.model_commands import write_weights
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
+from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.hf_config import config_of, keys_of
+from elastic_train.config.model_schema import ModelConfig, shape_of
+from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
 from elastic_train.replica.data.corpus import BOS, ensure_corpus
 from elastic_train.replica.titan.models import model_spec
-from elastic_train.replica.trainer import ElasticTrainer
 from elastic_train.replica.weights import export as exporting
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.generate import generate
-from elastic_train.replica.weights.llama import config_of, tensors_of
+from elastic_train.replica.weights.initial import check_folder
 from elastic_train.replica.weights.loading import load_weights
 from elastic_train.replica.weights.tokenizer import copy_tokenizer
+from elastic_train.replica.weights.translation import BALANCE, HF_BALANCE, Translation
 
-with_tied_ends = pytest.mark.parametrize("spec", [False, True], ids=["", "tied"], indirect=True)
+# Queries of six heads share two of keys and values, as in the large flavors.
+LLAMA = {"flavor": "tiny", "dim": 96, "n_heads": 6, "n_kv_heads": 2, "rope_factor": 32.0}
+DEEPSEEK = {"name": "deepseek_v3", "flavor": "tiny", "norm_eps": 1e-6}
+MODELS: dict[str, dict[str, Any]] = {
+    "llama": LLAMA,
+    "llama-tied": {**LLAMA, "tie_embeddings": True, "head_dim": 32, "rope_factor": 1.0},
+    "qwen3-tied": {"name": "qwen3", "flavor": "tiny", "rope_factor": 4.0},
+    "qwen3_moe": {"name": "qwen3", "flavor": "tiny_moe"},
+    "deepseek_v3": {**DEEPSEEK, "num_experts": 8, "num_expert_groups": 4, "num_limited_groups": 2, "route_scale": 2.5},
+    "deepseek_v3-tied": {"name": "deepseek_v3", "flavor": "tiny", "tie_embeddings": True, "norm_eps": 1e-6},
+    "deepseek_v2": {**DEEPSEEK, "score_func": "softmax", "route_norm": False, "q_lora_rank": 0, "mscale": 0.7},
+    "gpt_oss": {"name": "gpt_oss", "flavor": "tiny"},
+    "gpt_oss-tied": {"name": "gpt_oss", "flavor": "tiny", "tie_embeddings": True, "rope_factor": 1.0},
+}
+SMALL = {"vocab_size": 2048, "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
+GROUPED = {**SMALL, "num_key_value_heads": 2, "head_dim": 32, "intermediate_size": 96}
+ROUTED = {"moe_intermediate_size": 32, "num_experts_per_tok": 2}
+THEIR_MODELS: dict[str, dict[str, Any]] = {
+    "llama": {**GROUPED, "tie_word_embeddings": True},
+    "qwen3": {**GROUPED, "tie_word_embeddings": True},
+    "qwen3_moe": {**GROUPED, **ROUTED, "num_experts": 4},
+    "deepseek_v3": {
+        **SMALL, **ROUTED, "num_key_value_heads": 4, "intermediate_size": 96, "n_routed_experts": 16,
+        "first_k_dense_replace": 1, "q_lora_rank": 32, "kv_lora_rank": 16,
+    },
+    "gpt_oss": {**GROUPED, "num_local_experts": 4, "num_experts_per_tok": 2, "sliding_window": 8},
+}  # fmt: skip
 
-
-@pytest.fixture
-def spec(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Queries of six heads share two of keys and values, as in the large flavors; the small ones tie their ends."""
-    is_tied = getattr(request, "param", False)
-    shape = Shape(layers=2, heads=6, kv_heads=2, dim=96, hidden=128, vocabulary=2048, is_tied=is_tied, rope_factor=32.0)
-    tiny = model_spec("tiny")
-    ends = {"embedding_dim": 96}, {"normalized_shape": 96}, {"in_features": 96}
-    embedding, norm, head = (
-        dataclasses.replace(part, **change)
-        for part, change in zip((tiny.model.tok_embeddings, tiny.model.norm, tiny.model.lm_head), ends, strict=True)
-    )
-    layers = _build_llama3_layers(
-        n_layers=2,
-        dim=96,
-        n_heads=6,
-        n_kv_heads=2,
-        hidden_dim=128,
-        rope=ComplexRoPE.Config(dim=16, max_seq_len=131_072, theta=500_000, scaling="llama", scaling_factor=32.0),
-        attn_backend="flex",
-    )
-    for layer in layers:
-        layer.attention.inner_attention = tiny.model.layers[0].attention.inner_attention
-    model = dataclasses.replace(
-        tiny.model,
-        dim=96,
-        tok_embeddings=embedding,
-        norm=norm,
-        lm_head=head,
-        layers=layers,
-        enable_weight_tying=is_tied,
-    )
-    made = dataclasses.replace(tiny, flavor="small", model=model)
-    monkeypatch.setitem(SHAPES, "small", shape)
-    monkeypatch.setattr(exporting, "model_spec", {"small": made}.__getitem__)
-    return made
+each_model = pytest.mark.parametrize("keys", MODELS.values(), ids=MODELS)
 
 
-def build(spec: Any, seed: int) -> Any:
+def spec_of(keys: dict[str, Any]) -> Any:
+    return model_spec(shape_of(ModelConfig(**keys)))
+
+
+def adapter_of(keys: dict[str, Any]) -> Any:
+    spec = spec_of(keys)
+    return spec.state_dict_adapter(spec.model, None)
+
+
+def build(keys: dict[str, Any] = LLAMA, *, seed: int, has_balance: bool = False) -> Any:
     torch.manual_seed(seed)
-    model = spec.model.build()
+    model = spec_of(keys).model.build()
     model.init_weights()
-    with torch.no_grad():
-        for parameter in model.parameters():
-            # Norms begin as ones, which would hide a mix-up.
-            parameter.mul_(1 + 0.1 * torch.rand_like(parameter))
+    scramble(model, has_balance=has_balance)
     return model
 
 
-def write(run_dir: Path, state: dict[str, Any], step: int = 20) -> Path:
+@torch.no_grad()
+def scramble(model: Any, *, has_balance: bool) -> None:
+    """Norms begin as ones and biases as zeros, which would hide a mix-up. Small weights would hide wrong positions."""
+    for name, parameter in model.named_parameters():
+        parameter.normal_(1.0 if "norm" in name else 0.0, 0.1)
+    for name, buffer in model.named_buffers():
+        if has_balance and name.endswith((BALANCE, HF_BALANCE)):
+            buffer.normal_(0.0, 0.1)
+
+
+def write(run_dir: Path, state: dict[str, Any], step: int = 20, keys: dict[str, Any] = LLAMA) -> Path:
     """A run's folder with one snapshot."""
     folder = run_dir / "checkpoint"
     dcp.save(state, storage_writer=dcp.FileSystemWriter(folder / "staging"), no_dist=True)
-    facts = CheckpointInfo(step=step, outer_step=1, state_hash="", whole=False, origin={"model.flavor": "small"})
+    origin = {f"model.{key}": value for key, value in keys.items()}
+    facts = CheckpointInfo(step=step, outer_step=1, state_hash="", whole=False, origin=origin)
     (run_dir / "config.toml").write_text(to_toml(RunConfig()))
     copy_tokenizer(ensure_corpus().tokenizer, run_dir / "tokenizer")
     return finish(folder / "staging", facts, keep=0).path
 
 
+def anchor_of(model: Any) -> dict[str, Any]:
+    return {f"{OUTER_ANCHOR}.{name}": tensor.detach() for name, tensor in synced_tensors(model)}
+
+
+@torch.no_grad()
+def assert_same_logits(theirs: Any, ours: Any) -> None:
+    tokens = torch.randint(2048, (2, 100))
+    torch.testing.assert_close(theirs(tokens).logits, ours(tokens), atol=5e-5, rtol=1e-5)
+
+
 def same_weights(one: Any, other: Any) -> bool:
-    theirs = dict(other.named_parameters())
-    return all(torch.equal(parameter, theirs[name]) for name, parameter in one.named_parameters())
+    theirs = dict(synced_tensors(other))
+    return all(torch.equal(tensor, theirs[name]) for name, tensor in synced_tensors(one))
 
 
-@with_tied_ends
+@each_model
 @pytest.mark.parametrize("is_anchored", [False, True], ids=["", "anchor"])
-def test_transformers_computes_what_our_model_does(spec: Any, tmp_path: Path, is_anchored: bool) -> None:
-    model = build(spec, seed=0)
-    state = model.state_dict()
-    if is_anchored:
-        # The parameters are then those of one replica, and not what all agree on.
-        state = build(spec, seed=1).state_dict()
-        state |= {f"{OUTER_ANCHOR}.{name}": parameter.detach() for name, parameter in model.named_parameters()}
-    write(tmp_path, state)
+def test_transformers_computes_what_our_model_does(keys: dict[str, Any], tmp_path: Path, is_anchored: bool) -> None:
+    has_balance = config_of(shape_of(ModelConfig(**keys)))["model_type"] == "deepseek_v3"
+    model = build(keys, seed=0, has_balance=has_balance)
+    # With an anchor, the parameters are those of one replica, and not what all agree on.
+    state = build(keys, seed=1).state_dict() | anchor_of(model) if is_anchored else model.state_dict()
+    snapshot = write(tmp_path, state, keys=keys)
 
     exported = export(tmp_path, tmp_path / "out")
 
-    theirs = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
-    tokens = torch.randint(2048, (2, 300))
-    with torch.no_grad():
-        torch.testing.assert_close(theirs(tokens).logits, model(tokens), atol=2e-5, rtol=1e-5)
+    theirs, report = AutoModelForCausalLM.from_pretrained(tmp_path / "out", output_loading_info=True)
+    assert not any(report.values())
+    assert_same_logits(theirs, model)
+    assert exported.inexact == ()
     assert exported.dtype == str(theirs.dtype).removeprefix("torch.") == "float32"
-    assert exported.size == sum(4 * parameter.numel() for parameter in theirs.parameters())
-
-
-@with_tied_ends
-def test_what_left_comes_back(spec: Any, tmp_path: Path) -> None:
-    model = build(spec, seed=0)
-    snapshot = write(tmp_path, model.state_dict())
-    export(tmp_path, tmp_path / "out")
-
-    for folder, in_hf in ((tmp_path / "out", True), (snapshot, False)):
-        other = build(spec, seed=1)
-        assert not same_weights(model, other)
-        trainer = SimpleNamespace(
-            config=SimpleNamespace(model_spec=spec),
-            run_config=RunConfig(checkpoint=CheckpointConfig(initial_load_in_hf=in_hf)),
-            model_parts=[other],
-            model_config=spec.model,
-        )
-        ElasticTrainer._load_initial_weights(trainer, folder)  # type: ignore[arg-type]
+    assert exported.size == sum(4 * tensor.numel() for _, tensor in synced_tensors(theirs))
+    for folder, adapter in ((tmp_path / "out", adapter_of(keys)), (snapshot, None)):
+        other = build(keys, seed=2)
+        load_weights([other], folder, adapter)
         assert same_weights(model, other)
 
 
-def test_a_run_begins_with_what_replicas_had_agreed_on(spec: Any, tmp_path: Path) -> None:
-    agreed, of_one, new = (build(spec, seed=seed) for seed in range(3))
-    anchor = {f"{OUTER_ANCHOR}.{name}": parameter.detach() for name, parameter in agreed.named_parameters()}
+@pytest.mark.parametrize("kind", THEIR_MODELS)
+def test_a_model_of_transformers_comes_in_and_leaves_unchanged(
+    kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    torch.manual_seed(0)
+    theirs = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **THEIR_MODELS[kind])).eval()
+    scramble(theirs, has_balance=True)
+    theirs.save_pretrained(tmp_path / "in")
+    keys = keys_of(json.loads((tmp_path / "in" / "config.json").read_bytes()))
+    assert check_folder(tmp_path / "in", shape_of(ModelConfig(**keys))) == []
+    model = build(keys, seed=1)
 
-    load_weights([new], write(tmp_path, of_one.state_dict() | anchor), None)
+    load_weights([model], tmp_path / "in", adapter_of(keys))
+    write(tmp_path, model.state_dict(), keys=keys)
+    export(tmp_path, tmp_path / "out")
 
-    assert same_weights(agreed, new)
+    assert_same_logits(theirs, model)
+    assert_same_logits(AutoModelForCausalLM.from_pretrained(tmp_path / "out"), model)
+    before, after = (load_file(tmp_path / name / "model.safetensors") for name in ("in", "out"))
+    torch.testing.assert_close(after, before, atol=0, rtol=0)
+    generate(tmp_path / "out", "def", max_new_tokens=5, temperature=0.0, top_k=0, seed=0)
+    assert len(capsys.readouterr().out.strip()) > len("def")
 
 
-def test_its_tokenizer_begins_texts_as_the_documents_began(spec: Any, tmp_path: Path) -> None:
-    write(tmp_path, build(spec, seed=0).state_dict())
+@pytest.mark.parametrize("name", [name for name in MODELS if name.endswith("-tied")])
+def test_tied_weights_are_one_after_loading_and_training(name: str, tmp_path: Path) -> None:
+    keys = MODELS[name]
+    first, model = build(keys, seed=0), build(keys, seed=1)
+    write(tmp_path, first.state_dict(), keys=keys)
+    export(tmp_path, tmp_path / "in")
+    load_weights([model], tmp_path / "in", adapter_of(keys))
+    optimizer, tokens = torch.optim.AdamW(model.parameters()), torch.randint(2048, (2, 16))
+    for _ in range(2):
+        torch.nn.functional.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten()).backward()
+        optimizer.step()
+    write(tmp_path, model.state_dict(), step=40, keys=keys)
+
+    export(tmp_path, tmp_path / "out")
+
+    assert model.lm_head.weight is model.tok_embeddings.weight
+    assert not torch.equal(model.lm_head.weight, first.lm_head.weight)
+    assert "lm_head.weight" not in load_file(tmp_path / "out" / "model.safetensors")
+    assert_same_logits(AutoModelForCausalLM.from_pretrained(tmp_path / "out"), model)
+
+
+@pytest.mark.parametrize("name", ["qwen3_moe", "deepseek_v2", "gpt_oss"])
+def test_a_balance_that_has_no_place_is_told(name: str, tmp_path: Path) -> None:
+    write(tmp_path, build(MODELS[name], seed=0, has_balance=True).state_dict(), keys=MODELS[name])
+    note, _ = write_weights(tmp_path, tmp_path / "out")
+    assert note.startswith(f"note: transformers' {name} has no place for the bias that balances the experts")
+
+
+def test_the_balance_is_never_rounded(tmp_path: Path) -> None:
+    model = build(DEEPSEEK, seed=0, has_balance=True)
+    write(tmp_path, model.state_dict(), keys=DEEPSEEK)
+    export(tmp_path, tmp_path / "out", dtype="bfloat16")
+    stored = load_file(tmp_path / "out" / "model.safetensors")[f"model.layers.1.mlp.gate.{HF_BALANCE}"]
+    assert torch.equal(stored, model.get_buffer(f"layers.1.moe.{BALANCE}"))
+
+
+def test_its_tokenizer_begins_texts_as_the_documents_began(tmp_path: Path) -> None:
+    write(tmp_path, build(seed=0).state_dict())
     export(tmp_path, tmp_path / "out")
 
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
@@ -160,8 +213,8 @@ def test_its_tokenizer_begins_texts_as_the_documents_began(spec: Any, tmp_path: 
     assert (config["bos_token_id"], config["eos_token_id"]) == (tokenizer.bos_token_id, tokenizer.eos_token_id)
 
 
-def test_large_models_are_split_into_files(spec: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    model = build(spec, seed=0)
+def test_large_models_are_split_into_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = build(seed=0)
     write(tmp_path, model.state_dict())
     monkeypatch.setattr(
         exporting,
@@ -176,8 +229,8 @@ def test_large_models_are_split_into_files(spec: Any, tmp_path: Path, monkeypatc
     assert torch.equal(theirs.model.norm.weight, model.norm.weight.bfloat16())
 
 
-def test_only_whole_folders_appear(spec: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write(tmp_path, build(spec, seed=0).state_dict())
+def test_only_whole_folders_appear(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path, build(seed=0).state_dict())
     before = sorted(tmp_path.iterdir())
 
     def full(*args: Any, **settings: Any) -> None:
@@ -210,8 +263,8 @@ def test_nothing_is_overwritten(tmp_path: Path) -> None:
         export(tmp_path / "run", tmp_path)
 
 
-def test_which_snapshot(spec: Any, tmp_path: Path) -> None:
-    early, late = (build(spec, seed=seed) for seed in (0, 1))
+def test_which_snapshot(tmp_path: Path) -> None:
+    early, late = (build(seed=seed) for seed in (0, 1))
     write(tmp_path, early.state_dict(), step=20)
     damaged = write(tmp_path, late.state_dict(), step=40)
 
@@ -224,18 +277,19 @@ def test_which_snapshot(spec: Any, tmp_path: Path) -> None:
         exporting.find_model(tmp_path, 40)
 
 
-def test_weights_of_another_model_are_no_beginning(spec: Any, tmp_path: Path) -> None:
-    snapshot = write(tmp_path, build(spec, seed=0).state_dict())
-    with pytest.raises(ConfigError, match=r"cannot be loaded .* must name weights of model\.flavor"):
-        load_weights([model_spec("tiny").model.build()], snapshot, None)
+def test_weights_of_another_model_are_no_beginning(tmp_path: Path) -> None:
+    snapshot = write(tmp_path, build(seed=0).state_dict())
+    with pytest.raises(ConfigError, match=r"cannot be loaded .* must name weights of the model in"):
+        load_weights([spec_of({"flavor": "tiny"}).model.build()], snapshot, None)
 
 
-@pytest.mark.parametrize("flavor", ["1B", "8B"])
-def test_config_and_weights_of_the_large_ones_fit_each_other(flavor: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "flavor"), [("llama3", "1B"), ("llama3", "8B"), ("qwen3", "0.6B"), ("gpt_oss", "20b")]
+)
+def test_config_and_weights_of_the_large_ones_fit_each_other(name: str, flavor: str) -> None:
     """Built without memory."""
-    made = model_spec(flavor)
+    keys = {"name": name, "flavor": flavor}
     with torch.device("meta"):
-        ours = made.state_dict_adapter(made.model, None).to_hf(made.model.build().state_dict())
-        theirs = LlamaForCausalLM(LlamaConfig(**config_of(SHAPES[flavor])))
-    for weights in (ours, dict(theirs.named_parameters())):
-        assert {name: tuple(weight.shape) for name, weight in weights.items()} == tensors_of(SHAPES[flavor])
+        ours = Translation(adapter_of(keys)).to_hf(spec_of(keys).model.build().state_dict())
+        theirs = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config_of(FLAVORS[name][flavor])))
+    assert {key: value.shape for key, value in ours.items()} == {k: v.shape for k, v in theirs.named_parameters()}

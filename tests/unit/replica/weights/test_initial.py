@@ -8,12 +8,23 @@ from typing import Any
 import pytest
 
 from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig
-from elastic_train.config.flavors import SHAPES
-from elastic_train.config.torchtitan_schema import ModelConfig
+from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.hf_config import config_of
+from elastic_train.config.model_schema import ModelConfig
 from elastic_train.replica.weights.initial import IncompatibleWeights, check_folder, find_initial_weights
-from elastic_train.replica.weights.llama import config_of, tensors_of
 
-TINY = SHAPES["tiny"]
+LLAMAS = FLAVORS["llama3"]
+TINY = LLAMAS["tiny"]
+TENSORS: dict[str, tuple[int, ...]] = {
+    "model.embed_tokens.weight": (2048, 64),
+    **{
+        f"model.layers.{number}.{name}.weight": size
+        for number in range(2)
+        for name, size in (("input_layernorm", (64,)), ("mlp.up_proj", (192, 64)))
+    },
+    "model.norm.weight": (64,),
+    "lm_head.weight": (2048, 64),
+}
 
 
 def write_weights(file: Path, tensors: dict[str, tuple[int, ...]], dtype: str = "BF16") -> None:
@@ -35,7 +46,7 @@ def write_weights(file: Path, tensors: dict[str, tuple[int, ...]], dtype: str = 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """The tiny model in two files."""
-    tensors = list(tensors_of(TINY).items())
+    tensors = list(TENSORS.items())
     files = {"model-1.safetensors": dict(tensors[:5]), "model-2.safetensors": dict(tensors[5:])}
     for name, part in files.items():
         write_weights(tmp_path / name, part)
@@ -88,44 +99,46 @@ def test_most_runs_begin_from_nothing() -> None:
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"rope_scaling": None}, "rope_type is None there and 'llama3' here"),
+        ({"rope_scaling": None}, "rope_type is 'default' there and 'llama3' here"),
         ({"rope_scaling": {**config_of(TINY)["rope_scaling"], "factor": 32.0}}, "factor is 32.0 there and 8.0 here"),
         ({"rms_norm_eps": 1e-6}, "rms_norm_eps is 1e-06 there and 1e-05 here"),
     ],
 )
 def test_slight_differences_are_told(folder: Path, changes: dict[str, Any], text: str) -> None:
     write_config(folder, **changes)
-    assert check_folder(folder, "tiny") == [text]
+    assert check_folder(folder, TINY) == [text]
 
 
 def test_positions_as_newer_files_tell_them_are_the_same(folder: Path) -> None:
     told = config_of(TINY)
     scaling = {**told.pop("rope_scaling"), "rope_theta": told.pop("rope_theta")}
     (folder / "config.json").write_text(json.dumps({**told, "rope_parameters": scaling}))
-    assert check_folder(folder, "tiny") == []
+    assert check_folder(folder, TINY) == []
 
 
 def test_another_model_is_refused(folder: Path) -> None:
     with pytest.raises(
-        IncompatibleWeights, match=r"is of another model than 8B: head_dim is 16 and not 128, and \d more"
+        IncompatibleWeights, match=r"is of another model than the run's: head_dim is 16 and not 128, and \d more"
     ):
-        check_folder(folder, "8B")
+        check_folder(folder, LLAMAS["8B"])
     write_config(folder, model_type="mistral")
-    with pytest.raises(IncompatibleWeights, match=r"another model than tiny: model_type is 'mistral' and not 'llama'$"):
-        check_folder(folder, "tiny")
+    with pytest.raises(
+        IncompatibleWeights, match=r"another model than the run's: model_type is 'mistral' and not 'llama'$"
+    ):
+        check_folder(folder, TINY)
 
 
 def test_another_model_shows_without_a_config_too(folder: Path) -> None:
     (folder / "config.json").unlink()
     with pytest.raises(
-        IncompatibleWeights, match=r"lacks weights of the model debugmodel: model\.layers\.2\.input_layernorm"
+        IncompatibleWeights, match=r"lacks weights of the run's model: model\.layers\.2\.input_layernorm"
     ):
-        check_folder(folder, "debugmodel")
+        check_folder(folder, LLAMAS["debugmodel"])
     write_weights(folder / "model-1.safetensors", {"model.embed_tokens.weight": (4096, 64)})
     (folder / "model.safetensors.index.json").unlink()
-    write_weights(folder / "model-2.safetensors", dict(list(tensors_of(TINY).items())[1:]))
+    write_weights(folder / "model-2.safetensors", dict(list(TENSORS.items())[1:]))
     with pytest.raises(IncompatibleWeights, match=r"embed_tokens\.weight is \(4096, 64\) and not \(2048, 64\)$"):
-        check_folder(folder, "tiny")
+        check_folder(folder, TINY)
 
 
 def test_a_download_that_is_not_whole_is_refused(folder: Path) -> None:
@@ -133,18 +146,22 @@ def test_a_download_that_is_not_whole_is_refused(folder: Path) -> None:
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
     with pytest.raises(IncompatibleWeights, match=r"model-2\.safetensors is damaged, or its download is incomplete"):
-        check_folder(folder, "tiny")
+        check_folder(folder, TINY)
     file.unlink()
     with pytest.raises(IncompatibleWeights, match=r"lacks files that its index names: model-2\.safetensors"):
-        check_folder(folder, "tiny")
+        check_folder(folder, TINY)
 
 
 def test_quantized_weights_are_refused(folder: Path) -> None:
     (folder / "model-2.safetensors").unlink()
     (folder / "model.safetensors.index.json").unlink()
-    write_weights(folder / "model-1.safetensors", tensors_of(TINY), "I16")
+    write_weights(folder / "model-1.safetensors", TENSORS, "I16")
     with pytest.raises(IncompatibleWeights, match="is quantized"):
-        check_folder(folder, "tiny")
+        check_folder(folder, TINY)
+    write_weights(folder / "model-1.safetensors", TENSORS)
+    write_config(folder, quantization_config={"quant_method": "mxfp4"})
+    with pytest.raises(IncompatibleWeights, match=r"is quantized.*quantization_config"):
+        check_folder(folder, TINY)
 
 
 def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -164,4 +181,4 @@ def test_what_is_no_snapshot_is_refused(folder: Path, tmp_path_factory: pytest.T
 def test_json_of_another_kind_is_refused(folder: Path, name: str, text: str) -> None:
     (folder / name).write_text(text)
     with pytest.raises(IncompatibleWeights, match=f"{name} is not what"):
-        check_folder(folder, "tiny")
+        check_folder(folder, TINY)
