@@ -233,7 +233,7 @@ def test_an_old_name_and_the_new_one_must_agree(refusal):
 def test_a_key_that_is_gone_loads_where_it_changed_nothing(load, refusal):
     assert load('model.norm_type = "rmsnorm"\njob.use_for_integration_test = true').notes == ()
     assert refusal('model.norm_type = "layernorm"').endswith(
-        ':1: model.norm_type = "layernorm" is gone: leave it out, as Llama 3 normalizes by RMSNorm'
+        ':1: model.norm_type = "layernorm" is gone: leave it out, as all models normalize by RMSNorm'
     )
     assert "set parallelism.pipeline_parallel_microbatch_size" in refusal(
         "[experimental]\npipeline_parallel_microbatches = 4"

@@ -548,7 +548,6 @@ ON = {
     "validation.dataloader.log_samples": "true",
     "parallelism.disable_loss_parallel": "true",
     "parallelism.context_parallel_rotate_method": "alltoall",
-    "parallelism.expert_parallel_degree": "2",
     "checkpoint.enable_ft_dataloader_checkpoints": "false",
     "checkpoint.initial_load_in_hf_quantized": "true",
     "checkpoint.load_step": "10",
@@ -563,7 +562,6 @@ ON = {
     "fault_tolerance.module_fqns_per_model_fragment": '[["layers.0"]]',
     "experimental.custom_import": "my.module",
     "experimental.custom_args_module": "my.module",
-    "debug.moe_force_load_balance": "true",
 }
 
 

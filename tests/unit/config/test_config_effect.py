@@ -158,7 +158,7 @@ def is_told(path: str, values: dict[str, Any], *, on_cpu: bool) -> bool:
 
 def changes(path: str, value: Any, around: dict[str, Any]) -> bool:
     """Whether what torchtitan reads is another with this value, or is refused."""
-    read = model_text if path.removeprefix("model.") in SIZE_KEYS else trained
+    read = model_text if path.removeprefix("model.") in ("name", *SIZE_KEYS) else trained
     try:
         return read(around | {path: value}) != read(around)
     except ConfigError:

@@ -314,7 +314,7 @@ def test_the_tokenizer_file_of_torchtitan_0_1_means_its_folder(file, path):
         ("checkpoint.intervall", "did you mean checkpoint.interval?"),
         ("compile.weight_decay", "did you mean optimizer.weight_decay?"),
         # Alike, but in another section; one that must stay off; and the opposite.
-        ("model.type_norm", ""),
+        ("optimizer.n_layer", ""),
         ("checkpoint.first_step_checkpoint", ""),
         ("metrics.color_printing", ""),
     ],

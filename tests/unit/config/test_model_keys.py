@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from elastic_train.cli import main, train_commands
 from elastic_train.config import ConfigError, Loaded, ModelConfig, RunConfig, digest, load_config, to_toml
 from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.hf_config import config_of
@@ -124,12 +125,13 @@ def test_the_weights_give_the_sizes_that_are_not_set():
     assert shape_of(load(f"{FROM_WEIGHTS} flavor=20M").config.model).dim == 256
 
 
-def test_the_default_example_gives_way_to_the_weights(capsys):
-    from elastic_train.cli import main
-
+def test_the_default_example_gives_way_to_the_weights(monkeypatch):
     write("config.json", config_of(SMOL))
-    assert main(["run", "--model.hf_assets_path", "t", "--checkpoint.initial_load_in_hf", "--dry_run"]) == 0
-    assert "Llama 3 with 3 layers of width 96" in capsys.readouterr().out
+    planned = []
+    monkeypatch.setattr(train_commands, "_show_plan", lambda loaded: planned.append(shape_of(loaded.config.model)))
+    with pytest.raises(SystemExit):
+        main(["run", "--model.hf_assets_path", "t", "--checkpoint.initial_load_in_hf", "--dry_run"])
+    assert planned == [SMOL]
 
 
 @pytest.mark.parametrize(
