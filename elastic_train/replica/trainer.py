@@ -145,7 +145,7 @@ class ElasticTrainer(Trainer):
         if self.tokenizer.get_vocab_size() > self.model_config.vocab_size:
             raise ConfigError(
                 f"the tokenizer has {self.tokenizer.get_vocab_size()} tokens, the model {config.model.flavor} room for "
-                f"{self.model_config.vocab_size}: set model.hf_assets_path or model.flavor to a pair that fits"
+                f"{self.model_config.vocab_size}: raise model.vocab_size, or set model.hf_assets_path to one that fits"
             )
         if (incarnation.slot, incarnation.number, self.rank) == (0, 0, 0):
             if fixes.DEVICE.kind == "cpu":
