@@ -25,6 +25,7 @@ This package does not import torch, so that config errors appear at once.
 - ``key_conditions``: when a key is in force, and which values are unsupported
 - ``timeouts``: which timeout must be shorter than which
 - ``model_checks``: checks of [model]
+- ``model_layouts``: layouts in which a model with experts cannot train
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``scheduler_checks``: checks of [scheduler]
 - ``slurm_checks``: checks of [scheduler.slurm]
