@@ -15,10 +15,13 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
 from torchtitan.models import deepseek_v3, gpt_oss, llama3, qwen3
 from torchtitan.models.common import ComplexRoPE, CosSinRoPE, Embedding, Linear, RMSNorm
 from torchtitan.models.common.config_utils import make_gqa_config
+from torchtitan.models.common.linear import ScaledBiasRowwiseLinear
 from torchtitan.models.common.param_init import skip_param_init
+from torchtitan.models.gpt_oss.moe import ScaleBiasForward
 from torchtitan.protocols.model_spec import ModelSpec
 
 from elastic_train.config.flavors import FLAVORS, Family, Shape
@@ -162,6 +165,20 @@ def _deepseek_v3(shape: Shape) -> Any:
     return deepseek_v3.DeepSeekV3Model.Config(**_around(layers, shape, embedding=embedding, output=output))
 
 
+class SharedBiasLinear(ScaledBiasRowwiseLinear):
+    """Each rank of tensor parallelism adds its share of the bias. torchtitan's also divides the bias's gradient."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(ScaledBiasRowwiseLinear.Config):
+        pass
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        weight, bias = (part.to_local() if isinstance(part, DTensor) else part for part in (self.weight, self.bias))
+        if self.tp_degree > 1:
+            bias = ScaleBiasForward.apply(bias, self.tp_degree, bias.dtype)
+        return nn.functional.linear(input, weight, bias)
+
+
 def _gpt_oss(shape: Shape) -> Any:
     rope = CosSinRoPE.Config(dim=shape.head_dim, truncate=False, **_yarn(shape))
     layers = gpt_oss._build_gptoss_layers(
@@ -184,6 +201,10 @@ def _gpt_oss(shape: Shape) -> Any:
             head_dim=shape.head_dim,
             sliding_window_size=shape.sliding_window if layer.attention.sliding_window_size else None,
             rope=rope,
+        )
+        wo = layer.attention.wo
+        layer.attention.wo = SharedBiasLinear.Config(
+            in_features=wo.in_features, out_features=wo.out_features, bias=True, param_init=wo.param_init
         )
         layer.moe.router.route_norm = shape.route_norm
     embedding, output = gpt_oss._EMBEDDING_INIT, gpt_oss._output_linear_init(shape.dim)
