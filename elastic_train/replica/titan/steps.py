@@ -29,6 +29,9 @@ def throw_away_step(trainer: Trainer) -> None:
     inputs = [{"input": torch.zeros_like(positions), "positions": positions.clone()} for _ in range(passes)]
     labels = [torch.zeros_like(positions) for _ in range(passes)]
     pipelined = trainer.parallel_dims.pp_enabled
+    # The step would move the balance of experts.
+    buffers = [local(buffer) for part in trainer.model_parts for buffer in part.buffers()]
+    before = [buffer.clone() for buffer in buffers]
     # A joiner's weights are NaN.
     with torch.autograd.set_detect_anomaly(False):
         trainer.forward_backward_step(
@@ -37,6 +40,8 @@ def throw_away_step(trainer: Trainer) -> None:
             global_valid_tokens=torch.tensor(passes * positions.numel(), device=trainer.device),
         )
     trainer.optimizers.step()
+    for buffer, value in zip(buffers, before, strict=True):
+        buffer.copy_(value)
 
 
 def set_lr_step(schedulers: LRSchedulersContainer, step: int) -> None:
