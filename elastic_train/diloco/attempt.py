@@ -318,8 +318,9 @@ class StoredGradient:
     def begin(self, fragment: FlatFragment) -> torch.Tensor:
         """Start computing into the returned tensor. The parameters must not change until ``finish`` returns."""
         stored, start = self._buffer[: fragment.numel], fragment.buffers_start
-        # The buffers cannot wait for the thread: torchtitan moves the experts' bias before ``finish`` is called.
-        fragment.pseudo_gradient(stored[start:], start)
+        if start < fragment.numel:
+            # The buffers cannot wait for the thread: torchtitan moves the experts' bias before ``finish`` is called.
+            fragment.pseudo_gradient(stored[start:], start)
 
         def compute() -> None:
             with side_stream(fragment.parameter_device if stored.is_cpu else stored.device):

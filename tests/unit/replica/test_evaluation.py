@@ -142,6 +142,7 @@ class Rank(Trainer):
         return {
             **{f"parameter {name}": parameter.detach().full_tensor().clone() for name, parameter in named},
             **{f"gradient {name}": parameter.grad.full_tensor().clone() for name, parameter in named},
+            **{f"buffer {name}": value.clone() for part in self.model_parts for name, value in part.named_buffers()},
             **{f"moment {name}": value.clone() for name, value in moments(trainer).items()},
             "random numbers": torch.get_rng_state(),
             "positions": self.dataloader.positions().rows.clone(),
@@ -156,7 +157,7 @@ def rank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rank]:
     held_out = tmp_path_factory.mktemp("data") / "held_out.jsonl"
     held_out.write_text("".join(json.dumps({"text": "held out " * number}) + "\n" for number in range(20)))
     config = RunConfig(
-        model=ModelConfig(flavor="tiny"),
+        model=ModelConfig(name="deepseek_v3", flavor="tiny"),
         training=TrainingConfig(local_batch_size=2, seq_len=32, steps=100),
         activation_checkpoint=ActivationCheckpointConfig(mode="none"),
         validation=ValidationConfig(enable=True, dataset=str(held_out), freq=10, steps=3),
