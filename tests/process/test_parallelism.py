@@ -30,12 +30,29 @@ LAYOUTS: dict[str, tuple[int, dict[str, str]]] = {
     "zero bubble": (2, PIPELINE | {"parallelism.pipeline_parallel_schedule": "InterleavedZeroBubble"}),
     "V": (2, PIPELINE | {"parallelism.pipeline_parallel_schedule": "dualpipev"}),
 }
+ONE_RANK = {"one rank": LAYOUTS["one rank"]}
+EXPERTS = {"parallelism.expert_parallel_degree": "2", "training.local_batch_size": "2"}
+TENSOR = {"parallelism.tensor_parallel_degree": "2", "training.local_batch_size": "4"}
+MODELS = {
+    ("llama3", "tiny"): LAYOUTS,
+    ("qwen3", "tiny_moe"): ONE_RANK
+    | {
+        "experts and shards": (
+            4,
+            EXPERTS | {"training.local_batch_size": "1", "activation_checkpoint.mode": "selective"},
+        )
+    },
+    ("deepseek_v3", "tiny"): ONE_RANK | {"experts and 1F1B": (4, PIPELINE | EXPERTS)},
+    ("gpt_oss", "tiny"): ONE_RANK | {"experts": (2, EXPERTS), "tensor": (2, TENSOR)},
+}
 
 
-def test_every_layout_trains_as_one_rank_does() -> None:
+@pytest.mark.parametrize(("family", "flavor"), MODELS)
+def test_every_layout_trains_as_one_rank_does(family: str, flavor: str) -> None:
+    layouts, model = MODELS[family, flavor], {"model.name": family, "model.flavor": flavor}
     done = subprocess.run(
         [sys.executable, "-m", "tests.support.training_ranks"],
-        input=json.dumps(list(LAYOUTS.values())),
+        input=json.dumps([(ranks, flags | model) for ranks, flags in layouts.values()]),
         capture_output=True,
         text=True,
         check=False,
@@ -44,7 +61,7 @@ def test_every_layout_trains_as_one_rank_does() -> None:
 
     expected, *others = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     assert (len(expected["losses"]), len(expected["evaluated"])) == (3, 1)
-    for name, logged in zip(list(LAYOUTS)[1:], others, strict=True):
+    for name, logged in zip(list(layouts)[1:], others, strict=True):
         for figure, values in expected.items():
             assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {done.stderr[-3000:]}"
 

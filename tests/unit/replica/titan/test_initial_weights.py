@@ -25,11 +25,13 @@ from elastic_train.config import (
     ActivationCheckpointConfig,
     DebugConfig,
     ModelConfig,
+    OrchestratorConfig,
     ParallelismConfig,
     RunConfig,
     TrainingConfig,
 )
 from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model_layouts import unsupported_layout
 from elastic_train.replica.titan.models import Normal, draw_by_place, model_spec, normal_part
 from elastic_train.replica.titan.translate import translate
 
@@ -139,6 +141,31 @@ def test_experts_biases_and_sinks_are_the_same_in_any_sharding(model: str) -> No
             for name, value in parameters.items():
                 expected = distribute_tensor(whole[name], value.device_mesh, value.placements, src_data_rank=None)
                 assert torch.equal(value.to_local(), expected.to_local()), (degrees, name)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "degrees", "is_refused"),
+    [
+        (6, {}, True),
+        (8, {}, False),
+        (6, {"expert_parallel_degree": 2}, True),
+        (6, {"tensor_parallel_degree": 2}, False),
+        (10, {"tensor_parallel_degree": 2}, True),
+        (9, {"data_parallel_replicate_degree": 3}, True),
+        (12, {"data_parallel_replicate_degree": 3}, False),
+    ],
+)
+def test_the_config_refuses_what_fsdp_cannot_shard(ranks: int, degrees: dict[str, int], is_refused: bool) -> None:
+    config = RunConfig(
+        model=ModelConfig(name="qwen3", flavor="tiny_moe"),
+        parallelism=ParallelismConfig(**degrees),
+        orchestrator=OrchestratorConfig(procs_per_replica=ranks),
+    )
+    assert bool(unsupported_layout(config)) == is_refused
+
+    outcome = pytest.raises(NotImplementedError, match="uneven sharding") if is_refused else contextlib.nullcontext()
+    with outcome, drawn(ranks, 0, model="qwen3 tiny_moe", **degrees):
+        pass
 
 
 @pytest.mark.parametrize(("ranks", "tensor"), [(1, 1), (2, 1), (4, 2)])

@@ -124,11 +124,8 @@ def test_keys_that_torchtitan_no_longer_has_are_refused_or_without_effect() -> N
         field.name for field in dataclasses.fields(TitanParallelism)
     }
     elsewhere = {"enable_async_tensor_parallel"}
-    # Only models with experts have a use for them, and parallelism.expert_parallel_degree is refused.
-    for_experts = {name for name in gone if "expert" in name}
 
-    assert "parallelism.expert_parallel_degree" in UNSUPPORTED
-    assert {f"parallelism.{name}" for name in gone - elsewhere - for_experts} <= UNSUPPORTED.keys()
+    assert {f"parallelism.{name}" for name in gone - elsewhere} <= UNSUPPORTED.keys()
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("headtail", "headtail"), ("ptrr", "ptrr"), ("", None)])
