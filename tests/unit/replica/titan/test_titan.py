@@ -29,7 +29,7 @@ from elastic_train.config import (
     TrainingConfig,
     ValidationConfig,
 )
-from elastic_train.config.key_conditions import UNSUPPORTED
+from elastic_train.config.key_conditions import NEVER, TABLE, UNSUPPORTED
 from elastic_train.device import Device
 from elastic_train.replica.data.corpus import ensure_corpus
 from elastic_train.replica.titan.translate import translate
@@ -124,8 +124,9 @@ def test_keys_that_torchtitan_no_longer_has_are_refused_or_without_effect() -> N
         field.name for field in dataclasses.fields(TitanParallelism)
     }
     elsewhere = {"enable_async_tensor_parallel"}
+    without_effect = {key for key, rule in TABLE.items() if rule.when is NEVER}
 
-    assert {f"parallelism.{name}" for name in gone - elsewhere} <= UNSUPPORTED.keys()
+    assert {f"parallelism.{name}" for name in gone - elsewhere} <= UNSUPPORTED.keys() | without_effect
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("headtail", "headtail"), ("ptrr", "ptrr"), ("", None)])
