@@ -233,7 +233,7 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     if answers.scheduler == "kubernetes" and not answers.volume:
         yield "checkpoints need a shared volume: set scheduler.kubernetes.volumes, and job.dump_folder on it"
     if answers.scheduler == "skypilot" and not answers.image:
-        yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/hosts.md)"
+        yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
     if answers.scheduler != "local":
         return
     found, replicas = visible_devices.find(os.environ), config.orchestrator.replicas

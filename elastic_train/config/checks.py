@@ -15,6 +15,7 @@ from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.key_conditions import misplaced, unsupported
 from elastic_train.config.keys import Problem, setting_text, value_of, value_text
 from elastic_train.config.model_checks import sizes, unbuildable
+from elastic_train.config.model_layouts import unsupported_layout
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism
 from elastic_train.config.scheduler_checks import scheduler
@@ -52,11 +53,16 @@ def check(config: RunConfig) -> list[Problem]:
         *_peer_ckpt(config),
         *_replicas(config),
         *scheduler(config),
-        *parallelism(config),
+        *(list(parallelism(config)) or _layout(config)),
         *_training(config),
         *_first_weights(config),
         *_faults(config),
     ]
+
+
+def _layout(config: RunConfig) -> list[Problem]:
+    reason = unsupported_layout(config)
+    return [Problem(("orchestrator.procs_per_replica", "model.name"), reason)] if reason else []
 
 
 def _outer_sync(config: RunConfig) -> Iterator[Problem]:

@@ -21,6 +21,12 @@ def unsupported_layout(config: RunConfig) -> str:
             f"{setting('parallelism.context_parallel_degree')} is not supported with {setting('model.name')}, whose "
             "attention cannot share a sequence between ranks: set it to 1"
         )
+    if degrees.tensor_parallel_degree > 1 and config.diloco.compression in ("int8", "int4"):
+        # Each rank quantizes its copy of the router in blocks that it shares with other neighbors.
+        return (
+            f"{setting('diloco.compression')} would give the ranks of {setting('parallelism.tensor_parallel_degree')} "
+            'different routers: use "bf16" or "none"'
+        )
     has_whole_experts = degrees.expert_parallel_degree > 1
     tensor = 1 if has_whole_experts else degrees.tensor_parallel_degree
     if shape.expert_hidden % tensor:

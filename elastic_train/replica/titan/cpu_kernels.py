@@ -69,7 +69,7 @@ class SinkAttention(Module):
         visible = torch.ones(length, length, dtype=torch.bool, device=q_BLNH.device).tril()
         if self.window is not None:
             visible = visible.triu(1 - self.window)
-        grouped = q_BLNH.unflatten(2, (k_BLNH.shape[2], -1)) * scale
+        grouped = torch.unflatten(q_BLNH, 2, (k_BLNH.shape[2], -1)) * scale
         scores = torch.einsum("bqngh,bknh->bngqk", grouped, k_BLNH).masked_fill(~visible, -math.inf)
         out = torch.einsum("bngqk,bknh->bqngh", scores.softmax(-1), v_BLNH).flatten(2, 3)
         return out_transform(out, scores.logsumexp(-1).flatten(1, 2).transpose(1, 2))

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import ModelConfig, OrchestratorConfig, ParallelismConfig, RunConfig
+from elastic_train.config import ConfigError, ModelConfig, OrchestratorConfig, ParallelismConfig, RunConfig, load_config
 from elastic_train.config.model_layouts import unsupported_layout
 
 
@@ -28,3 +28,11 @@ def test_the_reason_is_named(model: dict[str, Any], degrees: dict[str, int], rea
 
     assert reason in found
     assert bool(found) == bool(reason)
+
+
+def test_a_config_is_refused_whose_quantization_would_split_the_router(tmp_path) -> None:
+    (tmp_path / "run.toml").write_text('[model]\nname = "gpt_oss"\nflavor = "tiny"\n[diloco]\ncompression = "int8"\n')
+
+    load_config(tmp_path / "run.toml", {}, {})
+    with pytest.raises(ConfigError, match="different routers"):
+        load_config(tmp_path / "run.toml", {"parallelism.tensor_parallel_degree": "2"}, {})
