@@ -35,7 +35,7 @@ help:
 	@echo "make run        train $(CONFIG)"
 	@echo "make test       lint, types, import layers, docs, then every test"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
-	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot and Prometheus; needs root and micromamba"
+	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and a public model; needs root and micromamba"
 	@echo "make lint | types | imports | docs-check    one of these checks"
 	@echo "make format     apply ruff's formatting and safe fixes"
 	@echo "make docs       write the references of config and events anew"

@@ -61,7 +61,7 @@ def _described(run_dir: Path) -> dict[str, Any]:
         "status": "killed" if is_killed else run_state.status,
         "inner_step": run_state.inner_step,
         "steps": run_state.steps,
-        "loss": run_state.last_loss,
+        "loss": run_state.losses[1] if run_state.losses else None,
         "started": run_state.started_t,
         "wall_s": run_state.wall_s(now),
     }
