@@ -33,7 +33,7 @@ MAKEFLAGS += --no-builtin-rules
 help:
 	@echo "make venv       make $(VENV) and install elastic_train with its tools into it"
 	@echo "make run        train $(CONFIG)"
-	@echo "make test       lint, types, import layers, docs, then every test"
+	@echo "make test       lint, types, import layers, docs, then the tests"
 	@echo "make test-exchange    the tests of the exchange between replicas alone, as for another torch"
 	@echo "make test-clusters    the tests on real SLURM, Kubernetes, SkyPilot, Prometheus and a public model; needs root and micromamba"
 	@echo "make lint | types | imports | docs-check    one of these checks"

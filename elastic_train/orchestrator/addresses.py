@@ -45,11 +45,14 @@ def with_addresses(config: RunConfig) -> RunConfig:
     )
 
 
-def address_problems(config: RunConfig) -> list[str]:
-    """Try every address and port of a config on this machine. Return a sentence for each key that cannot be used.
+def try_addresses(config: RunConfig) -> tuple[list[str], list[str]]:
+    """Try every address and port of a config on this machine.
 
     Args:
         config: with its addresses filled in.
+
+    Returns:
+        a sentence for each key that cannot be used: those that stop a run, and those that it trains without.
     """
     problems: dict[str, str] = {}
     unusable_hosts: set[str] = set()
@@ -72,14 +75,8 @@ def address_problems(config: RunConfig) -> list[str]:
                 problems[port_key] = (
                     f"{port_key} = {port} cannot be used on {host} ({_why(error)}): choose another port, or 0 for any"
                 )
-    if external := config.lighthouse.address:
-        try:
-            address_of(urlsplit(external).hostname or "")
-        except (OSError, ValueError) as error:
-            problems["lighthouse.address"] = (
-                f'lighthouse.address = "{external}" has no address ({_why(error)}): correct its host name'
-            )
-    return list(problems.values())
+    notes = [problems.pop(key) for key in list(problems) if key.startswith("dashboard.")]
+    return list(problems.values()), [*notes, *filter(None, [_lighthouse_note(config)])]
 
 
 def _listeners(config: RunConfig) -> Iterator[tuple[str, str, str, int]]:
@@ -103,7 +100,7 @@ def _listeners(config: RunConfig) -> Iterator[tuple[str, str, str, int]]:
         yield "dashboard.host", config.dashboard.host, "dashboard.port", config.dashboard.port
 
 
-def lighthouse_note(config: RunConfig) -> str:
+def _lighthouse_note(config: RunConfig) -> str:
     """Return a note if the external Lighthouse does not answer, else "". It may be started after the run."""
     if not config.lighthouse.address:
         return ""

@@ -25,6 +25,7 @@ Request = dict[str, Any]
 Reply = dict[str, Any]
 _ANSWER_S = 30.0
 _POLL_S = 0.1
+_STOPPING = "stopping"
 _CREDENTIALS = struct.Struct("iII")
 """struct ucred: pid, uid and gid."""
 
@@ -41,6 +42,11 @@ class ControlServer:
 
     async def start(self) -> None:
         self._server = await asyncio.start_unix_server(self._serve, self.socket)
+
+    def mark_stopping(self) -> None:
+        """Keep ``request_stop`` from sending a signal, which would now end the run without its last state."""
+        with contextlib.suppress(OSError):
+            self.socket.with_name(_STOPPING).touch()
 
     async def close(self) -> None:
         if self._server is not None:
@@ -82,7 +88,7 @@ def send_request(run_dir: Path, request: Request) -> Reply:
 
 
 def request_stop(run_dir: Path) -> psutil.Process:
-    """Send SIGTERM to the controller of the run in ``run_dir``, unless an earlier call did. Return its process.
+    """Send SIGTERM to the controller of the run in ``run_dir``, unless it is stopping already. Return its process.
 
     The pid in the folder may be stale or reused. So the signal goes only to the process that listens on the socket.
 
@@ -98,7 +104,7 @@ def request_stop(run_dir: Path) -> psutil.Process:
         process = psutil.Process(pid)
         # A second SIGTERM would end the run without its last state. The mark is removed with the socket's folder.
         with contextlib.suppress(FileExistsError):
-            Path(address["socket"]).with_name("stopping").touch(exist_ok=False)
+            Path(address["socket"]).with_name(_STOPPING).touch(exist_ok=False)
             process.terminate()
         return process
 

@@ -77,6 +77,10 @@ class HostChanges:
         holders = self._run.run_attempt.holders
         if any(other.slot in holders and other.state is ReplicaState.RUNNING for other in others):
             return True
+        config = self._run.config
+        if config.diloco.engine != "elastic" or not config.recovery.restores:
+            # The run could not go on from a checkpoint.
+            return False
         return not (others and (self._ssh is None or self._ssh.serves_a_second_replica))
 
     def _rows(self) -> list[dict[str, Any]]:

@@ -111,6 +111,7 @@ class OrchestrationManager:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if training.done():
                 return training.result()
+            self._control.mark_stopping()
             draining = asyncio.ensure_future(drain.run(training))
             ends = [draining, asyncio.ensure_future(signals.hurried())]
             tasks += ends

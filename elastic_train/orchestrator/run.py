@@ -19,7 +19,7 @@ from elastic_train.config.parallelism import lacking
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
-from elastic_train.orchestrator.addresses import address_problems, lighthouse_note, own_hosts, with_addresses
+from elastic_train.orchestrator.addresses import own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.resume import continued, find_checkpoint
@@ -90,7 +90,8 @@ def _check_and_run(
     config, beginning = find_initial_weights(config) if resume is None else (config, [])
     # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
-    if problems := address_problems(addressed):
+    problems, address_notes = try_addresses(addressed)
+    if problems:
         raise EnvironmentProblem("\n".join(problems))
     checkpoint, passed = (None, beginning) if resume is None else find_checkpoint(config, resume)
     if checkpoint is not None:
@@ -102,7 +103,7 @@ def _check_and_run(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
         )
-    passed += filter(None, [lighthouse_note(config)])
+    passed += address_notes
     bypass_proxy(own_hosts(addressed))
     with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
         data, data_notes = _ready_data(config, checkpoint, view.progress)

@@ -303,9 +303,13 @@ class ReplicaSlot:
         if self.outer_step <= run_attempt.began_at:
             # Nothing was committed in this run attempt.
             return
+
+        def wanted() -> bool:
+            # An interrupted run's drain takes over, and so does a joiner that has got the state meanwhile.
+            return not (run.draining or run_attempt.holders - {self.slot})
+
         try:
-            # If the run is interrupted meanwhile, its drain takes over.
-            await run_attempt.unless_over(write_last_state(run, [self], whole=True, wanted=lambda: not run.draining))
+            await run_attempt.unless_over(write_last_state(run, [self], whole=True, wanted=wanted))
         except RunAttemptEnded:
             logger.info("replica %d: checkpoint cancelled, because the run is being restored", self.slot)
 

@@ -13,8 +13,11 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import psutil
+
+from elastic_train.replica import warm_start
 
 logger = logging.getLogger(__name__)
 
@@ -75,14 +78,17 @@ class Fence:
 
 def kill_host_processes() -> None:
     """Kill everything that the worker of this host has started, and the worker, and this process with it."""
-    worker = psutil.Process().parent()
-    if worker is not None:
-        mine = [process for process in worker.children(recursive=True) if process.pid != os.getpid()]
-        for process in (*mine, worker):
-            try:
+    if warm_start.is_serving():
+        # This process is no child of Monarch's worker then. Its own parent comes last, as that takes it along.
+        parent = os.getppid()
+        doomed = sorted(warm_start.owner().children(recursive=True), key=lambda process: process.pid == parent)
+    else:
+        worker = psutil.Process().parent()
+        doomed = [] if worker is None else [*worker.children(recursive=True), worker]
+    for process in doomed:
+        if process.pid != os.getpid():
+            with suppress(psutil.NoSuchProcess):
                 process.kill()
-            except psutil.NoSuchProcess:
-                continue
     os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -30,8 +30,10 @@ VARIABLE = "ELASTIC_TRAIN_WARM_START"
 """Holds the server's folder, in all processes of a host that has one."""
 
 _SLOW_S = 20.0
-# It waits by opening a pipe that has no writer. SIGTERM reaches the real process, which decides.
+# Without a live server it becomes the process itself. Else it waits by opening a pipe that has no writer. SIGTERM
+# reaches the real process, which decides.
 _STAND_IN = (
+    f'[ -e "${VARIABLE}/server" ] || exec "$1" -P -m "$0"; '
     f'trap "" TERM; trap "exit 0" USR1; trap "exit 1" USR2; echo $$ "$0" > "${VARIABLE}/requests"; '
     f'read -r line < "${VARIABLE}/never"'
 )
@@ -48,7 +50,7 @@ def bootstrap_command(module: str, *, python: str = "", warm: bool) -> Any:
 
     command = default_bootstrap_cmd()
     if warm:
-        command.program, command.args = "/bin/sh", ["-c", _STAND_IN, module]
+        command.program, command.args = "/bin/sh", ["-c", _STAND_IN, module, python or command.program]
     else:
         # -P: no file in the current folder may take a library's place.
         command.program, command.args = python or command.program, ["-P", "-m", module]
@@ -60,6 +62,11 @@ def is_serving() -> bool:
     return VARIABLE in os.environ
 
 
+def owner() -> psutil.Process:
+    """Return the process that has started this host's server. All that runs here descends from it."""
+    return psutil.Process(int(os.readlink(f"{os.environ[VARIABLE]}/owner")))
+
+
 @contextmanager
 def serving_if_slow() -> Iterator[None]:
     """Run a server for the block if this process took long to come this far. Enter it before any thread starts."""
@@ -69,13 +76,15 @@ def serving_if_slow() -> Iterator[None]:
         yield
         return
     _read_monarch()
-    folder, owner = Path(tempfile.mkdtemp(prefix="elastic_train-")), os.pidfd_open(os.getpid())
+    folder, ended = Path(tempfile.mkdtemp(prefix="elastic_train-")), os.pidfd_open(os.getpid())
     for name in ("requests", "never"):
         os.mkfifo(folder / name, 0o600)
     if (pid := os.fork()) == 0:
-        _exit_after(partial(_serve, folder, owner))
-    os.close(owner)
+        _exit_after(partial(_serve, folder, ended))
+    os.close(ended)
     server = psutil.Process(pid)
+    (folder / "server").symlink_to(f"/proc/{pid}/exe")
+    (folder / "owner").symlink_to(str(os.getpid()))
     os.environ[VARIABLE] = str(folder)
     try:
         yield
@@ -112,9 +121,14 @@ def _serve(folder: Path, ended: int) -> None:
         # Each request is one short write, and the pipe holds no more than this read takes.
         for line in os.read(requests, 1 << 16).decode().splitlines():
             stand_in, module = line.split()
-            if os.fork() == 0:
-                os.close(requests)
-                _exit_after(partial(_start, int(stand_in), module))
+            try:
+                if os.fork() == 0:
+                    os.close(requests)
+                    _exit_after(partial(_start, int(stand_in), module, ended))
+            except OSError:
+                # There may be memory again for the next request.
+                with suppress(ProcessLookupError):
+                    os.kill(int(stand_in), signal.SIGKILL)
     shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -125,8 +139,8 @@ def _read_monarch() -> None:
     os.waitpid(reader, 0)
 
 
-def _start(stand_in: int, module: str) -> None:
-    """Run the module as the stand-in would have, and end the stand-in as the module's process ends."""
+def _start(stand_in: int, module: str, ended: int) -> None:
+    """Run the module as the stand-in would have, and end each with the other, and both with the owner."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     waiting, parent = os.pidfd_open(stand_in), os.getpid()
     if (child := os.fork()) == 0:
@@ -137,7 +151,7 @@ def _start(stand_in: int, module: str) -> None:
         sys.orig_argv[1:], sys.argv[:] = ["-P", "-m", module], [module]
         runpy.run_module(module, run_name="__main__", alter_sys=True)
         return
-    if waiting in select.select([waiting, os.pidfd_open(child)], [], [])[0]:
+    if {waiting, ended} & set(select.select([waiting, ended, os.pidfd_open(child)], [], [])[0]):
         os.kill(child, signal.SIGKILL)
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     with suppress(ProcessLookupError):

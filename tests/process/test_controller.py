@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from elastic_train.orchestrator.control_socket import request_stop
 from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
 
@@ -72,6 +73,9 @@ def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(l
         run.wait_until(lambda: seen("first_step", 1), START_S)
         os.close(line)
         os.close(terminal)
+        run.wait_for_event("drain_started", START_S)
+        # The user logs in again. This must not count as a second signal.
+        request_stop(run.run_dir)
         assert run.wait(START_S) == 130
         assert run.end() == []
     notes = [event["text"] for event in run.events() if event["event"] == "note"]

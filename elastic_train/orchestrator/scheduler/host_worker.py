@@ -8,6 +8,7 @@ the link it gets its certificate, reports the worker's port, and finally confirm
 from __future__ import annotations
 
 import argparse
+import contextlib
 import ctypes
 import logging
 import os
@@ -36,11 +37,11 @@ from elastic_train.orchestrator.scheduler.controller_link import (
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder, usable_cores
+from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
 
 logger = logging.getLogger(__name__)
 
-_PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -141,10 +142,7 @@ def interface_of(address: str) -> str:
 
 def _work(address: str, link: ControllerLink) -> None:
     """Run Monarch's worker in this process, which dies with its parent."""
-    parent = os.getppid()
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(1)
+    end_with(os.getppid())
     link.leave_to_parent()
     try:
         from monarch.actor import run_worker_loop_forever
@@ -162,6 +160,7 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
     waiting.register(ended, select.POLLIN)
     while True:
         found = waiting.poll(isolation_s * 1000)
+        _reap_orphans()
         if not found:
             logger.error("no heartbeat from the controller for %g s: ending all processes on this host", isolation_s)
             return True
@@ -180,6 +179,13 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
                 os.kill(os.getpid(), signal.SIGKILL)
                 # The first process of a container cannot kill itself.
                 os._exit(1)
+
+
+def _reap_orphans() -> None:
+    """Reap the adopted processes that have ended, such as a dead rank's log relay."""
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            continue
 
 
 def _end_all_below() -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.observe import messages
-from elastic_train.orchestrator.addresses import address_of, address_problems, lighthouse_note, with_addresses
+from elastic_train.orchestrator.addresses import address_of, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import has_proxy, settle_temporary_folder, usable_cores
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
@@ -159,13 +159,13 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return
-    if problems := address_problems(config):
+    problems, notes = try_addresses(config)
+    if problems:
         yield from map(error, problems)
         return
     address = address_of(config.orchestrator.advertise_host)
     yield ok(f"hosts reach this machine at {address} ({interface_of(address) or 'no interface of its own'})")
-    if note := lighthouse_note(config):
-        yield warning(note)
+    yield from map(warning, notes)
 
 
 def judge_ports(ports: Path = _RANGE) -> Iterator[Finding]:

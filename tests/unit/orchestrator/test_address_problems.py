@@ -6,9 +6,16 @@ from contextlib import closing
 import pytest
 
 from elastic_train.config import load_config
-from elastic_train.orchestrator.addresses import ReservedPort, address_problems, lighthouse_note, with_addresses
+from elastic_train.orchestrator.addresses import ReservedPort, try_addresses, with_addresses
 
 ELSEWHERE = "192.0.2.1"
+
+
+def address_problems(config):
+    problems, notes = try_addresses(config)
+    assert all(note.startswith("dashboard.") for note in notes)
+    assert not any(problem.startswith("dashboard.") for problem in problems)
+    return problems + notes
 
 
 @pytest.fixture
@@ -43,7 +50,8 @@ def test_two_keys_with_one_port(config):
 def test_an_external_lighthouse_that_is_down_is_a_note(config):
     with closing(ReservedPort("127.0.0.1", 0)) as port:
         external = config({"lighthouse.address": f'"http://127.0.0.1:{port.number}"'})
-        assert address_problems(external) == []
-        assert "does not answer (Connection refused)" in lighthouse_note(external)
+        problems, (note,) = try_addresses(external)
+        assert problems == []
+        assert "does not answer (Connection refused)" in note
         port.listen()
-        assert lighthouse_note(external) == ""
+        assert try_addresses(external) == ([], [])

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import OrchestratorConfig, RunConfig, SchedulerConfig
+from elastic_train.config import OrchestratorConfig, RecoveryConfig, RunConfig, SchedulerConfig
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator import host_changes
 from elastic_train.orchestrator.host_changes import HostChanges
@@ -118,6 +118,14 @@ def test_the_last_holder_stays_until_another_has_the_state(tmp_path: Path) -> No
             assert await scene.draining() == [1]
 
     asyncio.run(play())
+
+
+def test_the_last_holder_stays_if_the_run_could_not_be_restored(tmp_path: Path) -> None:
+    scene = Scene(tmp_path, A, B)
+    scene.slots[1].state = ReplicaState.FAILED
+    assert scene.changes._may_leave(scene.slots[0])
+    scene.changes._run.config = RunConfig(recovery=RecoveryConfig(restores=0))
+    assert not scene.changes._may_leave(scene.slots[0])
 
 
 def test_the_last_holder_leaves_if_it_has_the_hosts_that_another_needs(tmp_path: Path) -> None:
