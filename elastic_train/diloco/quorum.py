@@ -329,7 +329,13 @@ class PeerPoller:
 
 
 def await_members(
-    formed: Quorum, store_address: str, *, rank: int, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
+    formed: Quorum,
+    store_address: str,
+    *,
+    rank: int,
+    ended: Callable[[Sequence[str]], Sequence[str]],
+    timeout_s: float,
+    run: str = "",
 ) -> None:
     """Wait until the same rank of every member has called, before the group is set up.
 
@@ -339,13 +345,13 @@ def await_members(
         store_address: ``host:port`` of the store in which the group will be set up. A member hosts it.
         rank: of the caller, within its replica.
         ended: returns those of some replica ids whose processes are known to have ended.
+        run: the end of every member's id; empty: any, as with torchft's own ids.
 
     Raises:
         QuorumFailed: a member is of another run, has ended, or did not call in time.
         OSError, DistError: the store is gone.
     """
-    run = formed.replica_ids[formed.rank].partition(":")[2]
-    if strangers := [member for member in formed.replica_ids if member.partition(":")[2] != run]:
+    if strangers := [member for member in formed.replica_ids if run and member.partition(":")[2] != run]:
         raise StrangerInQuorum(*strangers)
     deadline = time.monotonic() + timeout_s
     host, _, port = store_address.rpartition(":")

@@ -205,6 +205,7 @@ def _make_quorum_request(
             rank=address.rank,
             ended=partial(ended_among, registry),
             timeout_s=config.diloco.connect_timeout_s,
+            run=address.run,
         ),
         heartbeat.stop,
     )

@@ -38,7 +38,7 @@ def test_what_a_cpu_passes_over_is_noted_where_one_trains(file, monkeypatch, fou
     [
         ("--training.compile", "--training.compile: training.compile is compile.enable now"),
         ("--profiler.profile-freq", "--profiler.profile_freq: profiler.profile_freq is profiling.profile_freq now"),
-        ("--model.norm_type", "--model.norm_type: model.norm_type is gone: leave it out, as Llama 3 "),
+        ("--model.norm_type", "--model.norm_type: model.norm_type is gone: leave it out, as all models "),
     ],
 )
 def test_a_flag_of_another_torchtitan_release_is_answered_with_todays(file, flag, said):

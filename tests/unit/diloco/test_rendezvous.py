@@ -12,7 +12,9 @@ from elastic_train.orchestrator.addresses import ReservedPort
 HOST = "127.0.0.1"
 
 
-def arrive(port, place, *, key=1, rank=0, dead=(), timeout_s=3600.0):
+def arrive(
+    port, place, *, key=1, rank=0, dead=(), timeout_s=3600.0, run=formed.replica_ids[formed.rank].partition(":")[2]
+):
     formed = Quorum(key=key, number=1, replica_ids=("a", "b"), rank=place)
     await_members(formed, f"{HOST}:{port}", rank=rank, ended=lambda members: dead, timeout_s=timeout_s)
 
