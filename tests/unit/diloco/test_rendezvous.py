@@ -12,9 +12,7 @@ from elastic_train.orchestrator.addresses import ReservedPort
 HOST = "127.0.0.1"
 
 
-def arrive(
-    port, place, *, key=1, rank=0, dead=(), timeout_s=3600.0, run=formed.replica_ids[formed.rank].partition(":")[2]
-):
+def arrive(port, place, *, key=1, rank=0, dead=(), timeout_s=3600.0):
     formed = Quorum(key=key, number=1, replica_ids=("a", "b"), rank=place)
     await_members(formed, f"{HOST}:{port}", rank=rank, ended=lambda members: dead, timeout_s=timeout_s)
 
@@ -38,7 +36,7 @@ def test_a_known_death_ends_the_wait():
 def test_a_stranger_is_named_before_its_store_is_dialled(stranger):
     formed = Quorum(key=1, number=1, replica_ids=(stranger, "replica_0:run", "replica_2:run"), rank=1)
     with pytest.raises(QuorumFailed, match="which this run did not start") as raised:
-        await_members(formed, "no address", rank=0, ended=lambda members: (), timeout_s=3600.0)
+        await_members(formed, "no address", rank=0, ended=lambda members: (), timeout_s=3600.0, run="run")
     assert repr(stranger[:80]) in str(raised.value)
     assert "replica_2" not in str(raised.value)
 
