@@ -163,11 +163,17 @@ class ReplicaSlot:
         """Forward a fault to its target process. Return False if that does not exist now."""
         if self._hosts.actor_group is None:
             return False
+        number, before = self._number, self._injected_in
         try:
-            return await self._hosts.actor_group.inject(spec)
+            if await self._hosts.actor_group.inject(spec):
+                return True
         except (ReplicaActorLost, TimeoutError):
             # A fault that ends the ReplicaActor itself leaves no answer.
-            return spec.kind == "replica_actor"
+            if spec.kind == "replica_actor":
+                return True
+        # On a busy host a rank may hang or die of the fault before it has answered.
+        await self.merge_events()
+        return before != self._injected_in == number
 
     async def drain(self, within_s: float) -> None:
         """Request that the replica leaves at its next commit, within ``within_s`` at the latest."""
