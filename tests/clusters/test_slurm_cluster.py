@@ -341,7 +341,7 @@ def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: Slur
     command = [sys.executable, "-m", "elastic_train", "submit", str(config_path("llama3_tiny.toml")), *flags]
     submitted = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert submitted.returncode == 0, submitted.stderr
-    job = submitted.stdout.split()[1].rstrip(":")
+    job = submitted.stdout.splitlines()[-1].split()[1].rstrip(":")
     event(run_dir, "sync_committed")
     # What --signal sends before the time limit, which would take minutes.
     slurm.slurm("scancel", "--batch", "--signal=USR1", job)
