@@ -174,7 +174,22 @@ _SYNC = {
     ),
     "fenced": EventType(
         "it is excluded from the average and takes a peer's state in place; the events of a joiner follow",
-        {"cause": "`non_finite` or `diverged`", "outer_step": "its own"},
+        {
+            "cause": "`non_finite`, `diverged`, or `outlier`: its update was far larger than is usual",
+            "outer_step": "its own",
+            "norm": "of an outlier's update",
+            "usual_norm": "what `norm` was compared with",
+        },
+    ),
+    "loss_spiked": EventType(
+        "the training loss of all replicas rose sharply together, so that none could be fenced",
+        {
+            "outer_step": "",
+            "inner_step": "",
+            "loss": "",
+            "usual_loss": "before the spike",
+            "checkpoint": "path of the last good one, if there is any",
+        },
     ),
     "caught_up": EventType(
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
@@ -184,7 +199,7 @@ _SYNC = {
     "validated": EventType(
         "it has evaluated the global model of that outer step on held-out data, for all replicas",
         {
-            "outer_step": "",
+            "outer_step": "0: the starting weights",
             "inner_step": "",
             "loss": "mean over the tokens",
             "tokens": "held-out ones",
@@ -262,6 +277,7 @@ CAUSES = frozenset(
         "heal_failed",
         "diverged",
         "non_finite",
+        "outlier",
         "data_error",
         "config_error",
     }

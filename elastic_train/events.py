@@ -377,7 +377,7 @@ def _is_bytes_by_slot(value: Any) -> bool:
 _is_count = _whole(0, 2**63 - 1)
 _is_slot = _whole(0, REPLICA_LIMIT - 1)
 _is_time = _number(0, 1e10)
-_MEASURES = ("loss", "grad_norm", "lr", "tps")
+_MEASURES = ("loss", "usual_loss", "grad_norm", "lr", "tps")
 _REQUIRED = {"events.jsonl": ("t", "event"), "metrics.jsonl": ("t", "replica", "step")}
 
 _NAMES_BY_CHECK: Mapping[Check, str] = {
@@ -387,6 +387,8 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _number(-1e10, 1e10): " ".join({name for kind in EVENTS.values() for name in kind.fields if name.endswith("_s")}),
     # The range of float32.
     _number(-3.5e38, 3.5e38): " ".join(_MEASURES),
+    # A finite update may have a norm beyond the range of float32.
+    _number(0, math.inf): "norm usual_norm",
     _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
@@ -400,7 +402,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     lambda value: _whole(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
     lambda value: isinstance(value, bool): "standby out_of_memory",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
-    "host record what reason level outcome source point spec config_digest anchor_hash state_hash",
+    "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint",
     _list_of(_is_text): "hosts rank_hashes",
 }
 
