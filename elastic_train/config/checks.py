@@ -17,10 +17,12 @@ from elastic_train.config.keys import Problem, setting_text, value_of, value_tex
 from elastic_train.config.model_checks import sizes, unbuildable
 from elastic_train.config.model_layouts import unsupported_layout
 from elastic_train.config.model_schema import shape_of
+from elastic_train.config.optimizer_checks import optimizer_problems
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.timeouts import timeouts
+from elastic_train.config.validation_checks import validation_problems
 from elastic_train.event_types import REPLICA_LIMIT
 
 # Keys that the torchft engine supports with one value only: key, value, reason.
@@ -55,6 +57,8 @@ def check(config: RunConfig) -> list[Problem]:
         *scheduler(config),
         *(list(parallelism(config)) or _layout(config)),
         *_training(config),
+        *optimizer_problems(config),
+        *validation_problems(config),
         *_first_weights(config),
         *_faults(config),
     ]
@@ -159,7 +163,7 @@ def _replicas(config: RunConfig) -> Iterator[Problem]:
 
 def _training(config: RunConfig) -> Iterator[Problem]:
     setting = partial(setting_text, config)
-    training, validation = config.training, config.validation
+    training = config.training
     batch = training.local_batch_size * config.data_parallel_degree
     if training.global_batch_size != -1 and (training.global_batch_size < 1 or training.global_batch_size % batch):
         yield Problem(
@@ -186,20 +190,6 @@ def _training(config: RunConfig) -> Iterator[Problem]:
             f"{setting('profiling.profile_freq')} must be at least {setting('profiling.profiler_warmup')} "
             f"plus {setting('profiling.profiler_active')}",
         )
-    if validation.enable:
-        if validation.steps != -1 and validation.steps < 1:
-            yield Problem(
-                ("validation.steps",),
-                f"{setting('validation.steps')} must be at least 1, or -1 for all",
-            )
-        for name in ("local_batch_size", "seq_len"):
-            own = getattr(validation, name)
-            if own is not None and own != getattr(training, name):
-                yield Problem(
-                    (f"validation.{name}", f"training.{name}"),
-                    f"{setting(f'validation.{name}')} differs from {setting(f'training.{name}')}, with which "
-                    "torchtitan evaluates; leave it out",
-                )
 
 
 def _first_weights(config: RunConfig) -> Iterator[Problem]:

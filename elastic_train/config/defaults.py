@@ -28,6 +28,8 @@ def _implied(config: RunConfig) -> Iterator[Adapted]:
         yield Adapted("orchestrator.procs_per_replica", ranks, "the degrees of [parallelism] need that many ranks")
     if not config.diloco.outer_momentum:
         yield Adapted("diloco.outer_nesterov", False, "diloco.outer_momentum is 0")
+    if config.validation.holdout:
+        yield Adapted("validation.enable", True, "")
     if config.diloco.engine == "torchft":
         yield Adapted("diloco.weighting", "uniform", "the torchft engine has no other")
         yield Adapted("peer_ckpt.transport", "http", "the torchft engine has no other")

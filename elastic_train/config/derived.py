@@ -7,10 +7,9 @@ import hashlib
 import json
 from typing import Any
 
-from elastic_train.config.keys import value_of
+from elastic_train.config.keys import keys, value_of
 from elastic_train.config.model_schema import SIZE_KEYS
 from elastic_train.config.schema import RunConfig
-from elastic_train.config.training_schema import TrainingConfig
 
 # Keys that change the training result or the data that replicas exchange. The others may differ between replicas:
 # hosts, folders, timeouts, memory use, faults.
@@ -43,16 +42,27 @@ _AGREED: tuple[str, ...] = (
     "peer_ckpt.transport",
 )
 _HEX_DIGITS = 16
-# Later keys count only when they are set, so that a config of the first release keeps its digest.
-_LATER = ("dataset_column", "dataset_split", "dataset_subset", "dataset_files")
+# Later keys count only when they are set, so that a released config keeps its digest.
+_LATER = (
+    "training.dataset_column",
+    "training.dataset_split",
+    "training.dataset_subset",
+    "training.dataset_files",
+    "optimizer.decay_norms_and_embeddings",
+    "validation.holdout",
+    "diloco.outer_warmup",
+)
 
 
 def digest(config: RunConfig) -> str:
     """A hexadecimal hash that is equal for configs whose replicas can train together."""
     agreed = {path: _plain(value_of(config, path)) for path in _AGREED}
-    for key in _LATER:
-        if agreed["training"][key] == getattr(TrainingConfig(), key):
-            del agreed["training"][key]
+    for path in _LATER:
+        section, _, key = path.partition(".")
+        holder, name = (agreed[section], key) if section in agreed else (agreed, path)
+        holder[name] = value_of(config, path)
+        if holder[name] == keys()[path].default:
+            del holder[name]
     agreed["model"] = {key: size for key, size in agreed["model"].items() if key not in SIZE_KEYS or size is not None}
     text = json.dumps(agreed, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:_HEX_DIGITS]

@@ -105,6 +105,8 @@ _OF_DEEPSEEK = (
 )  # fmt: skip
 _SAVES = equals("checkpoint.enable", True)
 _EVALUATES = equals("validation.enable", True)
+_NO_HOLDOUT = equals("validation.holdout", 0)
+_OF_A_DATASET = ("", "_path", "_column", "_split", "_subset", "_files")
 _PROFILES = equals("profiling.enable_profiling", True)
 _RECORDS_MEMORY = equals("profiling.enable_memory_snapshot", True) & ACCELERATOR
 _COMPILES = equals("compile.enable", True)
@@ -180,7 +182,6 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         ),
         "checkpoint.export_dtype": KeyRule(when=equals("checkpoint.last_save_model_only", True)),
         "checkpoint.async_mode": KeyRule(when=NEVER, why="checkpoints are always written in the background"),
-        "checkpoint.load_step": KeyRule(when=_SAVES, off=-1, why=_NO_LOADING),
         "checkpoint.exclude_from_loading": KeyRule(when=_SAVES, off=(), why=_NO_LOADING),
         "checkpoint.load_only": KeyRule(when=_SAVES, off=False, why=_NO_LOADING),
         "checkpoint.create_seed_checkpoint": KeyRule(
@@ -213,6 +214,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "experimental.custom_import": KeyRule(off="", why="only elastic_train's own models are trained"),
         "experimental.custom_args_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
         "validation": KeyRule(when=_EVALUATES),
+        **{f"validation.dataset{key}": KeyRule(when=_EVALUATES & _NO_HOLDOUT) for key in _OF_A_DATASET},
         "validation.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
         "validation.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
         "validation.dataloader.virtual_shards": KeyRule(
@@ -229,6 +231,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0)),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
         "diloco.bucket_mb": KeyRule(when=_ELASTIC),
         "diloco.anchor_device": KeyRule(when=ACCELERATOR),

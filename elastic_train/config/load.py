@@ -118,7 +118,7 @@ def load_config(
     notes += [
         *flag_notes,
         *_environment_notes(environment, configured),
-        *map(_adjustment_note, adjusted),
+        *(_adjustment_note(change) for change in adjusted if change.reason),
         *model_notes,
         *_checkpoint_notes(given),
         *notes_on_keys(config),

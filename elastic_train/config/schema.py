@@ -140,6 +140,9 @@ class DilocoConfig:
     outer_momentum: Decay = 0.9
     """Momentum of the outer optimizer."""
 
+    outer_warmup: Count = 0
+    """Syncs over which the outer momentum rises to its value."""
+
     outer_nesterov: bool = True
     """Use Nesterov momentum in the outer optimizer."""
 

@@ -97,6 +97,7 @@ class Adapted(NamedTuple):
     key: str
     value: float | str
     reason: str
+    """For the note to the user; empty: it needs none."""
 
 
 def adapted_timeouts(config: RunConfig, chosen: Collection[str]) -> list[Adapted]:

@@ -105,7 +105,7 @@ class MetricsConfig:
 class OptimizerConfig:
     """The inner optimizer, which every replica steps by itself."""
 
-    name: Literal["Adam", "AdamW"] = "AdamW"
+    name: Literal["Adam", "AdamW", "Muon"] = "AdamW"
     """Which optimizer."""
 
     lr: NonNegative = 8e-4
@@ -122,6 +122,9 @@ class OptimizerConfig:
 
     weight_decay: NonNegative = 0.1
     """Weight decay of the inner optimizer."""
+
+    decay_norms_and_embeddings: bool = True
+    """Apply the weight decay to norms and embeddings too."""
 
     implementation: Literal["for-loop", "foreach", "fused"] = "fused"
     """How the step is computed: one fused kernel, horizontally fused, or parameter by parameter."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from elastic_train.config.section import Count, Name, Positive, PositiveInt, section
+from elastic_train.config.section import Count, Decay, Name, Positive, PositiveInt, section
 
 
 @section
@@ -100,6 +100,10 @@ class ValidationConfig:
 
     enable: bool = False
     """Evaluate during training."""
+
+    holdout: Decay = 0.0
+    """Share of the training documents that are kept out of training and evaluated on, in place of validation.dataset.
+    Above 0 it turns validation.enable on."""
 
     dataset: Name = "c4_validation"
     """Held-out data, in the same forms as training.dataset."""

@@ -11,7 +11,8 @@
 - ``reduce``: collectives between replicas, the weighted mean, error feedback
 - ``compress``: codecs for pseudo-gradients
 - ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
-- ``outer_state``: fragments, anchor, momentum and the outer optimizer
+- ``outer_state``: fragments, anchor and momentum
+- ``outer_optimizer``: the outer step, and the warm-up of its momentum
 - ``commit``: the two-phase commit, its guard, and the committed state
 - ``in_doubt``: how a survivor decides when a peer dies during the vote
 - ``publisher``: publishes a snapshot after each outer step

@@ -22,7 +22,8 @@ import torch
 
 from elastic_train.device import cache_spans, new_stream, side_stream
 from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
-from elastic_train.diloco.outer_state import PLAIN_MEAN, FlatFragment, OuterOptimizer
+from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, averaging_weights, classify
@@ -184,7 +185,7 @@ class AttemptRunner:
         total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
         self._wire.all_reduce(total, metadata=True)
         attempted.progress = total
-        writer = CandidateWriter(self._outer, fragment)
+        writer = CandidateWriter(self._outer.after(attempted.newest // len(self._fragments)), fragment)
 
         def fill(bucket: torch.Tensor, start: int) -> None:
             if not counts:

@@ -1,4 +1,4 @@
-"""The model's fragments (arXiv 2501.18512, section 3.1), their outer state on one rank, and the outer optimizer.
+"""The model's fragments (arXiv 2501.18512, section 3.1), and their outer state on one rank.
 
 Each fragment has two flat pairs of anchor and momentum, sized like this rank's shards. All replicas have agreed on the
 committed pair. The next outer step is computed into the candidate pair, and a commit swaps the two without allocating.
@@ -18,9 +18,6 @@ from torch import nn
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.peer_ckpt.client import Allocate
 from elastic_train.peer_ckpt.shards import BlockHash, StateMismatch, combine, device_blocks, host_blocks, local
-
-_LR_STEP = 0.2
-"""Distance of the outer learning rates that arXiv 2503.09799 compared."""
 
 
 def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
@@ -247,70 +244,3 @@ def flatten(
         FlatFragment(fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank)
         for fragment in fragments
     ]
-
-
-@dataclass(frozen=True, kw_only=True)
-class OuterOptimizer:
-    """SGD with (Nesterov) momentum on the averaged pseudo-gradient. It matches ``torch.optim.SGD`` step by step."""
-
-    lr: float
-    momentum: float
-    nesterov: bool
-    weight_decay: float
-
-    @torch.no_grad()
-    def step(
-        self,
-        d: torch.Tensor,
-        anchor: torch.Tensor,
-        momentum: torch.Tensor,
-        *,
-        anchor_out: torch.Tensor,
-        momentum_out: torch.Tensor,
-    ) -> None:
-        """Compute the candidate for the next outer step; nothing of the tensors' size is allocated.
-
-        With g = d + weight_decay * anchor and mu the momentum factor: m' = mu m + g, and anchor' = anchor - lr * x,
-        where x is g + mu m' with Nesterov (as Sutskever and torch write it) and m' without.
-
-        Args:
-            d: the averaged pseudo-gradient (anchor minus parameters). Overwritten.
-            anchor: only read.
-            momentum: only read; zeros before the first step.
-            anchor_out: receives anchor'. It may be ``d``, and shares no memory with the others.
-            momentum_out: receives m'. Shares no memory with the others.
-
-        All are flat float32 tensors of one size, on one device.
-        """
-        if self.weight_decay:
-            d.add_(anchor, alpha=self.weight_decay)
-        torch.mul(momentum, self.momentum, out=momentum_out)
-        momentum_out.add_(d)
-        direction = d.add_(momentum_out, alpha=self.momentum) if self.nesterov else momentum_out
-        torch.add(anchor, direction, alpha=-self.lr, out=anchor_out)
-
-
-PLAIN_MEAN = OuterOptimizer(lr=1.0, momentum=0.0, nesterov=False, weight_decay=0.0)
-"""The outer step of buffers. No gradient moves them, and momentum would carry the experts' bias past its balance."""
-
-
-def outer_lr_hint(outer_lr: float, replicas: int) -> str | None:
-    """Return a one-sentence hint if published results favour another outer learning rate, else None.
-
-    In arXiv 2503.09799 (DiLoCo scaling laws) the best rate depends on the number of replicas, not on the model's size.
-    A rate within half a step of that paper's grid counts as the best.
-    """
-    if replicas <= 1:
-        low, high = 0.4, 0.4
-    elif replicas <= 4:
-        low, high = 0.6, 0.6
-    elif replicas < 8:
-        low, high = 0.6, 0.8
-    else:
-        low, high = 0.8, 0.8
-    slack = _LR_STEP / 2 + 1e-9
-    if low - slack <= outer_lr <= high + slack:
-        return None
-    best = f"{low:g}" if low == high else f"{low:g} to {high:g}"
-    count = "1 replica" if replicas <= 1 else f"{replicas} replicas"
-    return f"diloco.outer_lr = {outer_lr:g}, but with {count} {best} trained best in arXiv 2503.09799"

@@ -31,7 +31,8 @@ from elastic_train.diloco.engine import (
     TrainerHooks,
 )
 from elastic_train.diloco.in_doubt import AttemptLog
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peers import EngineSettings, PeerEndpoint, Peers
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
@@ -128,12 +129,7 @@ class SyncPhases:
             count=self._committed_state.count,
             wire=self._wire,
             reducer=Reducer(self._wire, make_codec(self._config.compression)),
-            outer=OuterOptimizer(
-                lr=self._config.outer_lr,
-                momentum=self._config.outer_momentum,
-                nesterov=self._config.outer_nesterov,
-                weight_decay=self._config.outer_weight_decay,
-            ),
+            outer=OuterOptimizer.of(self._config),
             fragments=self._committed_state.fragments,
             weighting=self._config.weighting,
             bucket_bytes=self._config.bucket_mb << 20,

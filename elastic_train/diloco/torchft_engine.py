@@ -34,7 +34,7 @@ from elastic_train.diloco.engine import (
     Trained,
 )
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
-from elastic_train.diloco.outer_state import PLAIN_MEAN
+from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.shards import (
     combine_hashes,
@@ -246,6 +246,8 @@ class TorchftEngine(OuterSync):
         fragment = self._diloco._fragments[fragment_id]
         total = self._hooks.progress().to(self._device)
         self._manager.allreduce(total, reduce_op=ReduceOp.SUM).wait()
+        outer = OuterOptimizer.of(self._config).after(self.outer_step // len(self._modules))
+        self._outer[fragment_id].param_groups[0]["momentum"] = outer.momentum
         committed = fragment.perform_sync()
         error = self._manager.errored()
         self._failures = 0 if committed else self._failures + 1

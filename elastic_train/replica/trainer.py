@@ -23,7 +23,6 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import ConfigError
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
-from elastic_train.diloco.outer_state import outer_lr_hint
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter, LineFile
@@ -153,9 +152,6 @@ class ElasticTrainer(Trainer):
             elif config.diloco.backend == "auto":
                 events.emit("note", text=_AUTO_IS_GLOO)
         if (incarnation.slot, incarnation.number) == (0, 0):
-            hint = outer_lr_hint(config.diloco.outer_lr, config.orchestrator.replicas)
-            if hint is not None:
-                self.sync_events.note(hint)
             warn_of_little_room(self)
         self._evaluation = Evaluation(self) if config.validation.enable else None
         self._writer = make_writer(self)

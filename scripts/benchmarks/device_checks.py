@@ -16,7 +16,8 @@ from torch import nn
 from elastic_train.device import detect, side_stream
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.diloco.engine import TrainerHooks
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer, flatten
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher, whole_hash
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.exchange.communicator import Library

@@ -30,7 +30,8 @@ from torch import nn
 
 from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, CandidateWriter, Contribution
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, averaging_weights

@@ -196,6 +196,9 @@ class Oracle:
         weights = [steps * tokens[slot] if by_tokens else min(steps, 1) for _, steps, slot in brought]
         total = sum(weights)
         settings = self._spec.diloco
+        mu, sync = settings.outer_momentum, (outer_step - 1) // self.fragments + 1
+        if sync < settings.outer_warmup:
+            mu = mu * sync / (mu * sync + (1 - mu) * settings.outer_warmup)
         anchor, after = self.anchors[-1], {name: array.copy() for name, array in self.anchors[-1].items()}
         for name in self.names[(outer_step - 1) % self.fragments]:
             d = np.zeros_like(anchor[name])
@@ -203,8 +206,8 @@ class Oracle:
                 if weight:
                     d += weight / total * (anchor[name] - captured.theta[name])
             d += settings.outer_weight_decay * anchor[name]
-            momentum = self._momentum[name] = settings.outer_momentum * self._momentum[name] + d
-            direction = d + settings.outer_momentum * momentum if settings.outer_nesterov else momentum
+            momentum = self._momentum[name] = mu * self._momentum[name] + d
+            direction = d + mu * momentum if settings.outer_nesterov else momentum
             after[name] = anchor[name] - settings.outer_lr * direction
         self.anchors.append(after)
 

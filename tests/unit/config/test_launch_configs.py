@@ -6,7 +6,6 @@ import pytest
 
 from elastic_train.config import RunConfig, load_config
 from elastic_train.config.model_schema import shape_of
-from elastic_train.diloco.outer_state import outer_lr_hint
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.tools.planning.job_requests import requests_of
 from elastic_train.tools.planning.memory import total
@@ -59,9 +58,10 @@ def test_it_fits_the_accelerators_with_room_to_spare(name):
 
 
 @pytest.mark.parametrize("name", CLUSTERS)
-def test_its_outer_rate_is_the_advised_one(name):
+def test_it_keeps_the_published_outer_optimizer(name):
     config, _ = planned(name)
-    assert outer_lr_hint(config.diloco.outer_lr, config.orchestrator.replicas) is None
+    rate = 0.6 if config.orchestrator.replicas <= 4 else 0.8
+    assert (config.diloco.outer_lr, config.diloco.outer_momentum, config.diloco.outer_warmup) == (rate, 0.9, 0)
 
 
 @pytest.mark.parametrize("name", CLUSTERS)

@@ -19,7 +19,8 @@ from elastic_train.diloco.attempt import (
 )
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.engine import IncompatibleReplica
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer, flatten
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus

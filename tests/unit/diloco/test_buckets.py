@@ -8,7 +8,8 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.attempt import CandidateWriter, run_stages
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.reduce import PeerGroup
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import BLOCK_BYTES, device_blocks, host_blocks

@@ -12,7 +12,8 @@ from torch import nn
 from elastic_train.diloco.attempt import AttemptRunner, Contribution, StoredGradient
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
-from elastic_train.diloco.outer_state import FlatFragment, OuterOptimizer, flatten, split
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering
 from elastic_train.diloco.reduce import Feedback, Reducer
 from tests.support.outer import OUTER, lighthouse, member

@@ -1,10 +1,9 @@
 import numpy as np
-import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.outer_state import OuterOptimizer, outer_lr_hint
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from tests.support.allocations import Allocations
 
 
@@ -104,22 +103,3 @@ def test_nothing_is_allocated(optimizer: OuterOptimizer) -> None:
 
     assert made_by_the_test == 4000
     assert allocations.largest == 0
-
-
-@pytest.mark.parametrize(
-    ("lr", "replicas"), [(0.4, 1), (0.5, 1), (0.6, 2), (0.7, 4), (0.5, 3), (0.6, 6), (0.9, 5), (0.7, 8), (0.8, 30)]
-)
-def test_no_advice_near_what_trained_best(lr: float, replicas: int) -> None:
-    assert outer_lr_hint(lr, replicas) is None
-
-
-@pytest.mark.parametrize(
-    ("lr", "replicas", "best"),
-    [(0.7, 1, "1 replica 0.4"), (0.9, 2, "2 replicas 0.6"), (0.4, 6, "0.6 to 0.8"), (0.6, 8, "0.8")],
-)
-def test_advice_names_what_trained_best(lr: float, replicas: int, best: str) -> None:
-    hint = outer_lr_hint(lr, replicas)
-
-    assert hint is not None
-    assert best in hint
-    assert f"diloco.outer_lr = {lr}" in hint
