@@ -1,13 +1,73 @@
-"""Checks of [optimizer] and [lr_scheduler]."""
+"""Checks of [optimizer] and [lr_scheduler]: against the rest of a config, and against the run that it resumes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
 
-from elastic_train.config.keys import Problem
+from elastic_train.config.errors import ConfigError
+from elastic_train.config.keys import Problem, setting_text, value_of
 from elastic_train.config.schema import RunConfig
+
+_NAME, _ROUNDING = "optimizer.name", "optimizer.stochastic_rounding"
 
 
 def optimizer_problems(config: RunConfig) -> Iterator[Problem]:
     """Yield the problems of [optimizer] and [lr_scheduler]."""
     yield from ()
+
+
+def optimizer_notes(config: RunConfig) -> Iterator[str]:
+    """Yield notes on settings with which a run learns less than its user expects."""
+    schedule, steps = config.lr_scheduler, config.training.steps
+    length = schedule.total_steps or steps
+    if length < steps:
+        decays = schedule.warmup_steps < length and (schedule.decay_ratio is None or round(length * schedule.decay_ratio))
+        final = config.optimizer.lr * (schedule.min_lr_factor if decays else 1)
+        yield (
+            f"{setting_text(config, 'lr_scheduler.total_steps')} is below {setting_text(config, 'training.steps')}: the "
+            f"learning rate stays at {final:g} after step {length}; leave it out for a schedule of the whole run"
+        )
+    if config.training.dtype == "bfloat16" and config.diloco.engine == "torchft":
+        yield (
+            'diloco.engine = "torchft" takes its outer step in training.dtype = "bfloat16", which rounds small '
+            'updates away: use "elastic", or "float32"'
+        )
+
+
+def rounds_stochastically(config: RunConfig) -> bool:
+    """Return whether the run keeps updates that are too small for the type of its parameters."""
+    return config.training.dtype != "float32" and config.optimizer.stochastic_rounding is not False
+
+
+def optimizer_identity(config: RunConfig) -> dict[str, Any]:
+    """Return what a checkpoint records for ``resumed_optimizer``."""
+    return {key: value_of(config, key) for key in (_NAME, _ROUNDING)}
+
+
+def resumed_optimizer(config: RunConfig, origin: Mapping[str, Any]) -> tuple[RunConfig, list[str]]:
+    """Return the config with the rounding that the resumed run had, unless it names one, and notes.
+
+    Args:
+        origin: of the checkpoint. Those of earlier releases have no ``optimizer_identity``: they are of Adam or AdamW,
+            rounded to the nearest number.
+
+    Raises:
+        ConfigError: the checkpoint has the moments of another optimizer.
+    """
+    had_muon = origin.get(_NAME) == "Muon"
+    if had_muon != (config.optimizer.name == "Muon"):
+        raise ConfigError(
+            f"the checkpoint has the moments of {'Muon' if had_muon else 'Adam or AdamW'}, which "
+            f"{setting_text(config, _NAME)} cannot use: keep the run's optimizer, or begin a new run from the weights "
+            "alone (checkpoint.initial_load_path)"
+        )
+    is_open = config.training.dtype != "float32" and config.optimizer.stochastic_rounding is None
+    if not is_open or origin.get(_ROUNDING, False) is not False:
+        return config, []
+    note = (
+        'the run began without stochastic rounding and goes on so: with training.dtype = "bfloat16" its norms do not '
+        f"learn; resume with --{_ROUNDING} true to change that"
+    )
+    return replace(config, optimizer=replace(config.optimizer, stochastic_rounding=False)), [note]

@@ -106,28 +106,33 @@ class OptimizerConfig:
     """The inner optimizer, which every replica steps by itself."""
 
     name: Literal["Adam", "AdamW", "Muon"] = "AdamW"
-    """Which optimizer."""
+    """Which optimizer. Muon trains the matrices of the layers, and leaves embeddings, output layer, norms and biases to
+    AdamW. Its updates are scaled to the size of AdamW's, so optimizer.lr and optimizer.weight_decay serve both."""
 
     lr: NonNegative = 8e-4
     """Peak learning rate, reached after the warmup."""
 
     beta1: Decay = 0.9
-    """Adam's decay rate of the first moment, the mean of the gradients."""
+    """Adam's decay rate of the first moment, the mean of the gradients. Muon's momentum is always 0.95."""
 
     beta2: Decay = 0.95
     """Adam's decay rate of the second moment, the mean of the squared gradients."""
 
     eps: NonNegative = 1e-8
-    """Added to the denominator against division by zero."""
+    """Added to Adam's denominator against division by zero."""
 
     weight_decay: NonNegative = 0.1
     """Weight decay of the inner optimizer."""
 
     decay_norms_and_embeddings: bool = True
-    """Apply the weight decay to norms and embeddings too."""
+    """Apply weight decay to all parameters; false: not to norms, biases and embeddings, tied ones included."""
+
+    stochastic_rounding: bool | None = None
+    """Keep updates that are too small for bfloat16, by rounding them up or down at random; false: round to the nearest
+    number, so that norms never learn. Not set: true, but a resumed run goes on as it began."""
 
     implementation: Literal["for-loop", "foreach", "fused"] = "fused"
-    """How the step is computed: one fused kernel, horizontally fused, or parameter by parameter."""
+    """How Adam's step is computed: one fused kernel, horizontally fused, or parameter by parameter."""
 
     early_step_in_backward: bool = False
     """Step each parameter as soon as its gradient is there."""
@@ -138,10 +143,10 @@ class LRSchedulerConfig:
     """Schedule of the inner learning rate: warmup, stable, decay."""
 
     warmup_steps: Count = 200
-    """Inner steps over which the learning rate rises to optimizer.lr."""
+    """Inner steps over which the learning rate rises to optimizer.lr; at most the whole schedule."""
 
     total_steps: PositiveInt | None = None
-    """Length of the schedule in inner steps; not set: training.steps."""
+    """Length of the schedule in inner steps, after which its final rate holds; not set: training.steps."""
 
     decay_ratio: Fraction | None = None
     """Final fraction of the schedule in which the learning rate decays; not set: all after the warmup."""
