@@ -7,15 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_train.config.errors import ConfigError
-from elastic_train.config.keys import Problem, setting_text, value_of
+from elastic_train.config.keys import setting_text, value_of
 from elastic_train.config.schema import RunConfig
 
 _NAME, _ROUNDING = "optimizer.name", "optimizer.stochastic_rounding"
-
-
-def optimizer_problems(config: RunConfig) -> Iterator[Problem]:
-    """Yield the problems of [optimizer] and [lr_scheduler]."""
-    yield from ()
 
 
 def optimizer_notes(config: RunConfig) -> Iterator[str]:
@@ -23,11 +18,12 @@ def optimizer_notes(config: RunConfig) -> Iterator[str]:
     schedule, steps = config.lr_scheduler, config.training.steps
     length = schedule.total_steps or steps
     if length < steps:
-        decays = schedule.warmup_steps < length and (schedule.decay_ratio is None or round(length * schedule.decay_ratio))
+        ratio = 1.0 if schedule.decay_ratio is None else schedule.decay_ratio
+        decays = min(length - schedule.warmup_steps, round(length * ratio)) > 0
         final = config.optimizer.lr * (schedule.min_lr_factor if decays else 1)
         yield (
-            f"{setting_text(config, 'lr_scheduler.total_steps')} is below {setting_text(config, 'training.steps')}: the "
-            f"learning rate stays at {final:g} after step {length}; leave it out for a schedule of the whole run"
+            f"{setting_text(config, 'lr_scheduler.total_steps')} is below {setting_text(config, 'training.steps')}: "
+            f"the learning rate stays at {final:g} after step {length}; leave it out for a schedule of the whole run"
         )
     if config.training.dtype == "bfloat16" and config.diloco.engine == "torchft":
         yield (

@@ -33,6 +33,7 @@ from elastic_train.diloco.outer_state import split
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.position import MORE_POSITIONS, PositionTable
+from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.steps import set_lr_step
 
 if TYPE_CHECKING:
@@ -86,6 +87,9 @@ def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> i
         # Parameters and Adam's two moments, and the outer state in float32.
         outer = 1 + _has_own_anchor(trainer) if trainer.run_config.diloco.engine == "elastic" else 0
         size = 3 * sum(parameter.numel() * parameter.element_size() for parameter in held) + 4 * outer * count
+        # Muon has one moment only.
+        groups = [group for each in trainer.optimizers if isinstance(each, Muon) for group in each.param_groups]
+        size -= sum(parameter.numel() * parameter.element_size() for group in groups for parameter in group["params"])
     # Each rank has counted the unsharded parameters of its pipeline stage.
     sizes = [row[0] for row in trainer.control.gather([size])]
     return sum(sizes) * trainer.run_config.parallelism.pipeline_parallel_degree // len(sizes)

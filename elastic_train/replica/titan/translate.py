@@ -16,21 +16,23 @@ from typing import Any
 from torch.distributed.pipelining.schedules import _Action, _validate_schedule
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
-from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 from torchtitan.components.validate import Validator
 from torchtitan.config import CommConfig, CompileConfig, DebugConfig, ParallelismConfig, TrainingConfig
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
-from elastic_train.config import ActivationCheckpointConfig, ConfigError, OptimizerConfig, RunConfig
+from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunConfig
 from elastic_train.config.model_schema import shape_of
+from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.parallelism import lacking, microbatches, schedule_name, stage_count, stages
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.loader import held_out_loader, training_loader
 from elastic_train.replica.data.preparation import ensure_tokenizer
 from elastic_train.replica.data.run_data import RunData
+from elastic_train.replica.titan.lr_schedule import LRSchedule
 from elastic_train.replica.titan.models import model_spec
+from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.step_metrics import StepMetrics
 
 logger = logging.getLogger(__name__)
@@ -87,8 +89,8 @@ def translate(
         ),
         metrics=StepMetrics.Config(**_fields(config.metrics), replica=slot),
         dataloader=training_loader(config, data, slot=slot),
-        optimizer=_optimizer(config.optimizer),
-        lr_scheduler=LRSchedulersContainer.Config(**_fields(config.lr_scheduler)),
+        optimizer=_optimizer(config, slot),
+        lr_scheduler=LRSchedule.Config(**_fields(config.lr_scheduler), optimizer_name=config.optimizer.name),
         training=TrainingConfig(
             **_fields(training, without=(*_DATA_KEYS, "mixed_precision_param", "enable_cpu_offload")),
             # A CPU has nothing to offload, and torchtitan would create its group twice.
@@ -180,21 +182,11 @@ def _of_replica(file: str | None, slot: int) -> str | None:
     return str(path.with_name(f"{path.stem}.replica_{slot}{path.suffix}"))
 
 
-def _optimizer(config: OptimizerConfig) -> OptimizersContainer.Config:
-    return OptimizersContainer.Config(
-        implementation=config.implementation,
-        param_groups=[
-            ParamGroupConfig(
-                pattern=r".*",
-                optimizer_name=config.name,
-                optimizer_kwargs={
-                    "lr": config.lr,
-                    "betas": (config.beta1, config.beta2),
-                    "eps": config.eps,
-                    "weight_decay": config.weight_decay,
-                },
-            )
-        ],
+def _optimizer(config: RunConfig, slot: int) -> InnerOptimizers.Config:
+    # Each replica rounds in its own way, so that their average has less noise.
+    seed = (config.debug.seed or 0) * config.orchestrator.replicas + slot
+    return InnerOptimizers.Config(
+        settings=config.optimizer, rounding_seed=seed if rounds_stochastically(config) else None
     )
 
 

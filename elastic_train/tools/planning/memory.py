@@ -1,9 +1,8 @@
 """Count the parameters of a rank, and estimate its accelerator and host memory.
 
-Shapes follow ``torchtitan.models``, with one fused projection to queries, keys and values. Sharding follows
-torchtitan's order: pipeline stages, tensor parallelism by rows or columns, then FSDP. FSDP splits rows over the data
-and context parallel ranks, and pads the last shards. Expert parallelism deals out whole experts, in place of tensor
-parallelism, and FSDP splits them over the ranks that are left.
+Sharding follows torchtitan's order: pipeline stages, tensor parallelism by rows or columns, then FSDP. FSDP splits rows
+over the data and context parallel ranks, and pads the last shards. Expert parallelism deals out whole experts, in place
+of tensor parallelism, and FSDP splits them over the ranks that are left.
 
 Parameters, gradients and optimizer states are exact. Activations kept for the backward pass are counted per tensor, as
 in "Reducing Activation Recomputation in Large Transformer Models" (arXiv 2205.05198, section 4). Attention is assumed
@@ -14,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from math import prod
 
 from elastic_train.config import RunConfig
 from elastic_train.config.flavors import Shape
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
+from elastic_train.config.parameter_count import Weight, units_of
+from elastic_train.config.parameter_count import active as active  # noqa: PLC0414
+from elastic_train.config.parameter_count import total as total  # noqa: PLC0414
 
 _BYTES = {"float32": 4, "bfloat16": 2}
 _OUTER_BYTES = 4
@@ -31,6 +32,8 @@ _LOSS_BYTES = 14
 """For each logit: itself in bfloat16, and in float32 its log-softmax and the gradients of both."""
 _NORMALIZER_BYTES = 4
 """Kept per token by each attention head and each norm."""
+_MUON_BYTES = 18
+"""Nine bfloat16 copies at most: the shards alone and stacked, the matrix, the result, and five in an iteration."""
 _BUCKETS = 3
 """Buffers of the size of a bucket; compression takes up to as many again."""
 
@@ -42,37 +45,6 @@ _CPU_PROCESS_BYTES = 800_000_000
 """The same on a machine without accelerators, whose libraries are smaller."""
 _STANDBY_BYTES = 640_000_000
 """Measured, for each rank of a standby at worst: on a host where ranks cannot be forked (docs/architecture.md)."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Weight:
-    """One parameter."""
-
-    shape: tuple[int, ...]
-    split: int | None = 0
-    """The dimension that tensor parallelism divides; None: every rank of it has the whole."""
-    is_routed: bool = False
-    """Its first dimension counts experts."""
-
-    @property
-    def numel(self) -> int:
-        return prod(self.shape)
-
-    def gathered(self, tensor_parallel: int) -> int:
-        """Return the elements on one rank while FSDP has the parameter gathered."""
-        return self.numel if self.split is None else self.numel // tensor_parallel
-
-    def shard(self, tensor_parallel: int, shards: int) -> int:
-        """Return the elements of the largest shard."""
-        rows, rest = self.shape[0], prod(self.shape[1:])
-        if self.split == 0:
-            rows //= tensor_parallel
-        elif self.split is not None:
-            rest //= tensor_parallel
-        if self.is_routed and shards > rows:
-            # With more ranks than experts, FSDP splits each expert.
-            return rows * -(-rest // shards)
-        return -(-rows // shards) * rest
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,97 +60,17 @@ class Share:
     """Parameters that FSDP gathers at once, at most."""
     largest_layer: int
     """The same, among the layers."""
-
-
-def layer(shape: Shape, number: int = 0) -> list[Weight]:
-    """The parameters of one layer, counted from 0."""
-    attention = _latent_attention(shape) if shape.family == "deepseek_v3" else _attention(shape)
-    feed_forward = _experts(shape) if shape.has_experts(number) else _feed_forward(shape.dim, shape.hidden)
-    return [*attention, *feed_forward, _whole(shape.dim), _whole(shape.dim)]
-
-
-def _whole(*shape: int) -> Weight:
-    return Weight(shape=shape, split=None)
-
-
-def _attention(shape: Shape) -> list[Weight]:
-    queries = shape.heads * shape.head_dim
-    fused = queries + 2 * shape.kv_dim
-    weights = [Weight(shape=(fused, shape.dim)), Weight(shape=(shape.dim, queries), split=1)]
-    if shape.family == "qwen3":
-        # The norms of queries and keys.
-        weights += [_whole(shape.head_dim)] * 2
-    if shape.family == "gpt_oss":
-        # The biases of both projections, and each head's sink.
-        weights += [Weight(shape=(fused,)), _whole(shape.dim), Weight(shape=(shape.heads,))]
-    return weights
-
-
-def _latent_attention(shape: Shape) -> list[Weight]:
-    q_rank, kv_rank = shape.q_lora_rank, shape.kv_lora_rank
-    return [
-        *([_whole(q_rank, shape.dim), _whole(q_rank)] if q_rank else []),
-        Weight(shape=(shape.heads * (shape.head_dim + shape.rope_head_dim), q_rank or shape.dim)),
-        _whole(kv_rank + shape.rope_head_dim, shape.dim),
-        _whole(kv_rank),
-        Weight(shape=(shape.heads * (shape.head_dim + shape.v_head_dim), kv_rank)),
-        Weight(shape=(shape.dim, shape.heads * shape.v_head_dim), split=1),
-    ]
-
-
-def _feed_forward(dim: int, hidden: int) -> list[Weight]:
-    return [Weight(shape=(hidden, dim)), Weight(shape=(dim, hidden), split=1), Weight(shape=(hidden, dim))]
-
-
-def _experts(shape: Shape) -> list[Weight]:
-    count, dim, hidden = shape.experts, shape.dim, shape.expert_hidden
-
-    def routed(*sizes: int, split: int | None) -> Weight:
-        return Weight(shape=(count, *sizes), split=split, is_routed=True)
-
-    router, down = _whole(count, dim), routed(dim, hidden, split=2)
-    if shape.family == "gpt_oss":
-        biases = [_whole(count), routed(2 * hidden, split=1), routed(dim, split=None)]
-        return [router, routed(2 * hidden, dim, split=1), down, *biases]
-    shared = _feed_forward(dim, hidden * shape.shared_experts) if shape.shared_experts else []
-    return [router, routed(hidden, dim, split=1), routed(hidden, dim, split=1), down, *shared]
-
-
-def embedding(shape: Shape) -> list[Weight]:
-    return [Weight(shape=(shape.vocabulary, shape.dim))]
-
-
-def head(shape: Shape) -> list[Weight]:
-    """Return the final norm, and the output layer unless it is tied to the embedding."""
-    norm = Weight(shape=(shape.dim,), split=None)
-    return [norm] if shape.is_tied else [norm, *embedding(shape)]
-
-
-def total(shape: Shape) -> int:
-    """Parameters of the whole model."""
-    return sum(weight.numel for unit in _units(shape).values() for weight in unit)
-
-
-def active(shape: Shape) -> int:
-    """Parameters that one token passes: of the routed experts, only its own."""
-    return sum(
-        weight.numel * shape.top_k // shape.experts if weight.is_routed else weight.numel
-        for unit in _units(shape).values()
-        for weight in unit
-    )
+    matrices: int
+    """Parameters of its shard in the layers' matrices, which Muon can train."""
+    largest_matrix: int
+    """Parameters that Muon orthogonalizes at once, at most: a whole matrix, or the rank's experts."""
 
 
 def share_of(config: RunConfig) -> Share:
     """Return the share of a replica's fullest rank."""
-    units = _units(shape_of(config.model))
+    units = units_of(shape_of(config.model))
     stages = [{name: units[name] for name in names if name in units} for names in modules_of_ranks(config)]
     return max((_share(config, stage) for stage in stages), key=lambda share: share.numel)
-
-
-def _units(shape: Shape) -> dict[str, list[Weight]]:
-    """Return the FSDP units by module. The last norm is counted with the output layer."""
-    layers = {f"layers.{number}": layer(shape, number) for number in range(shape.layers)}
-    return {"tok_embeddings": embedding(shape), **layers, "lm_head": head(shape)}
 
 
 def _share(config: RunConfig, units: dict[str, list[Weight]]) -> Share:
@@ -194,12 +86,15 @@ def _share(config: RunConfig, units: dict[str, list[Weight]]) -> Share:
 
     gathered = {name: sum(sizes(weight)[1] for weight in unit) for name, unit in units.items()}
     layers = [size for name, size in gathered.items() if name.startswith("layers.")]
+    matrices = [w for name, unit in units.items() if name.startswith("layers.") for w in unit if w.is_matrix]
     return Share(
         layers=len(layers),
         numel=sum(sizes(weight)[0] for unit in units.values() for weight in unit),
         gathered=sum(gathered.values()),
         largest_unit=max(gathered.values(), default=0),
         largest_layer=max(layers, default=0),
+        matrices=sum(sizes(weight)[0] for weight in matrices),
+        largest_matrix=max((max(sizes(w)[0], w.shape[-2] * w.shape[-1]) for w in matrices), default=0),
     )
 
 
@@ -293,12 +188,20 @@ def _trained(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Ite
     number = _BYTES[config.training.dtype]
     yield Item(what="parameters", size=number * share.numel)
     yield Item(what="gradients", size=number * share.numel)
-    yield Item(what="moments of the inner optimizer", size=2 * number * share.numel)
+    yield Item(what="moments of the inner optimizer", size=_moments(config, share))
+    if config.optimizer.name == "Muon":
+        yield Item(what="matrices that Muon orthogonalizes", size=_MUON_BYTES * share.largest_matrix)
     yield Item(what="gathered by FSDP", size=_gathered(config, share))
     yield Item(what="activations", size=_activations(config, share))
     yield Item(what="logits and loss", size=_loss(config, in_chunks=accelerated))
     if accelerated:
         yield Item(what="context and collective library (assumed)", size=_RUNTIME_BYTES)
+
+
+def _moments(config: RunConfig, share: Share) -> int:
+    """Return the bytes of Adam's two moments, of which Muon keeps one."""
+    saved = share.matrices if config.optimizer.name == "Muon" else 0
+    return _BYTES[config.training.dtype] * (2 * share.numel - saved)
 
 
 def _gathered(config: RunConfig, share: Share) -> int:
@@ -342,7 +245,7 @@ def _tokens(config: RunConfig, sequences: int) -> int:
 
 def _outer_state(config: RunConfig, share: Share, place: str) -> Iterator[Item]:
     """Yield the state that persists between syncs in ``place``."""
-    diloco, moments = config.diloco, 2 * _BYTES[config.training.dtype] * share.numel
+    diloco, moments = config.diloco, _moments(config, share)
     pair = 2 * _OUTER_BYTES * share.numel
     if diloco.engine == "torchft":
         if place == "host":

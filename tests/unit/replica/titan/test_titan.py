@@ -5,6 +5,7 @@ from typing import Any
 from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import pytest
+import torch
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
 from torchtitan.config import ParallelismConfig as TitanParallelism
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
@@ -57,16 +58,18 @@ def assert_same(theirs: Any, ours: Any, without: tuple[str, ...] = ()) -> None:
 
 
 def test_optimizer() -> None:
-    made = titan(
-        optimizer=OptimizerConfig(
-            name="Adam", lr=1e-3, beta1=0.8, beta2=0.99, eps=1e-6, weight_decay=0.3, implementation="foreach"
-        )
-    ).optimizer
+    ours = OptimizerConfig(
+        name="Adam", lr=1e-3, beta1=0.8, beta2=0.99, eps=1e-6, weight_decay=0.3, implementation="foreach"
+    )
+    model = torch.nn.Linear(2, 2)
 
+    [made] = titan(optimizer=ours).optimizer.build(model_parts=[model])
+
+    assert type(made) is torch.optim.Adam
     [group] = made.param_groups
-    assert (group.pattern, group.optimizer_name) == (".*", "Adam")
-    assert group.optimizer_kwargs == {"lr": 1e-3, "betas": (0.8, 0.99), "eps": 1e-6, "weight_decay": 0.3}
-    assert made.implementation == "foreach"
+    expected = {"lr": 1e-3, "betas": (0.8, 0.99), "eps": 1e-6, "weight_decay": 0.3, "foreach": True, "fused": False}
+    assert {key: group[key] for key in expected} == expected
+    assert group["param_names"] == ["weight", "bias"]
 
 
 def test_learning_rate_schedule() -> None:

@@ -1,0 +1,31 @@
+"""The schedule of the inner learning rate: torchtitan's, held at its final rate when the run goes on beyond it."""
+
+from __future__ import annotations
+
+from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+from dataclasses import dataclass
+
+from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
+
+
+class LRSchedule(LRSchedulersContainer):
+    """One rate for all optimizers and groups of parameters."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(LRSchedulersContainer.Config):
+        optimizer_name: str = "AdamW"
+        """Names the rate in TensorBoard and at Weights & Biases."""
+
+        def build(self, *, optimizers: OptimizersContainer, training_steps: int) -> LRSchedule:
+            theirs = LRSchedulersContainer.Config.build(self, optimizers=optimizers, training_steps=training_steps)
+            factor, end = next(iter(theirs)).lr_lambdas[0], self.total_steps or training_steps
+            # Beyond its end torchtitan's rate turns negative, rises again, or fails an assertion.
+            schedule = LRSchedule(optimizers, lambda step: factor(min(step, end)))
+            schedule.metric = f"lr/{self.optimizer_name}"
+            return schedule
+
+    metric: str
+
+    def get_metrics(self) -> dict[str, float]:
+        return {self.metric: float(self.schedulers[0].get_last_lr()[0])}

@@ -1,0 +1,156 @@
+"""Muon on sharded parameters, with the mathematics of ``torch.optim.Muon(adjust_lr_fn="match_rms_adamw")``.
+
+torch's own takes no stacks of experts, and would multiply the shards of every matrix on all ranks. torchtitan's needs
+CUDA, and refuses tensor and pipeline parallelism.
+
+Here the momentum is sharded like its parameter. Matrices of one shape are dealt out to the ranks, one to each. A rank
+orthogonalizes its matrix whole, and sends the shards back. So none is computed twice or gathered on all ranks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+from torch.distributed.tensor import DTensor, Shard
+
+from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.titan.rounding import generator_for, in_float32
+
+Fusion = tuple[int, ...]
+"""The rows that each of several fused projections has in turn: (1, 1) for two that alternate."""
+
+_MOMENTUM = 0.95
+_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
+_ITERATIONS = 5
+_EPS = 1e-7
+_ADAMW_RMS = 0.2
+"""The usual size of AdamW's updates, in units of the learning rate (arXiv 2502.16982, section 2.2)."""
+
+
+def orthogonalize(matrices: torch.Tensor) -> torch.Tensor:
+    """Return bfloat16 ``[n, rows, columns]`` with all singular values near 1, by the Newton-Schulz iteration."""
+    is_tall = matrices.size(1) > matrices.size(2)
+    x = matrices.mT if is_tall else matrices
+    x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=_EPS)
+    # Most CPUs multiply bfloat16 some 50 times slower. The results are the same: its kernels also add up in float32.
+    wide = torch.float32 if x.is_cpu else torch.bfloat16
+    a, b, c = _COEFFICIENTS
+    for _ in range(_ITERATIONS):
+        x = x.to(wide)
+        gram = torch.bmm(x, x.mT).bfloat16().to(wide)
+        polynomial = torch.baddbmm(gram, gram, gram, beta=b, alpha=c).bfloat16().to(wide)
+        x = torch.baddbmm(x, polynomial, x, beta=a).bfloat16()
+    return x.mT if is_tall else x
+
+
+class Muon(torch.optim.Optimizer):
+    """Muon for matrices and for stacks of them. All ranks that share the parameters must call ``step``."""
+
+    def __init__(
+        self,
+        groups: list[dict[str, Any]],
+        *,
+        lr: float,
+        weight_decay: float,
+        fusions: Mapping[str, Fusion],
+        rounding_seed: int | None,
+    ) -> None:
+        """
+        Args:
+            groups: with ``param_names``.
+            fusions: by name, the parameters that hold several projections. Each is orthogonalized by itself.
+            rounding_seed: for the stochastic rounding of bfloat16 parameters; None: round to the nearest number.
+        """
+        super().__init__(groups, {"lr": lr, "weight_decay": weight_decay})
+        self._fusions = fusions
+        self._rounding_seed = rounding_seed
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            kept = 1 - group["lr"] * group["weight_decay"]
+            for fusion, named in self._batches(group):
+                parameters = [parameter for _, parameter in named]
+                generators = [self._begin_step(name, parameter) for name, parameter in named]
+                directions = list(map(self._direction, parameters, generators))
+                updates = _orthogonalize_shards(directions, parameters[0], fusion)
+                rate = group["lr"] * _size(parameters[0].shape, fusion)
+                for parameter, update, generator in zip(parameters, updates, generators, strict=True):
+                    for weights, change in _changing(parameter, update.to(local(parameter).device), generator):
+                        weights.mul_(kept).add_(change, alpha=-rate)
+
+    def _batches(self, group: dict[str, Any]) -> Iterator[tuple[Fusion, list[tuple[str, torch.Tensor]]]]:
+        """Yield parameters that are alike, with a matrix for each rank if there are enough. All ranks get the same."""
+        alike: dict[Any, list[tuple[str, torch.Tensor]]] = defaultdict(list)
+        for name, parameter in zip(group["param_names"], group["params"], strict=True):
+            if parameter.grad is not None:
+                layout = (parameter.device_mesh, parameter.placements) if isinstance(parameter, DTensor) else None
+                alike[self._fusions.get(name, (1,)), parameter.shape, layout].append((name, parameter))
+        for (fusion, shape, layout), named in alike.items():
+            count = layout[0].size() if layout and len(shape) == 2 else 1
+            for start in range(0, len(named), count):
+                yield fusion, named[start : start + count]
+
+    def _begin_step(self, name: str, parameter: torch.Tensor) -> torch.Generator | None:
+        """Count a step of the parameter. Return the random numbers of its rounding, if that is stochastic."""
+        state = self.state[parameter]
+        if not state:
+            state.update(step=torch.zeros((), dtype=torch.float32), momentum_buffer=torch.zeros_like(parameter))
+        state["step"] += 1
+        seed = self._rounding_seed
+        return None if seed is None else generator_for(parameter, seed, name, int(state["step"]))
+
+    def _direction(self, parameter: torch.Tensor, generator: torch.Generator | None) -> torch.Tensor:
+        """Add the gradient to the momentum. Return this rank's shard of Nesterov's direction, in bfloat16."""
+        assert parameter.grad is not None
+        gradient, momentum = local(parameter.grad), local(self.state[parameter]["momentum_buffer"])
+        for average, newest in _changing(momentum, gradient, generator):
+            average.lerp_(newest, 1 - _MOMENTUM)
+        return gradient.lerp(momentum, _MOMENTUM).bfloat16()
+
+
+def _changing(
+    changed: torch.Tensor, read: torch.Tensor, generator: torch.Generator | None
+) -> Iterable[list[torch.Tensor]]:
+    """Return both shards for the caller to change the first: themselves, or with a generator their float32 pieces."""
+    return [[local(changed), read]] if generator is None else in_float32([changed], read, generator)
+
+
+def _size(shape: Sequence[int], fusion: Fusion, part: int = 0) -> float:
+    """Return the factor that gives the orthogonal update of one fused projection the size of AdamW's."""
+    return _ADAMW_RMS * math.sqrt(max(shape[-2] // sum(fusion) * fusion[part], shape[-1]))
+
+
+def _orthogonalize_shards(shards: Sequence[torch.Tensor], like: torch.Tensor, fusion: Fusion) -> Sequence[torch.Tensor]:
+    """Orthogonalize matrices, or one stack of them, given and returned as this rank's shards."""
+    is_stack = like.dim() == 3
+    if not isinstance(like, DTensor) or like.device_mesh.size() == 1:
+        [shard] = shards
+        return [_orthogonalize_fused(shard if is_stack else shard[None], fusion).view_as(shard)]
+    mesh = like.device_mesh
+    spread = [DTensor.from_local(s, mesh, like.placements, shape=like.shape, stride=like.stride()) for s in shards]
+    stack = spread[0] if is_stack else torch.stack(spread)
+    assert isinstance(stack, DTensor)
+    # Expert parallelism has dealt out whole matrices already.
+    is_dealt = all(getattr(placement, "dim", None) == 0 for placement in stack.placements)
+    dealt = stack if is_dealt else stack.redistribute(placements=[Shard(0)] * mesh.ndim)
+    own = dealt.to_local()
+    own.copy_(_orthogonalize_fused(own, fusion))
+    updates = dealt.redistribute(placements=stack.placements).to_local()
+    return [updates] if is_stack else updates.unbind()
+
+
+def _orthogonalize_fused(matrices: torch.Tensor, fusion: Fusion) -> torch.Tensor:
+    """Orthogonalize each projection in ``[n, rows, columns]``, and scale it relative to the first one."""
+    turns = matrices.unflatten(1, (-1, sum(fusion)))
+    result = torch.empty_like(turns)
+    for part, stop in enumerate(accumulate(fusion)):
+        rows = slice(stop - fusion[part], stop)
+        relative = _size(matrices.shape, fusion, part) / _size(matrices.shape, fusion)
+        result[:, :, rows] = orthogonalize(turns[:, :, rows].flatten(1, 2)).unflatten(1, (-1, fusion[part])) * relative
+    return result.flatten(1, 2)

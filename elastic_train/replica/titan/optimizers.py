@@ -1,0 +1,102 @@
+"""Builds the inner optimizers: which of them trains each parameter, and which parameters decay.
+
+torchtitan's own groups are patterns of names that must each match in every pipeline stage, and its optimizers are a
+closed list.
+"""
+
+from __future__ import annotations
+
+from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.components.optimizer import OptimizersContainer
+from torchtitan.models.common.attention import FusedQKVLinear
+from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
+
+from elastic_train.config import OptimizerConfig
+from elastic_train.replica.titan.muon import Fusion, Muon
+from elastic_train.replica.titan.rounding import RoundingAdam
+
+Parameters = dict[str, nn.Parameter]
+
+
+class InnerOptimizers(OptimizersContainer):
+    """For each pipeline stage of a rank an Adam or AdamW, and Muon if it is chosen."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(OptimizersContainer.Config):
+        settings: OptimizerConfig
+        rounding_seed: int | None = None
+        """For the stochastic rounding of bfloat16 parameters; None: round to the nearest number."""
+
+    def __init__(self, config: Config, *, model_parts: list[nn.Module]) -> None:
+        self.model_parts = model_parts
+        self.optimizers = [optimizer for part in model_parts for optimizer in _optimizers(config, part)]
+        torch.optim.Optimizer.__init__(self, [p for part in model_parts for p in part.parameters()], {})
+
+
+def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[torch.optim.Optimizer]:
+    settings = config.settings
+    named = {canonical_fqn(name): parameter for name, parameter in part.named_parameters()}
+    matrices = {name: p for name, p in named.items() if settings.name == "Muon" and _is_hidden_matrix(name, p)}
+    if others := {name: p for name, p in named.items() if name not in matrices}:
+        yield _adam(config, others)
+    if matrices:
+        yield Muon(
+            [_group(matrices)],
+            lr=settings.lr,
+            weight_decay=settings.weight_decay,
+            fusions=dict(_fusions(part)),
+            rounding_seed=config.rounding_seed,
+        )
+
+
+def _adam(config: InnerOptimizers.Config, named: Parameters) -> torch.optim.Optimizer:
+    settings = config.settings
+    # An output layer that is tied to the embedding has the embedding's name.
+    decaying = {
+        name: p
+        for name, p in named.items()
+        if settings.decay_norms_and_embeddings or name == "lm_head.weight" or _is_hidden_matrix(name, p)
+    }
+    exempt = {name: p for name, p in named.items() if name not in decaying}
+    groups = [group for group in (_group(decaying), _group(exempt) | {"weight_decay": 0.0}) if group["params"]]
+    options: dict[str, Any] = {
+        "lr": settings.lr,
+        "betas": (settings.beta1, settings.beta2),
+        "eps": settings.eps,
+        "weight_decay": settings.weight_decay,
+        "fused": settings.implementation == "fused",
+        "foreach": settings.implementation == "foreach",
+    }
+    is_decoupled = settings.name != "Adam"
+    if config.rounding_seed is not None:
+        return RoundingAdam(groups, seed=config.rounding_seed, decoupled_weight_decay=is_decoupled, **options)
+    return (torch.optim.AdamW if is_decoupled else torch.optim.Adam)(groups, **options)
+
+
+def _group(named: Parameters) -> dict[str, Any]:
+    """Checkpoints store the moments under these names, so they load into any grouping."""
+    return {"params": list(named.values()), "param_names": list(named)}
+
+
+def _is_hidden_matrix(name: str, parameter: nn.Parameter) -> bool:
+    """Return whether it is a layer's matrix or a stack of them. The biases of experts have two dimensions too."""
+    return name.startswith("layers.") and parameter.dim() > 1 and "bias" not in name.rpartition(".")[2]
+
+
+def _fusions(part: nn.Module) -> Iterator[tuple[str, Fusion]]:
+    for path, module in part.named_modules():
+        if isinstance(module, FusedQKVLinear):
+            # For each key-value head: its queries, its key and its value.
+            head = module.head_dim
+            yield canonical_fqn(f"{path}.wqkv.weight"), (module.heads_per_kv * head, head, head)
+        elif isinstance(module, GptOssGroupedExperts):
+            # The rows of the gate and of the projection alternate.
+            yield canonical_fqn(f"{path}.mlp1_weight_EGD"), (1, 1)
