@@ -11,6 +11,9 @@ import click
 from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, settled
+from elastic_train.cli.train_commands import load_named
+from elastic_train.config.keys import keys
+from elastic_train.config.load import read_file
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
@@ -51,7 +54,7 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
 
 
 def _manifests(
-    config: Path,
+    config: Path | None,
     out: Path | None,
     resume: str | None,
     monitoring_namespace: str,
@@ -61,16 +64,22 @@ def _manifests(
     """Write the Kubernetes manifests that run CONFIG, for kubectl apply.
 
     The flags are those of `run`. A controller that is evicted resumes from the newest checkpoint.
+
+    With --resume and without CONFIG, continue with that run's own config, which this machine must see.
     """
-    loaded = load(config, flags)
+    loaded, name = load_named(config, None if resume is None else Path(resume), flags)
+    # Only the controller is sure to see the run from which it inherits these.
+    named = {*read_file(config).given, *given(flags)} if config is not None and resume is not None else set(keys())
+    left_open = [key for key in keys() if key.startswith("diloco.outer_") and key not in named]
 
     from elastic_train.orchestrator.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
 
     made = manifests(
         loaded.config,
-        config.stem,
+        name,
         resume=resume,
+        left_open=left_open,
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
     )
@@ -140,12 +149,14 @@ COMMANDS = (
         help=_manifests.__doc__,
         short_help="Write the Kubernetes manifests for a config.",
         params=[
-            click.Argument(["config"], type=CONFIG),
+            click.Argument(["config"], type=CONFIG, required=False),
             click.Option(
                 ["--out"], type=FOLDER, metavar="DIR", help="Folder for one file per object. [default: print them all]"
             ),
             click.Option(
-                ["--resume"], metavar="RUN_DIR", help="Resume from that run's checkpoint. Give the path that pods see."
+                ["--resume"],
+                metavar="DIR",
+                help="Go on from a run or from one of its checkpoints, as with run. Give the path that pods see.",
             ),
             click.Option(
                 ["--monitoring_namespace"],

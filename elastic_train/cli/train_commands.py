@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,6 +21,7 @@ from elastic_train.process_setup import stderr_to
 
 if TYPE_CHECKING:
     from elastic_train.observe.live import LiveView
+    from elastic_train.replica.checkpoint.job_record import JobRecord
 
 INTERRUPTED = 130
 _EXAMPLE = "llama3_tiny"
@@ -35,35 +37,67 @@ def _run(config: Path | None, run_dir: Path | None, resume: Path | None, dry_run
     """
     if not dry_run:
         ignore_write_errors()
-    if config is not None:
-        loaded, name = load(config, flags), config.stem
-    elif resume is not None:
-        from elastic_train.observe.status import find_run, read_run_state
-
-        resume = find_run(resume)
-        loaded, name = load(resume / "config.toml", flags), read_run_state(resume).name
+    if config is not None or resume is not None:
+        loaded, name = load_named(config, resume, flags)
     else:
         loaded, name = load(examples()[_EXAMPLE], flags, is_users=False), _EXAMPLE
         note = f"no CONFIG was named, so this is the example {_EXAMPLE}; {PROGRAM} init writes a config of your own"
         loaded = replace(loaded, notes=(note, *loaded.notes))
-    return _show_plan(loaded) if dry_run else _train(loaded, name, run_dir, resume)
+    return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume)
 
 
-def _submit(config: Path, run_dir: Path | None, resume: Path | None, only_print: bool, **flags: str | None) -> int:
+def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str | None]) -> tuple[Loaded, str]:
+    """Return the config and the name of a run: those of CONFIG, or else of the run that it resumes.
+
+    Raises:
+        ConfigError: the config is wrong.
+        EnvironmentProblem: what is to be resumed has no config.
+    """
+    if config is not None:
+        return load(config, flags, resumed=_inherited_from(resume)), config.stem
+    if resume is None:
+        raise click.UsageError("name a CONFIG, or with --resume a run whose config to take")
+
+    from elastic_train.orchestrator.checkpoint_history import resumed_run, start_of
+
+    folder = resumed_run(resume)
+    if folder is None:
+        problem = "belongs to no run with a config.toml: name CONFIG as well" if resume.exists() else "does not exist"
+        raise EnvironmentProblem(f"--resume {resume} {problem}")
+    return load(folder / "config.toml", flags), start_of(folder).name or folder.name
+
+
+def _inherited_from(resume: Path | None) -> Path | None:
+    """Return the config from which a run inherits the outer optimizer's settings; None for a new run."""
+    if resume is None:
+        return None
+
+    from elastic_train.orchestrator.checkpoint_history import resumed_run
+
+    folder = resumed_run(resume)
+    # A checkpoint without a config is of an earlier release. An empty config gives the defaults that it had.
+    return Path(os.devnull) if folder is None else folder / "config.toml"
+
+
+def _submit(
+    config: Path | None, run_dir: Path | None, resume: Path | None, only_print: bool, **flags: str | None
+) -> int:
     """Train a model from CONFIG, a TOML file, with the controller in a SLURM job.
 
     Needs scheduler.kind = "slurm". The controller submits the replicas' jobs, and shuts the run down gracefully before
     its time limit. It is then requeued, and resumes from the newest checkpoint.
+
+    With --resume and without CONFIG, continue with that run's own config.
     """
-    loaded = load(config, flags)
+    loaded, name = load_named(config, resume, flags)
 
     from elastic_train.orchestrator import submit
 
     if only_print:
-        click.echo(submit.describe(loaded.config, name=config.stem, run_dir=run_dir, resume=resume), nl=False)
+        click.echo(submit.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
         return 0
     ignore_write_errors()
-    job, folder = submit.submit(loaded.config, name=config.stem, run_dir=run_dir, resume=resume)
+    job, folder = submit.submit(loaded.config, name=name, run_dir=run_dir, resume=resume)
     for note in loaded.notes:
         click.echo(note)
     click.echo(f"job {job}: the run's folder is {folder}")
@@ -81,59 +115,61 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
     ignore_write_errors()
     loaded = load_config(config, {}, os.environ)
 
+    from elastic_train.orchestrator.resume import without_load_step
     from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
 
     limit = TimeLimit()
     limit.listen()
     job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
-    if finished := _finished_before(run_dir, job_run.run_dir, loaded.config):
+    if (finished := job_run.previous) is not None and _has_finished(finished, loaded.config):
         click.echo(f"{finished} has trained this config to its last step: to train it again, change job.description")
         if loaded.config.checkpoint.last_save_in_hf and not (finished / "hf").exists():
             click.echo("\n".join(_write_hf(finished)))
         return 0
-    code = _train(loaded, config.stem, job_run.run_dir, job_run.resume)
+    loaded = load_config(config, {}, os.environ, resumed=_inherited_from(job_run.resume))
+    if job_run.resumes_own:
+        # The step is one of the run that the user named, and the job has trained beyond it.
+        loaded = replace(loaded, config=without_load_step(loaded.config))
+    code = _train(loaded, config.stem, job_run.run_dir, job_run.resume, job_run.job)
     if code == INTERRUPTED and limit.is_over():
         click.echo(queue_again(loaded.config, job_run))
     return code
 
 
-def _finished_before(first: Path, upcoming: Path, config: RunConfig) -> Path | None:
-    """Return the folder of the job's latest run if it has trained to the end."""
+def _has_finished(run_dir: Path, config: RunConfig) -> bool:
+    """Return whether a run has trained to the end."""
     from elastic_train.events import read_all
+    from elastic_train.orchestrator.checkpoint_history import checkpoint_folder
     from elastic_train.orchestrator.run_folder import RunFolder
     from elastic_train.replica.checkpoint.storage import valid_checkpoints
 
-    if upcoming == first:
-        return None
-    number = int(upcoming.name.rpartition("-")[2]) - 1
-    latest = first if number == 1 else first.with_name(f"{first.name}-{number}")
     last_step = 0
-    for event in read_all(RunFolder(latest).events):
+    for event in read_all(RunFolder(run_dir).events):
         if event["event"] == "run_finished" and event["status"] == "succeeded":
-            return latest
+            return True
         if event["event"] == "sync_committed":
             last_step = max(last_step, event["inner_step"])
     if last_step < config.training.steps:
-        return None
+        return False
     # The controller was stopped at the very end. No run can resume from a checkpoint of the last step.
-    newest = next(iter(valid_checkpoints(latest / config.checkpoint.folder, [])), None)
-    return latest if newest is not None and newest.facts.step >= config.training.steps else None
+    newest = next(valid_checkpoints(checkpoint_folder(run_dir, config.checkpoint.folder), []), None)
+    return newest is not None and newest.facts.step >= config.training.steps
 
 
-def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None) -> int:
+def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None, job: JobRecord | None = None) -> int:
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.run import run
 
     view = _view(loaded.config)
-    end = run(loaded.config, loaded.notes, name=name, run_dir=run_dir, resume=resume, view=view)
+    end = run(loaded.config, loaded.notes, name=name, run_dir=run_dir, resume=resume, view=view, job=job)
     exported = []
     if end.status == "succeeded" and loaded.config.checkpoint.last_save_in_hf:
         exported = _write_hf(Path(view.run_state.run_dir))
     lines = [*summary_lines(view.run_state), *exported]
-    if end.status != "succeeded" and view.run_state.checkpoint is not None and loaded.config.diloco.engine == "elastic":
-        folder = Path(view.run_state.run_dir)
-        lines.append(f"to go on: {command_line('run', folder / 'config.toml', '--resume', folder)}")
+    has_checkpoint = view.run_state.checkpoint is not None or view.run_state.resumed_from is not None
+    if end.status != "succeeded" and has_checkpoint and loaded.config.diloco.engine == "elastic":
+        lines.append(f"to go on: {command_line('run', '--resume', view.run_state.run_dir)}")
     view.conclude(lines)
     if end.status == "failed":
         click.echo(printable(f"{PROGRAM}: {end.cause}: {end.reason}"), err=True)
@@ -162,18 +198,32 @@ def _view(config: RunConfig) -> LiveView:
     return LiveView()
 
 
-def _show_plan(loaded: Loaded) -> int:
+def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int:
     from elastic_train.tools.planning.input_notes import input_notes
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import plan_lines, plan_of
 
-    config = loaded.config
-    notes = [*loaded.notes, *input_notes(config)]
+    config, start_notes = _rehearse_start(loaded.config, run_dir, resume)
+    notes = [*loaded.notes, *input_notes(config), *start_notes]
     for line in plan_lines(config, plan_of(config), requests_of(config)):
         click.echo(line)
     for note in notes:
         click.echo(f"note: {note}")
     return 0
+
+
+def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, list[str]]:
+    """Refuse a resume that the run would refuse, and return the config and the notes that it would have."""
+    from elastic_train.orchestrator.resume import continued, refuse_step_without_run, resumption
+    from elastic_train.orchestrator.run_folder import refuse_taken
+    from elastic_train.replica.data.run_data import settle
+
+    if resume is None:
+        refuse_step_without_run(config)
+        return config, []
+    config, checkpoint, notes = resumption(config, resume)
+    refuse_taken(run_dir)
+    return config, [*notes, *continued(settle(config), checkpoint)[1]]
 
 
 _FOLDERS: tuple[click.Parameter, ...] = (
@@ -185,8 +235,9 @@ _FOLDERS: tuple[click.Parameter, ...] = (
     click.Option(
         ["--resume"],
         type=FOLDER,
-        metavar="RUN_DIR",
-        help="Resume from that run's newest valid checkpoint, with the number of replicas in CONFIG.",
+        metavar="DIR",
+        help="Go on from a run's newest valid checkpoint, or from the one in this folder, such as "
+        "outputs/latest/checkpoint/step-500. --checkpoint.load_step chooses one of a run by its step.",
     ),
 )
 
@@ -212,7 +263,7 @@ COMMANDS = (
         help=_submit.__doc__,
         short_help="Submit a run to SLURM, with the controller as a job.",
         params=[
-            click.Argument(["config"], type=CONFIG),
+            click.Argument(["config"], type=CONFIG, required=False),
             *_FOLDERS,
             click.Option(["--print", "only_print"], is_flag=True, help="Print the job's script, and submit nothing."),
         ],

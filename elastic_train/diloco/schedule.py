@@ -25,6 +25,8 @@ class OuterSchedule:
     fragments: int = 1
     first: int = 0
     """The run's first outer step: above 0 if it resumes from a checkpoint."""
+    first_step: int = 0
+    """The inner step of outer step ``first``. Intervals count from here, as a finished run's last may be short."""
 
     @property
     def interval(self) -> int:
@@ -34,11 +36,11 @@ class OuterSchedule:
     @property
     def outer_steps(self) -> int:
         """Outer steps of the whole run."""
-        return -(-self.steps // self.interval) + self.fragments - 1
+        return self.first - (self.first_step - self.steps) // self.interval + self.fragments - 1
 
     def start(self, outer_step: int) -> int:
         """Return the nominal step right after ``outer_step`` syncs have committed."""
-        return min(outer_step * self.interval, self.steps)
+        return min(self.first_step + (outer_step - self.first) * self.interval, self.steps)
 
     def passes(self, outer_step: int, every: int) -> bool:
         """Return whether ``outer_step`` is the first after another ``every`` inner steps of the run."""

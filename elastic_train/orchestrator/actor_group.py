@@ -135,6 +135,15 @@ class ReplicaActorGroup:
         saved = await self._together([part.ask(part.actor.save, whole) for part in self._parts])
         return saved if isinstance(saved, ReplicaFailure) else saved[0]
 
+    async def evaluate(self) -> ReplicaFailure | None:
+        """Evaluate the shared model, as ``ReplicaActor.evaluate`` does."""
+        evaluated = await self._together([part.ask(part.actor.evaluate) for part in self._parts])
+        return evaluated if isinstance(evaluated, ReplicaFailure) else None
+
+    async def make_up(self, outer_step: int) -> None:
+        """Request an evaluation that another replica has lost."""
+        await self._parts[0].ask_soon(self._parts[0].actor.make_up, outer_step)
+
     async def inject(self, spec: FaultSpec) -> bool:
         """Inject a fault into a rank, or into its ReplicaActor. Return False if that is not possible now."""
         part = self._parts[spec.rank * len(self._parts) // self._ranks]

@@ -11,6 +11,7 @@ import hashlib
 import math
 import os
 import re
+from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -18,6 +19,7 @@ from elastic_train.config import RunConfig, to_toml
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.kubernetes_forms import label, volume
 from elastic_train.config.kubernetes_template import with_template_inside
+from elastic_train.orchestrator.resume import refuse_step_without_run
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE
 from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
@@ -50,6 +52,7 @@ def manifests(
     name: str,
     *,
     resume: str | None = None,
+    left_open: Collection[str] = (),
     monitoring_namespace: str = "monitoring",
     with_namespace: bool = True,
 ) -> list[Object]:
@@ -57,7 +60,8 @@ def manifests(
 
     Args:
         name: of the run; the objects are named after it.
-        resume: folder of a run to resume, as the pods see it.
+        resume: the run or checkpoint to resume, as the pods see it.
+        left_open: keys of [diloco] to leave out, so that the controller inherits them from the run that it resumes.
         monitoring_namespace: its pods may reach the dashboard's port.
         with_namespace: include the Namespace, which only an administrator of the cluster may apply.
 
@@ -74,13 +78,16 @@ def manifests(
             f"--monitoring_namespace {monitoring_namespace!r} is not a namespace's name: use at most 63 lowercase "
             "letters, digits and hyphens"
         )
-    if resume is not None and not _is_on_volume(config, resume):
+    if resume is None:
+        refuse_step_without_run(config)
+    elif not _is_on_volume(config, resume):
         raise ConfigError(
             f"--resume {resume!r} is on none of scheduler.kubernetes.volumes: give the absolute path that the pods see"
         )
     called = _object_name(name)
     config = _in_cluster(config, called)
-    text = to_toml(config)
+    open_lines = tuple(f"{key.removeprefix('diloco.')} = " for key in left_open)
+    text = "\n".join(line for line in to_toml(config).split("\n") if not line.startswith(open_lines))
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
     digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}"), digest_size=5).hexdigest()

@@ -16,7 +16,7 @@ from typing import ClassVar
 from elastic_train.config import RecoveryConfig
 
 # A process on the same host would fail again.
-_NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error"})
+_NEEDS_ANOTHER_HOST = frozenset({"host_lost", "device_error", "outlier"})
 # These do not depend on the program, so repeating them at one step proves no defect.
 _NOT_THE_PROGRAM = frozenset({"host_lost", "preempted"})
 # Only these may come from the data record that was being read.

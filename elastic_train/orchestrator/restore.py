@@ -15,12 +15,12 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
-from elastic_train.orchestrator.resume import find_checkpoint
+from elastic_train.orchestrator.resume import newest_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
-from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check
+from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check, step_folders
 
 logger = logging.getLogger(__name__)
 
@@ -166,7 +166,7 @@ def last_checkpoint(config: RunConfig, run_dir: Path, first: Checkpoint | None) 
         first: the checkpoint that the run resumed from; used until the run writes its own.
     """
     try:
-        return find_checkpoint(config, run_dir)[0], ""
+        return newest_checkpoint(config, run_dir, step_folders(run_dir / config.checkpoint.folder))[0], ""
     except (ConfigError, EnvironmentProblem) as problem:
         logger.warning("%s", problem)
     if first is not None:

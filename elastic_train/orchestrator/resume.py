@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
+from shlex import quote
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
-from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.replica.checkpoint.storage import Checkpoint, differences, valid_checkpoints
+from elastic_train.config.optimizer_checks import resumed_optimizer
+from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
+from elastic_train.orchestrator.resume_notes import resume_notes
+from elastic_train.replica.checkpoint.storage import (
+    Checkpoint,
+    CorruptCheckpoint,
+    check,
+    differences,
+    is_resumable,
+    step_folders,
+    step_in_name,
+)
 from elastic_train.replica.data.run_data import (
     DATA_FILE,
     RunData,
@@ -21,53 +34,154 @@ from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 
 _NAMED = 3
 """How many files a message names."""
+_NEWEST = -1
+"""The value of ``checkpoint.load_step`` that names no step."""
 
 
-def find_checkpoint(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, list[str]]:
-    """Return the newest valid checkpoint below ``run_dir`` that fits the config, and why newer ones were skipped.
+def resumption(
+    config: RunConfig, resume: Path, pruned: Collection[Path] = ()
+) -> tuple[RunConfig, Checkpoint, list[str]]:
+    """Return the config of a run that resumes, with all that it inherits; its checkpoint; and notes for the user.
 
-    Reads every byte of it.
+    Args:
+        resume: the argument of ``--resume``.
+        pruned: checkpoint folders that the run prunes: those of its job's earlier runs.
 
     Raises:
-        ConfigError: the checkpoint does not match this config or its schedule.
-        EnvironmentProblem: there is none.
+        ConfigError: the checkpoint does not match this config.
+        EnvironmentProblem: there is none to go on from.
     """
-    if not run_dir.is_dir():
-        raise EnvironmentProblem(f"{run_dir}: there is no such run folder to resume from")
-    # Resolve links now: ``latest`` points to the new run by the time the checkpoint is read.
-    folder = run_dir.resolve() / config.checkpoint.folder
+    checkpoint, passed = find_checkpoint(config, resume)
+    config, remarks = resumed_optimizer(config, checkpoint.facts.origin)
+    return config, checkpoint, [*passed, *resume_notes(config, resume, checkpoint, pruned), *remarks]
+
+
+def find_checkpoint(config: RunConfig, resume: Path) -> tuple[Checkpoint, list[str]]:
+    """Return the checkpoint that ``--resume`` names, and why newer ones were skipped. Reads every byte of it.
+
+    A checkpoint that is named by its folder or by ``checkpoint.load_step`` is never replaced by another. For a run it
+    is the newest valid one in its history.
+
+    Raises:
+        ConfigError: the checkpoint does not match this config.
+        EnvironmentProblem: there is none, or the named one is damaged or holds only weights.
+    """
+    if not resume.is_dir() and not (is_checkpoint(resume) and resume.parent.is_dir()):
+        raise EnvironmentProblem(f"{resume}: there is no such run folder or checkpoint to resume from")
     if config.diloco.engine != "elastic":
         raise ConfigError(f'--resume needs diloco.engine = "elastic", not "{config.diloco.engine}"')
-    settings = config.diloco
-    schedule = OuterSchedule(steps=config.training.steps, sync_every=settings.sync_every, fragments=settings.fragments)
+    if not names_checkpoint(config, resume):
+        return newest_checkpoint(config, resume, history(resume, config.checkpoint.folder))
+    checkpoint = _named_checkpoint(config, resume)
+    _check_fit(checkpoint, config)
+    return checkpoint, []
+
+
+def names_checkpoint(config: RunConfig, resume: Path) -> bool:
+    """Return whether the user has chosen the checkpoint, by its folder or by its step."""
+    return is_checkpoint(resume) or config.checkpoint.load_step != _NEWEST
+
+
+def newest_checkpoint(config: RunConfig, run_dir: Path, paths: Iterable[Path]) -> tuple[Checkpoint, list[str]]:
+    """Return the first of a run's checkpoints that is valid and resumable, and why others were skipped.
+
+    Raises:
+        ConfigError: it does not match this config.
+        EnvironmentProblem: there is none.
+    """
     passed: list[str] = []
-    misplaced: list[str] = []
-    for checkpoint in valid_checkpoints(folder, passed):
-        _check_origin(checkpoint, config)
-        facts = checkpoint.facts
-        if facts.step >= config.training.steps:
-            raise ConfigError(
-                f"the checkpoint {checkpoint.path} is of step {facts.step} and training.steps is "
-                f"{config.training.steps}: raise training.steps"
+    weights: Path | None = None
+    for path in paths:
+        try:
+            checkpoint = check(path)
+        except CorruptCheckpoint as damaged:
+            passed.append(f"the checkpoint {path.name} was passed over: {damaged}")
+            continue
+        if checkpoint.facts.whole:
+            _check_fit(checkpoint, config)
+            skipped = (
+                [f"{_only_weights(weights)}; this run goes back to step {checkpoint.facts.step}"] if weights else []
             )
-        start = schedule.start(facts.outer_step)
-        if start == facts.step:
-            return checkpoint, passed
-        # The end of training.steps may have cut its last interval short; the one before is then of a whole interval.
-        place = f"is of step {facts.step} after {facts.outer_step} outer steps, which are {start} steps here"
-        passed.append(f"the checkpoint {checkpoint.path.name} was passed over: it {place}")
-        misplaced.append(f"the checkpoint {checkpoint.path} {place}")
-    if misplaced:
-        raise ConfigError(
-            f"{misplaced[0]}, and no older one fits: diloco.sync_every and diloco.fragments must stay what they were, "
-            "and no run goes on with more training.steps from an interval that their end cut short"
-        )
-    why = f" ({'; '.join(passed)})" if passed else ""
+            return checkpoint, [*skipped, *passed]
+        weights = weights or path
+    if weights is not None:
+        raise EnvironmentProblem("\n".join([_only_weights(weights), *passed]))
+    if passed:
+        raise EnvironmentProblem("\n".join([f"{run_dir} holds no valid checkpoint to resume from", *passed]))
     raise EnvironmentProblem(
-        f"{folder} holds no checkpoint to resume from{why}: name the folder of a run (not of a checkpoint) that "
-        "had checkpoint.enable = true and came to a step that is a multiple of checkpoint.interval, or leave --resume "
-        "out; the last state of a run holds all of it only with checkpoint.last_save_model_only = false"
+        f"{run_dir} holds no checkpoint to resume from: a run writes one every checkpoint.interval steps with "
+        "checkpoint.enable = true, and when it is stopped"
     )
+
+
+def _named_checkpoint(config: RunConfig, resume: Path) -> Checkpoint:
+    step, there = config.checkpoint.load_step, list(history(resume, config.checkpoint.folder))
+    if is_checkpoint(resume):
+        path: Path | None = resume.resolve()
+    else:
+        path = next((each for each in there if step_in_name(each) == step), None)
+    if path is None or not path.exists():
+        problem = f"{resume} has no checkpoint of step {step}" if path is None else f"there is no checkpoint {path}"
+    else:
+        try:
+            checkpoint = check(path)
+        except CorruptCheckpoint as damaged:
+            problem = f"the checkpoint {path.name} is damaged: {damaged}"
+        else:
+            if step not in (_NEWEST, checkpoint.facts.step):
+                raise ConfigError(
+                    f"the checkpoint {path} is of step {checkpoint.facts.step}, and checkpoint.load_step is {step}: "
+                    "name only one of them"
+                )
+            if checkpoint.facts.whole:
+                return checkpoint
+            problem = _only_weights(path)
+    raise EnvironmentProblem(
+        f"{problem}; steps to resume from: {listed(p for p in there if p != path and is_resumable(p))}"
+    )
+
+
+def _only_weights(path: Path) -> str:
+    return (
+        f"{path.name} holds only the weights (checkpoint.last_save_model_only): to train them further, replace "
+        f"--resume by --checkpoint.initial_load_path {quote(str(path))}"
+    )
+
+
+def refuse_step_without_run(config: RunConfig) -> None:
+    """Call it for a run without ``--resume``.
+
+    Raises:
+        ConfigError: the config names the step of a checkpoint.
+    """
+    # torchtitan ignores the key without checkpoint.enable, and so did the releases.
+    if config.checkpoint.load_step != _NEWEST and config.checkpoint.enable:
+        raise ConfigError(
+            f"checkpoint.load_step = {config.checkpoint.load_step} needs the run that has this checkpoint: add "
+            "--resume RUN_DIR"
+        )
+
+
+def without_load_step(config: RunConfig) -> RunConfig:
+    """Return the config for all that follows the start. The step must not take a later resume back again."""
+    return replace(config, checkpoint=replace(config.checkpoint, load_step=_NEWEST))
+
+
+def with_own_checkpoints(config: RunConfig, run_dir: Path, resume: Path | None) -> tuple[RunConfig, list[str]]:
+    """Return the config with a ``checkpoint.folder`` that has no checkpoints yet, and a note if that is another one.
+
+    Runs share a folder if its path is absolute. A run would prune the other's checkpoints, and restore from them.
+    """
+    wanted = Path(config.checkpoint.folder)
+    if not step_folders(run_dir / wanted):
+        return config, []
+    earlier = resumed_run(resume) if resume is not None else None
+    # The folders of several resumes lie side by side.
+    parent = wanted.parent if earlier is not None and wanted.name == earlier.name else wanted
+    names = (run_dir.name if number == 1 else f"{run_dir.name}-{number}" for number in count(1))
+    own = next(parent / name for name in names if not (run_dir / parent / name).exists())
+    note = f"{run_dir / wanted} has the checkpoints of another run: this run writes its own to {run_dir / own}"
+    return replace(config, checkpoint=replace(config.checkpoint, folder=str(own))), [note]
 
 
 def continued(data: RunData, checkpoint: Checkpoint) -> tuple[RunData, list[str]]:
@@ -135,10 +249,10 @@ def _how_it_differs(before: DataFile, now: DataFile | None) -> str:
     return "" if before.is_like(now) else "has another content"
 
 
-def _check_origin(checkpoint: Checkpoint, config: RunConfig) -> None:
+def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
     """
     Raises:
-        ConfigError: the checkpoint was written with an incompatible config.
+        ConfigError: the checkpoint was written with an incompatible config, or no step is left to train.
     """
     origin = checkpoint.facts.origin
     if origin.get("diloco.engine") != "elastic":
@@ -147,8 +261,26 @@ def _check_origin(checkpoint: Checkpoint, config: RunConfig) -> None:
             'lacks the outer momentum, so no run can go on from it; use diloco.engine = "elastic" from the start'
         )
     differing = differences(origin, config, by_content=(checkpoint.path / DATA_FILE).is_file())
+    before, now = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
+    if before != now:
+        differing.append(f"diloco.sync_every / diloco.fragments was {before:g} and is {now}")
     if differing:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} is of a run with another config ({'; '.join(differing)}): give these "
             "keys the values that they had"
         )
+    if checkpoint.facts.step >= config.training.steps:
+        raise ConfigError(
+            f"the checkpoint {checkpoint.path} is of step {checkpoint.facts.step} and training.steps is "
+            f"{config.training.steps}: raise training.steps, which counts from step 0"
+        )
+
+
+def _interval_of(checkpoint: Checkpoint) -> float:
+    """Return the inner steps between two outer steps of the run that wrote the checkpoint."""
+    facts = checkpoint.facts
+    stored = stored_settings(resumed_run(checkpoint.path), "diloco")
+    every, fragments = (facts.origin.get(f"diloco.{key}", stored.get(key)) for key in ("sync_every", "fragments"))
+    if isinstance(every, int) and isinstance(fragments, int) and fragments > 0:
+        return every // fragments
+    return facts.step / max(facts.outer_step, 1)

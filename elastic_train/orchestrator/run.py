@@ -22,11 +22,18 @@ from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
-from elastic_train.orchestrator.resume import continued, find_checkpoint
+from elastic_train.orchestrator.resume import (
+    continued,
+    refuse_step_without_run,
+    resumption,
+    with_own_checkpoints,
+    without_load_step,
+)
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to, usable_cores
+from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.corpus import tokenizer_folder
 from elastic_train.replica.data.preparation import mended_notes, prepare
@@ -60,7 +67,14 @@ class View(Protocol):
 
 
 def run(
-    config: RunConfig, notes: tuple[str, ...], *, name: str, run_dir: Path | None, resume: Path | None, view: View
+    config: RunConfig,
+    notes: tuple[str, ...],
+    *,
+    name: str,
+    run_dir: Path | None,
+    resume: Path | None,
+    view: View,
+    job: JobRecord | None = None,
 ) -> RunResult:
     """Run a training from its start to its end. Nothing is left running afterwards.
 
@@ -68,7 +82,8 @@ def run(
         notes: remarks about the config, for the user.
         name: what to call the run.
         run_dir: the run's folder; None makes one below ``job.dump_folder``.
-        resume: folder of a run to resume; None starts from new parameters, or from those that the config names.
+        resume: the run or checkpoint to resume; None starts from new parameters, or from those that the config names.
+        job: the job that the run is part of, if the controller is one.
 
     Raises:
         ConfigError: the config does not match that run's checkpoint.
@@ -76,29 +91,37 @@ def run(
     """
     notes = (*notes, *filter(None, [settle_temporary_folder()]))
     with serving_if_slow():
-        return _check_and_run(config, notes, name, run_dir, resume, view)
+        return _check_and_run(config, notes, name, run_dir, resume, view, job)
 
 
 def _check_and_run(
-    config: RunConfig, notes: tuple[str, ...], name: str, run_dir: Path | None, resume: Path | None, view: View
+    config: RunConfig,
+    notes: tuple[str, ...],
+    name: str,
+    run_dir: Path | None,
+    resume: Path | None,
+    view: View,
+    job: JobRecord | None,
 ) -> RunResult:
     notes = (*notes, *check_inputs(config))
     _check_accelerators(config)
     check_scheduler(config)
     _check_tls(config)
     config = _with_seed(config)
-    config, beginning = find_initial_weights(config) if resume is None else (config, [])
     # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
     problems, address_notes = try_addresses(addressed)
     if problems:
         raise EnvironmentProblem("\n".join(problems))
-    checkpoint, passed = (None, beginning) if resume is None else find_checkpoint(config, resume)
-    if checkpoint is not None:
-        passed.append(
-            f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})"
-        )
-    elif config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
+    if resume is None:
+        refuse_step_without_run(config)
+        checkpoint = None
+        config, passed = find_initial_weights(config)
+    else:
+        pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
+        config, checkpoint, passed = resumption(config, resume, pruned)
+    config = without_load_step(config)
+    if checkpoint is None and config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
         passed.append(
             f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
             f"{config.training.steps}: no checkpoint is written but the last state"
@@ -107,8 +130,10 @@ def _check_and_run(
     bypass_proxy(own_hosts(addressed))
     with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
         data, data_notes = _ready_data(config, checkpoint, view.progress)
-        passed += data_notes
-        run_folder.create(config, name, folder.path, partial(_store_inputs, config, data))
+        config, folder_notes = with_own_checkpoints(config, folder.path, resume)
+        addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
+        passed += data_notes + folder_notes
+        run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))
         monarch_env.configure(is_local=config.scheduler.kind == "local")
         view.start()
         try:
@@ -118,7 +143,9 @@ def _check_and_run(
             view.stop()
 
 
-def _store_inputs(config: RunConfig, data: RunData, folder: run_folder.RunFolder) -> None:
+def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folder: run_folder.RunFolder) -> None:
+    if job is not None:
+        job.write(folder.path)
     (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
     copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
 

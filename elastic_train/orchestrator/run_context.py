@@ -11,6 +11,7 @@ from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import (
     Failure,
 )
@@ -57,6 +58,11 @@ class RunContext:
     skipped: set[str] = field(default_factory=set)
     """Data records that incarnations which start from now on skip."""
     jitter: random.Random = field(default_factory=random.Random)
+
+    @cached_property
+    def evaluations(self) -> Evaluations:
+        """Asks for the evaluations that are no replica's turn. It follows the log from its first use."""
+        return Evaluations(self.config, self.log)
 
     @cached_property
     def registry_client(self) -> RegistryClient:

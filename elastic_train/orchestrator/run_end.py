@@ -1,22 +1,13 @@
-"""The end of a run: its result and exit code, the signals that end it early, and the tokens planned until then."""
+"""The end of a run: its result and exit code, and the signals that end it early."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Literal
-
-from elastic_train.config import RunConfig
-from elastic_train.config.derived import tokens_of_step
-from elastic_train.events import read_all
-from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.run_state import RunState
-
-logger = logging.getLogger(__name__)
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -93,37 +84,3 @@ def ending_as_ctrl_c() -> Iterator[None]:
 def _hangup() -> tuple[signal.Signals, ...]:
     """Return SIGHUP, unless this process ignores it, as under ``nohup``."""
     return () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
-
-
-@dataclass(frozen=True, kw_only=True)
-class TokenPlan:
-    """Tokens that all replicas train if none fails; None where unknown."""
-
-    whole: int | None
-    """From step 0 to the last."""
-    before: int | None = None
-    """The share already trained in the checkpoint that the run resumes from."""
-
-
-def token_plan(config: RunConfig, checkpoint: Checkpoint | None) -> TokenPlan:
-    """Return the planned tokens. A checkpoint has no token count, so read the log beside it."""
-    of_step = tokens_of_step(config) * config.orchestrator.replicas
-    if checkpoint is None:
-        return TokenPlan(whole=of_step * config.training.steps)
-    run_state = _run_state_beside(checkpoint)
-    if run_state.outer_step < checkpoint.facts.outer_step or run_state.tokens_before is None:
-        return TokenPlan(whole=None)
-    before = run_state.tokens_before + run_state.tokens_until(checkpoint.facts.outer_step)
-    # The run may have had more replicas until then.
-    until_there = max(before, of_step * checkpoint.facts.step)
-    return TokenPlan(whole=until_there + of_step * (config.training.steps - checkpoint.facts.step), before=before)
-
-
-def _run_state_beside(checkpoint: Checkpoint) -> RunState:
-    """Return the state after the log of the run that wrote the checkpoint; an empty one if it cannot be read."""
-    log = next((path for folder in checkpoint.path.parents if (path := folder / "events.jsonl").is_file()), None)
-    try:
-        return RunState.of(read_all(log)) if log is not None else RunState()
-    except (OSError, LookupError, TypeError, ValueError):
-        logger.exception("%s cannot be read: the tokens before the checkpoint are not counted", log)
-        return RunState()

@@ -121,8 +121,7 @@ def reserve(config: RunConfig, name: str, run_dir: Path | None) -> Path:
     """
     path = proposed(config, name, run_dir)
     try:
-        if run_dir and holds_run(path):
-            raise _is_taken(path)
+        refuse_taken(run_dir)
         if run_dir is None:
             path = _make_unused(path)
         (path / "logs").mkdir(parents=True, exist_ok=True)
@@ -156,6 +155,12 @@ def reserved(config: RunConfig, name: str, run_dir: Path | None) -> Iterator[Run
 def holds_run(path: Path) -> bool:
     """Return whether a run has begun in that folder."""
     return RunFolder(path).events.exists()
+
+
+def refuse_taken(run_dir: Path | None) -> None:
+    """Raise EnvironmentProblem if the folder that the user named holds a run already."""
+    if run_dir is not None and holds_run(run_dir):
+        raise _is_taken(run_dir.absolute())
 
 
 def _is_taken(path: Path) -> EnvironmentProblem:

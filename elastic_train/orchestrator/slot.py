@@ -207,6 +207,18 @@ class ReplicaSlot:
             raise NotWritten(failure)
         return failure is None
 
+    async def evaluate(self) -> ReplicaFailure | None:
+        """Evaluate the shared model before or after training. Raise ``ReplicaActorLost`` if the actor is gone."""
+        assert self._hosts.actor_group is not None, "the ReplicaActors outlive training"
+        failure = await self._hosts.actor_group.evaluate()
+        await self.merge_events()
+        return failure
+
+    async def make_up(self, outer_step: int) -> None:
+        """Ask the training replica for an evaluation that another has lost. Raises as ``ask_soon`` does."""
+        if self._hosts.actor_group is not None:
+            await self._hosts.actor_group.make_up(outer_step)
+
     async def shut_down(self, grace_s: float | None = None, *, failed: bool = False, surely: bool = False) -> None:
         """End the slot's processes and release its hosts.
 
@@ -290,6 +302,8 @@ class ReplicaSlot:
         self.apply(Trigger.READY)
         if incarnation.joining:
             return await actor_group.train()
+        if (failure := await self._run.evaluations.at_start(self, run_attempt)) is not None:
+            return failure
         # The log must show this incarnation's start before the barrier's release.
         await self.merge_events()
         if run_attempt.barrier.released:

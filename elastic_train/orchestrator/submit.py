@@ -10,6 +10,7 @@ import itertools
 import logging
 import os
 import re
+import secrets
 import signal
 import sys
 from dataclasses import dataclass
@@ -17,10 +18,18 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.orchestrator import run_folder
+from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
+from elastic_train.orchestrator.resume import (
+    names_checkpoint,
+    refuse_step_without_run,
+    resumption,
+    without_load_step,
+)
 from elastic_train.orchestrator.scheduler import check_scheduler, slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import TIME_IS_UP, controller_script
 from elastic_train.orchestrator.scheduler.slurm_site import job_environment, without_gpus
+from elastic_train.replica.checkpoint.job_record import JobRecord, job_of
 from elastic_train.replica.checkpoint.storage import has_resumable
 
 logger = logging.getLogger(__name__)
@@ -38,9 +47,11 @@ def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path
     """Return the script that :func:`submit` would submit. Nothing is written.
 
     Raises:
-        ConfigError: the scheduler is not SLURM.
+        ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
+        EnvironmentProblem: the named checkpoint cannot be resumed.
     """
     _require_slurm(config)
+    config, resume = _settled(config, resume)
     return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
 
 
@@ -50,10 +61,11 @@ def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path |
     The folder gets the config as it is now, and the script.
 
     Raises:
-        ConfigError: the scheduler is not SLURM.
-        EnvironmentProblem: the folder cannot be written, or the job is not taken.
+        ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
+        EnvironmentProblem: the named checkpoint cannot be resumed, the folder not be written, or the job is not taken.
     """
     _require_slurm(config)
+    config, resume = _settled(config, resume)
     check_scheduler(config)
     folder = run_folder.reserve(config, name, run_dir)
     script = _script(config, name, folder, resume)
@@ -75,6 +87,18 @@ def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path |
             f"it is unknown whether SLURM has taken the controller's job: {error}; look with squeue, and if not, "
             f"submit again with another --run_dir than {folder}"
         ) from error
+
+
+def _settled(config: RunConfig, resume: Path | None) -> tuple[RunConfig, Path | None]:
+    """Check a named checkpoint before the job waits in the queue, and name it by its folder alone.
+
+    The newest checkpoint of a run is found when the job starts: that run may still be training now.
+    """
+    if resume is None:
+        refuse_step_without_run(config)
+    elif names_checkpoint(config, resume):
+        resume = resumption(config, resume)[1].path
+    return without_load_step(config), resume
 
 
 def _forget(folder: Path, name: str) -> None:
@@ -122,27 +146,61 @@ class JobRun:
 
     run_dir: Path
     resume: Path | None
-    """Folder of the run that it resumes."""
+    """The run or checkpoint that it resumes."""
+    resumes_own: bool
+    """Whether that is a run of this job."""
+    job: JobRecord
+    previous: Path | None
+    """Folder of the job's latest run before it."""
 
 
-def next_job_run(run_dir: Path, resume: Path | None, checkpoint_folder: str) -> JobRun:
-    """Return the job's first run that has not begun.
+def next_job_run(run_dir: Path, resume: Path | None, folder_name: str) -> JobRun:
+    """Return the job's next run.
 
     Args:
-        run_dir: folder of the first run; later ones append a number to its name.
-        resume: the run to resume if no run of this job has left a checkpoint.
-        checkpoint_folder: where checkpoints are, in the folder of a run.
+        run_dir: folder of the first run; later ones append a number to its name. Other runs' folders are skipped.
+        resume: what to resume if no run of this job has left a checkpoint.
+        folder_name: ``checkpoint.folder``.
     """
-    earlier: list[Path] = []
-    for number in itertools.count(1):
-        folder = run_dir if number == 1 else run_dir.with_name(f"{run_dir.name}-{number}")
-        if not run_folder.holds_run(folder):
-            found = next(
-                (job_run for job_run in reversed(earlier) if has_resumable(job_run / checkpoint_folder)), resume
-            )
-            return JobRun(run_dir=folder, resume=found)
-        earlier.append(folder)
-    raise AssertionError("numbers do not end")
+    job_id, earlier = _runs_of_job(run_dir, resume)
+    numbers = itertools.count(max(earlier, default=0) + 1)
+    upcoming = next(path for number in numbers if not run_folder.holds_run(path := _numbered(run_dir, number)))
+    runs = [earlier[number] for number in sorted(earlier, reverse=True)]
+    folders = {run: checkpoint_folder(run, folder_name) for run in runs}
+    to_prune = {
+        run.name: str(folder.relative_to(run) if folder.is_relative_to(run) else folder)
+        for run, folder in folders.items()
+        if any(folder.glob("*"))
+    }
+    own = next((run for run in runs if has_resumable(folders[run])), None)
+    return JobRun(
+        run_dir=upcoming,
+        resume=own or resume,
+        resumes_own=own is not None,
+        job=JobRecord(id=job_id, earlier=to_prune),
+        previous=runs[0] if runs else None,
+    )
+
+
+def _runs_of_job(first: Path, resume: Path | None) -> tuple[str, dict[int, Path]]:
+    """Return the job's id, and the folders of its runs by their numbers. The user may have deleted some."""
+    if not run_folder.holds_run(first):
+        return secrets.token_hex(8), {}
+    numbered = re.compile(rf"{re.escape(first.name)}-([2-9]|[1-9][0-9]+)")
+    folders = {int(match[1]): path for path in first.parent.iterdir() if (match := numbered.fullmatch(path.name))}
+    records = {number: job_of(path) for number, path in (folders | {1: first}).items() if run_folder.holds_run(path)}
+    job_id = first.name if records[1] is None else records[1].id
+    given = None if resume is None else resumed_run(resume)
+
+    def belongs(path: Path, record: JobRecord | None) -> bool:
+        # A job that began with an earlier release has no records. Its runs are resumed, but never pruned.
+        return record.id == job_id if record is not None else records[1] is None and path.resolve() != given
+
+    return job_id, {n: _numbered(first, n) for n, record in records.items() if belongs(_numbered(first, n), record)}
+
+
+def _numbered(first: Path, number: int) -> Path:
+    return first if number == 1 else first.with_name(f"{first.name}-{number}")
 
 
 class TimeLimit:
@@ -175,7 +233,7 @@ def queue_again(config: RunConfig, job_run: JobRun) -> str:
     """Requeue the job if there is a checkpoint to resume. Return the outcome as text for the user."""
     if not config.scheduler.slurm.controller_requeue:
         return "the job is not queued again: scheduler.slurm.controller_requeue = false"
-    if job_run.resume is None and not has_resumable(job_run.run_dir / config.checkpoint.folder):
+    if job_run.resume is None and not has_resumable(checkpoint_folder(job_run.run_dir, config.checkpoint.folder)):
         return "the job is not queued again: there is no checkpoint to go on from, which takes checkpoint.enable = true"
     try:
         slurm_commands.requeue(os.environ[_NUMBER])

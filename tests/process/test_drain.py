@@ -54,7 +54,7 @@ def test_the_replicas_leave_at_their_next_sync_and_a_run_goes_on_from_there(laun
     assert all(states.count((slot, state)) == 1 for slot in (0, 1) for state in ("DRAINING", "STOPPED"))
     assert all(found == [] for found in violations(run.events()).values())
     resume = f"--resume {run.run_dir}"
-    assert f"run {run.run_dir / 'config.toml'} {resume}" in run.tail()
+    assert f"to go on: elastic-train run {resume}" in run.tail()
 
     steps = (newest + 1) * SYNC_EVERY
     second = launch(str(run.run_dir / "config.toml"), *resume.split(), "--training.steps", str(steps), name="second")

@@ -41,10 +41,10 @@ def room_warning(config: RunConfig, folder: Path, *, first_step: int, whole: int
     free = free_bytes(folder)
     if free is None or needed <= free:
         return None
-    what = f"its checkpoints ({_megabytes(whole)} each)" if count else "its last state"
+    what = f"its checkpoints ({megabytes(whole)} each)" if count else "its last state"
     advice = "free some room, or lower checkpoint.keep_latest_k" if count > 1 else "free some room"
     return (
-        f"the disk of {folder} has {_megabytes(free)} free, and the run needs about {_megabytes(needed)} for {what}: "
+        f"the disk of {folder} has {megabytes(free)} free, and the run needs about {megabytes(needed)} for {what}: "
         f"{advice}"
     )
 
@@ -63,7 +63,7 @@ def lack_of_room(error: BaseException, staging: Path, size: int) -> str | None:
     written = 0
     with contextlib.suppress(OSError):
         written = sum(path.stat().st_size for path in staging.iterdir())
-    missing = f"about {_megabytes(size - written)} are missing" if size > written else "little is missing"
+    missing = f"about {megabytes(size - written)} are missing" if size > written else "little is missing"
     return f"{_FULL[number].format(staging.parent)}, {missing}"
 
 
@@ -84,5 +84,6 @@ def _nearest_folder(path: Path) -> Path:
     return next((folder for folder in (path, *path.parents) if os.path.isdir(folder)), path)
 
 
-def _megabytes(size: int) -> str:
+def megabytes(size: int) -> str:
+    """Format a number of bytes."""
     return f"{size / 1e6:,.0f} MB" if size >= 1e7 else f"{size / 1e6:.2f} MB"

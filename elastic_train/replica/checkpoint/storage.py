@@ -6,13 +6,14 @@ renamed. The manifest also has the config keys that a resume must match. This mo
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
 import re
 import shutil
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,17 +24,21 @@ import xxhash
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
+from elastic_train.config.optimizer_checks import optimizer_identity
 from elastic_train.config.path_keys import is_same_value
 
 MANIFEST = "MANIFEST.json"
 MANIFEST_LIMIT = 8 << 20
 """In bytes. A file takes under 100, and each rank writes one file."""
+CONFIG_FILE = "config.toml"
+"""The run's config. Checkpoints enclose it, so that one can be resumed away from its run's folder."""
 WANDB_FILE = "wandb.json"
 """Identifies the run at Weights & Biases. Checkpoints enclose it, so that a resumed run continues there."""
 
 _STEP_FOLDER = re.compile(r"step-([0-9]+)")
 _FILE_NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,255}")
 _FACTS = {"step": int, "outer_step": int, "state_hash": str, "whole": bool, "origin": dict}
+_STAGING = ".writing-replica_"
 _PIECE = 1 << 24
 _READERS = 4
 
@@ -47,6 +52,8 @@ _KEYS = (
     "training.seq_len",
     "training.dataloader.virtual_shards",
 )
+# The released checkpoints lack these, so ``orchestrator.resume`` compares them.
+_INTERVAL = ("diloco.sync_every", "diloco.fragments")
 
 
 class CorruptCheckpoint(ValueError):
@@ -70,6 +77,8 @@ class CheckpointInfo:
     """Whether a run can resume from it; otherwise it holds only the parameters."""
     origin: Mapping[str, Any]
     """The ``training_identity`` of the run that wrote it."""
+    tokens: int | None = None
+    """Tokens in the model, from step 0 on; None if the checkpoint does not say."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,11 +105,12 @@ def clear_stagings(folder: Path, slot: int) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
+def finish(staging: Path, facts: CheckpointInfo, *, keep: int, earlier: Sequence[Path] = ()) -> Checkpoint:
     """Write the manifest and rename ``staging``. Keep an existing valid checkpoint of the same step instead.
 
     Args:
         keep: number of resumable checkpoints to keep, newest first; 0: all.
+        earlier: the checkpoint folders of the job's earlier runs, newest first. ``keep`` counts over them as well.
 
     Raises:
         OSError: the disk is full, or fails.
@@ -126,7 +136,7 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int) -> Checkpoint:
             shutil.rmtree(damaged)
     _sync(target.parent)
     if keep:
-        _prune(target.parent, keep)
+        _prune(target.parent, earlier, keep)
     return Checkpoint(path=target, facts=facts)
 
 
@@ -171,7 +181,7 @@ def valid_checkpoints(folder: Path, passed: list[str], *, whole: bool = True) ->
         passed: receives the reason for each skipped checkpoint.
         whole: yield only resumable checkpoints.
     """
-    for path in _step_folders(folder):
+    for path in step_folders(folder):
         try:
             found = check(path)
         except CorruptCheckpoint as damaged:
@@ -185,13 +195,35 @@ def valid_checkpoints(folder: Path, passed: list[str], *, whole: bool = True) ->
 
 def has_resumable(folder: Path) -> bool:
     """Return whether ``folder`` has a resumable checkpoint. Only the manifests are read."""
-    return any(map(_is_whole, _step_folders(folder)))
+    return any(map(is_resumable, step_folders(folder)))
+
+
+def is_resumable(path: Path) -> bool:
+    """Return whether a checkpoint holds the whole state. Only its manifest is read."""
+    try:
+        return _manifest(path)[0].whole
+    except CorruptCheckpoint:
+        return False
+
+
+def step_folders(folder: Path) -> list[Path]:
+    """Return the checkpoint folders in ``folder``, newest first."""
+    if not folder.is_dir():
+        return []
+    steps = {step: path for path in folder.iterdir() if (step := step_in_name(path)) is not None}
+    return [steps[step] for step in sorted(steps, reverse=True)]
+
+
+def step_in_name(path: Path) -> int | None:
+    """Return the step in the name of a checkpoint's folder; None for any other name."""
+    match = _STEP_FOLDER.fullmatch(path.name)
+    return int(match[1]) if match else None
 
 
 def training_identity(config: RunConfig) -> dict[str, Any]:
     """Return the config values that must not change when a run resumes from a checkpoint."""
     sizes = {f"model.{key}": size for key in SIZE_KEYS if (size := getattr(config.model, key)) is not None}
-    return {key: value_of(config, key) for key in _KEYS} | sizes
+    return {key: value_of(config, key) for key in (*_KEYS, *_INTERVAL)} | sizes | optimizer_identity(config)
 
 
 def differences(origin: Mapping[str, Any], config: RunConfig, *, by_content: bool = False) -> list[str]:
@@ -230,12 +262,21 @@ def _model_differences(origin: Mapping[str, Any], config: RunConfig) -> list[str
     ]
 
 
-def _prune(folder: Path, keep: int) -> None:
-    """Remove all checkpoints older than the newest ``keep`` resumable ones."""
-    for path in _step_folders(folder):
+def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
+    """Remove all checkpoints older than the newest ``keep`` resumable ones, and what earlier runs left half written."""
+    paths = step_folders(folder)
+    for other in earlier:
+        # An earlier run's folder must not fail the checkpoint that was just written.
+        with contextlib.suppress(OSError):
+            if not other.samefile(folder):
+                paths += step_folders(other)
+                for staging in other.glob(f"{_STAGING}*"):
+                    shutil.rmtree(staging, ignore_errors=True)
+    # Two earlier runs may share a folder.
+    for path in dict.fromkeys(paths):
         if keep <= 0:
             shutil.rmtree(path, ignore_errors=True)
-        elif _is_whole(path):
+        elif is_resumable(path):
             keep -= 1
 
 
@@ -245,13 +286,6 @@ def _is_valid(path: Path) -> bool:
     except CorruptCheckpoint:
         return False
     return True
-
-
-def _is_whole(path: Path) -> bool:
-    try:
-        return _manifest(path)[0].whole
-    except CorruptCheckpoint:
-        return False
 
 
 def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
@@ -272,6 +306,8 @@ def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
         intact = content.pop("checksum") == _checksum_of(content)
         if intact:
             _require_fields('"facts"', content["facts"], _FACTS)
+            if content["facts"].get("tokens") is not None:
+                _require_fields('"facts"', content["facts"], {"tokens": int})
             for name, entry in content["files"].items():
                 if not _FILE_NAME.fullmatch(name):
                     raise ValueError(f"{name[:80]!r} is not the name of a file in this folder")
@@ -282,7 +318,7 @@ def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
         raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
     if not intact:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
-    return CheckpointInfo(**{name: content["facts"][name] for name in _FACTS}), content["files"]
+    return CheckpointInfo(**{name: content["facts"].get(name) for name in (*_FACTS, "tokens")}), content["files"]
 
 
 def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> None:
@@ -295,16 +331,8 @@ def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> N
             raise ValueError(f'{what} has no valid "{name}"')
 
 
-def _step_folders(folder: Path) -> list[Path]:
-    """Return the checkpoint folders, newest first."""
-    if not folder.is_dir():
-        return []
-    steps = {int(match[1]): path for path in folder.iterdir() if (match := _STEP_FOLDER.fullmatch(path.name))}
-    return [steps[step] for step in sorted(steps, reverse=True)]
-
-
 def _staging_prefix(slot: int) -> str:
-    return f".writing-replica_{slot}-"
+    return f"{_STAGING}{slot}-"
 
 
 def _measured(folder: Path, names: Iterable[str]) -> dict[str, dict[str, Any]]:

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,9 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, what_failed, whole_state
 from elastic_train.replica.checkpoint.disk_space import lack_of_room, room_warning
+from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import (
+    CONFIG_FILE,
     WANDB_FILE,
     Checkpoint,
     CheckpointInfo,
@@ -66,6 +69,7 @@ class CheckpointWriter:
         on_saved: Callable[[Checkpoint, float], None],
         on_failed: Callable[[str], None],
         enclosed: Sequence[Path] = (),
+        earlier: Callable[[], Sequence[Path]] = tuple,
     ) -> None:
         """
         Args:
@@ -75,6 +79,7 @@ class CheckpointWriter:
             on_saved: called on rank 0, from another thread, with the complete checkpoint and the seconds it took.
             on_failed: called on rank 0, from another thread, with the error message.
             enclosed: files to copy into each checkpoint, if they exist.
+            earlier: returns the checkpoint folders of the job's earlier runs, over which ``keep`` counts as well.
         """
         self._folder = folder
         self._slot = slot
@@ -85,6 +90,7 @@ class CheckpointWriter:
         self._on_saved = on_saved
         self._on_failed = on_failed
         self._enclosed = enclosed
+        self._earlier = earlier
         self._group = _new_group()
         self._thread: threading.Thread | None = None
         self._error: str | None = None
@@ -159,7 +165,7 @@ class CheckpointWriter:
         for file in self._enclosed:
             if file.is_file():
                 shutil.copyfile(file, self._staging / file.name)
-        return finish(self._staging, facts, keep=self._keep)
+        return finish(self._staging, facts, keep=self._keep, earlier=self._earlier())
 
     @contextlib.contextmanager
     def _all_fail_together(self) -> Iterator[None]:
@@ -186,7 +192,14 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
     settings, incarnation = trainer.run_config.checkpoint, trainer.incarnation
 
     def saved(checkpoint: Checkpoint, duration_s: float) -> None:
-        trainer.sync_events.saved(checkpoint.facts.outer_step, str(checkpoint.path), duration_s)
+        trainer.sync_events.emit(
+            "checkpoint_saved",
+            outer_step=checkpoint.facts.outer_step,
+            inner_step=checkpoint.facts.step,
+            path=str(checkpoint.path),
+            resumable=checkpoint.facts.whole and trainer.run_config.diloco.engine == "elastic",
+            duration_s=round(duration_s, 3),
+        )
 
     return CheckpointWriter(
         incarnation.run_dir / settings.folder,
@@ -197,7 +210,8 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
         control=trainer.control,
         on_saved=saved,
         on_failed=trainer.sync_events.note,
-        enclosed=(incarnation.run_dir / DATA_FILE, incarnation.run_dir / WANDB_FILE),
+        enclosed=[incarnation.run_dir / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
+        earlier=partial(earlier_checkpoint_folders, incarnation.run_dir),
     )
 
 
@@ -236,6 +250,7 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
             state_hash=anchor_hash(trainer),
             whole=whole,
             origin=training_identity(trainer.run_config),
+            tokens=_committed_tokens(trainer),
         )
         # Keep only one copy on the host at a time.
         writer.join()
@@ -250,6 +265,12 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
         writer.start(state, facts, size=estimated_bytes(trainer, model_as), report=not wait)
         if wait:
             writer.wait()
+
+
+def _committed_tokens(trainer: RankTrainer) -> int:
+    """Count by the data positions: they travel with the state, through every failure and resume."""
+    positions = trainer.dataloader.committed
+    return sum(positions[shard].samples for shard in range(len(positions))) * trainer.run_config.training.seq_len
 
 
 def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None) -> dict[str, Any] | None:

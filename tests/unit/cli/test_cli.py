@@ -52,7 +52,7 @@ class Runs(list):
 
     end = RunResult(status="succeeded")
 
-    def run(self, config, notes, *, name, run_dir, resume, view):
+    def run(self, config, notes, *, name, run_dir, resume, view, job):
         self.append((config, notes, run_dir, name, resume))
         return self.end
 
@@ -120,7 +120,7 @@ def test_flags_reach_the_config(call, config, runs):
     assert loaded.faults.at == ("0.0@70:kill",)
     assert loaded.job.description == "a b"
     assert loaded.model.flavor == "tiny"
-    assert notes == ()
+    assert [note for note in notes if not note.startswith("outer optimizer")] == []
     assert (run_dir, resume) == (None, None)
     assert name == "run"
 
@@ -172,7 +172,7 @@ def test_notes_reach_the_run(call, config, runs, monkeypatch):
     monkeypatch.setenv("TORCHFT_TIMEOUT_SEC", "30")
     call("run", config)
     assert runs[0][0].diloco.timeout_s == 30.0
-    assert len(runs[0][1]) == 1
+    assert len([note for note in runs[0][1] if not note.startswith("outer optimizer")]) == 1
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_a_run_that_ends_early_says_how_to_go_on(call, config, runs, monkeypatch
         return RunResult(status=status)
 
     stand_in(monkeypatch, "elastic_train.orchestrator.run", run=run)
-    line = "to go on: elastic-train run 'my run/config.toml' --resume 'my run'\n"
+    line = "to go on: elastic-train run --resume 'my run'\n"
     assert call("run", config)[1] == (line if told else "")
 
 
@@ -235,7 +235,7 @@ def test_an_interrupt_has_its_own_exit_code(call, config, monkeypatch):
 
 
 WRONG = {
-    "no config": (["submit"], "Missing argument 'CONFIG'."),
+    "no config": (["submit"], "name a CONFIG, or with --resume a run whose config to take"),
     "a misspelt flag": (
         ["run", "x.toml", "--diloco.sync-evry", "5"],
         "--diloco.sync_evry is not a known flag, did you mean --diloco.sync_every?",
@@ -442,7 +442,7 @@ def test_a_wrong_boolean_is_not_taken_for_true(call, config, runs):
 
 
 def test_each_problem_of_a_config_keeps_its_line(call, config, monkeypatch):
-    def load(*_):
+    def load(*_, **__):
         raise ConfigError("x.toml:1: one\nx.toml:2: two")
 
     monkeypatch.setattr(train_commands, "load", load)

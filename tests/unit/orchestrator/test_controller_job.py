@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 from dataclasses import replace
 from pathlib import Path
@@ -10,42 +11,141 @@ import pytest
 
 from elastic_train import cli
 from elastic_train.cli import train_commands
-from elastic_train.config import RunConfig, SchedulerConfig
+from elastic_train.config import RunConfig, SchedulerConfig, to_toml
 from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
-from elastic_train.orchestrator.submit import JobRun, TimeLimit, next_job_run, queue_again
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
+from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
+from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, step_folders, step_in_name
 
 FACTS = CheckpointInfo(step=20, outer_step=1, state_hash="a", whole=True, origin={})
 
 
 def lived(folder: Path) -> Path:
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     (folder / "events.jsonl").touch()
     return folder
 
 
-def saved(run_dir: Path, facts: CheckpointInfo = FACTS) -> None:
+def saved(run_dir: Path, facts: CheckpointInfo = FACTS, keep: int = 0) -> None:
     staging = run_dir / "checkpoint" / "staging"
     staging.mkdir(parents=True)
-    finish(staging, facts, keep=0)
+    finish(staging, facts, keep=keep, earlier=earlier_checkpoint_folders(run_dir))
+
+
+def begun(first: Path, resume: Path | None = None) -> Path:
+    """Begin the job's next run, as the controller does, and return its folder."""
+    job_run = next_job_run(first, resume, "checkpoint")
+    job_run.job.write(lived(job_run.run_dir))
+    return job_run.run_dir
+
+
+def upcoming(first: Path, resume: Path | None) -> tuple[str, Path | None]:
+    job_run = next_job_run(first, resume, "checkpoint")
+    return job_run.run_dir.name, job_run.resume
+
+
+def steps_below(folder: Path) -> dict[str, list[int]]:
+    found = {run.name: [step_in_name(path) for path in step_folders(run / "checkpoint")] for run in folder.iterdir()}
+    return {name: sorted(steps) for name, steps in found.items() if steps}
 
 
 def test_each_life_has_a_folder_and_goes_on_from_the_newest_snapshot(tmp_path: Path) -> None:
     first, given = tmp_path / "run", tmp_path / "given"
     # Made when it was submitted.
     (first / "logs").mkdir(parents=True)
-    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=first, resume=given)
-    (first / "events.jsonl").touch()
-    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=given)
-    assert next_job_run(first, None, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=None)
+    assert upcoming(first, given) == ("run", given)
+    begun(first)
+    assert upcoming(first, given) == ("run-2", given)
+    assert upcoming(first, None) == ("run-2", None)
     saved(first)
-    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-2", resume=first)
+    assert upcoming(first, given) == ("run-2", first)
     # One that ended before its first checkpoint, and one that left nothing but parameters.
-    lived(tmp_path / "run-2")
-    saved(lived(tmp_path / "run-3"), replace(FACTS, whole=False))
-    assert next_job_run(first, given, "checkpoint") == JobRun(run_dir=tmp_path / "run-4", resume=first)
+    begun(first)
+    saved(begun(first), replace(FACTS, whole=False))
+    assert upcoming(first, given) == ("run-4", first)
+
+
+def test_the_latest_k_stay_over_all_runs_of_the_job(tmp_path: Path) -> None:
+    first, given = tmp_path / "run", lived(tmp_path / "given")
+    saved(given, replace(FACTS, step=5))
+    step = 0
+    for count, left in [
+        (3, {"run": [20, 30]}),
+        (1, {"run": [30], "run-2": [40]}),
+        (0, {"run": [30], "run-2": [40]}),
+        (1, {"run-2": [40], "run-4": [50]}),
+        (2, {"run-5": [60, 70]}),
+    ]:
+        run_dir = begun(first, given)
+        for _ in range(count):
+            step += 10
+            saved(run_dir, replace(FACTS, step=step), keep=2)
+        assert steps_below(tmp_path) == {"given": [5], **left}
+        # Killed while it wrote the next.
+        staging_folder(run_dir / "checkpoint", 0, 0).mkdir(parents=True)
+    assert [path.parts[-3] for path in tmp_path.glob("*/checkpoint/.writing*")] == ["run-5"]
+
+
+def test_weights_alone_never_replace_the_only_resumable_checkpoint(tmp_path: Path) -> None:
+    saved(begun(tmp_path / "run"), keep=1)
+    saved(begun(tmp_path / "run"), replace(FACTS, step=40, whole=False), keep=1)
+    assert steps_below(tmp_path) == {"run": [20], "run-2": [40]}
+
+
+def test_another_run_with_the_next_name_is_neither_resumed_nor_pruned(tmp_path: Path) -> None:
+    first = tmp_path / "run"
+    saved(lived(tmp_path / "run-2"), replace(FACTS, step=90))
+    saved(begun(tmp_path / "run-3"), replace(FACTS, step=80))
+    saved(begun(first), keep=1)
+    assert upcoming(first, None) == ("run-4", first)
+    saved(begun(first), replace(FACTS, step=40), keep=1)
+    assert steps_below(tmp_path) == {"run-2": [90], "run-3": [80], "run-4": [40]}
+
+
+def test_the_user_may_delete_an_earlier_run_and_reuse_its_name(tmp_path: Path) -> None:
+    first = tmp_path / "run"
+    begun(first)
+    saved(begun(first))
+    third = begun(first)
+    shutil.rmtree(tmp_path / "run-2")
+    saved(third, replace(FACTS, step=40), keep=1)
+    assert upcoming(first, None) == ("run-4", third)
+    saved(lived(tmp_path / "run-2"))
+    saved(third, replace(FACTS, step=60), keep=1)
+    assert steps_below(tmp_path) == {"run-2": [20], "run-3": [60]}
+
+
+def test_a_job_that_an_earlier_release_began_goes_on_and_keeps_those_checkpoints(tmp_path: Path) -> None:
+    first = lived(tmp_path / "run")
+    saved(lived(tmp_path / "run-2"))
+    assert upcoming(first, None) == ("run-3", tmp_path / "run-2")
+    for step in (40, 60):
+        saved(begun(first), replace(FACTS, step=step), keep=1)
+    assert steps_below(tmp_path) == {"run-2": [20], "run-4": [60]}
+
+
+def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypatch, restored_signals) -> None:
+    config, given = tmp_path / "mine.toml", lived(tmp_path / "given")
+    config.write_text("[checkpoint]\nload_step = 10\n", encoding="utf-8")
+    (given / "config.toml").write_text("[diloco]\nouter_lr = 0.321\n", encoding="utf-8")
+    began = []
+
+    def train(loaded, name, run_dir, resume, job):
+        began.append((resume.name, loaded.config.checkpoint.load_step, loaded.config.diloco.outer_lr))
+        job.write(lived(run_dir))
+        (run_dir / "config.toml").write_text(to_toml(loaded.config), encoding="utf-8")
+        if len(began) == 2:
+            saved(run_dir)
+        return 0
+
+    monkeypatch.setattr(train_commands, "_train", train)
+    for _ in range(3):
+        with pytest.raises(SystemExit):
+            cli.main(["controller-job", str(config), "--run_dir", str(tmp_path / "run"), "--resume", str(given)])
+
+    assert began == [("given", 10, 0.321), ("given", 10, 0.321), ("run-2", -1, 0.321)]
 
 
 @pytest.fixture
@@ -89,13 +189,14 @@ def test_it_is_queued_again_only_if_it_can_go_on(tmp_path: Path, monkeypatch) ->
     queued: list[str] = []
     monkeypatch.setattr(slurm_commands, "requeue", queued.append)
     once = RunConfig(scheduler=SchedulerConfig(kind="slurm", slurm=SlurmConfig(controller_requeue=False)))
-    life = JobRun(run_dir=lived(tmp_path / "run"), resume=None)
+    life = next_job_run(tmp_path / "run", None, "checkpoint")
+    lived(life.run_dir)
     assert "there is no checkpoint" in queue_again(RunConfig(), life)
     saved(life.run_dir)
     assert "controller_requeue = false" in queue_again(once, life)
     assert queued == []
     assert "is queued again" in queue_again(RunConfig(), life)
-    assert "is queued again" in queue_again(RunConfig(), JobRun(run_dir=tmp_path / "run-2", resume=life.run_dir))
+    assert "is queued again" in queue_again(RunConfig(), next_job_run(life.run_dir, None, "checkpoint"))
     assert queued == ["5", "5"]
 
     def refuse(job: str) -> None:
@@ -130,7 +231,7 @@ def test_a_finished_run_is_not_trained_again(
     if has_checkpoint:
         saved(latest, replace(FACTS, step=step))
     trained = []
-    monkeypatch.setattr(train_commands, "_train", lambda loaded, name, run_dir, resume: trained.append(run_dir) or 0)
+    monkeypatch.setattr(train_commands, "_train", lambda loaded, name, run_dir, *_: trained.append(run_dir) or 0)
 
     with pytest.raises(SystemExit) as ended:
         cli.main(["controller-job", str(config), "--run_dir", str(tmp_path / "run-7")])

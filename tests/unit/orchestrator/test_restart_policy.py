@@ -123,7 +123,7 @@ def test_a_long_stretch_forgives_several_failures_but_no_more_than_there_were() 
     assert verdict(failures[6], failures[:6]) == RestartInPlace(delay_s=0.5)
 
 
-@pytest.mark.parametrize("cause", ["host_lost", "device_error"])
+@pytest.mark.parametrize("cause", ["host_lost", "device_error", "outlier"])
 def test_what_another_host_cures_goes_there_first(cause: str) -> None:
     assert verdict(failure(cause)) == Reallocate(delay_s=0.0, exclude_host=True)
 

@@ -13,6 +13,7 @@ from elastic_train.config import (
     EnvironmentProblem,
     RunConfig,
     TrainingConfig,
+    to_toml,
 )
 from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, staging_folder, training_identity
@@ -24,12 +25,13 @@ def left_by_a_run(
     staging = staging_folder(run_dir / "ckpt", 0, 0)
     staging.mkdir(parents=True)
     (staging / "__0_0.distcp").write_text("tensors")
+    identity = {**training_identity(config()), **(origin or {})}
     facts = CheckpointInfo(
         step=step,
         outer_step=outer_step,
         state_hash="00ff",
         whole=whole,
-        origin={**training_identity(config()), **(origin or {})},
+        origin={key: value for key, value in identity.items() if key not in (origin or {}) or value is not None},
     )
     return finish(staging, facts, keep=0).path
 
@@ -54,19 +56,32 @@ def test_the_newest_that_is_sound(tmp_path: Path) -> None:
 
 
 def test_without_one_it_says_what_to_do(tmp_path: Path) -> None:
-    left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
-
-    with pytest.raises(EnvironmentProblem, match=r"holds no checkpoint .*parameters alone.* checkpoint\.enable"):
+    with pytest.raises(EnvironmentProblem, match=r"holds no checkpoint .* checkpoint\.enable"):
         find_checkpoint(config(), tmp_path)
-    with pytest.raises(EnvironmentProblem, match="no_such_run: there is no such run folder to resume from"):
+    with pytest.raises(EnvironmentProblem, match="no_such_run: there is no such run folder or checkpoint to resume"):
         find_checkpoint(config(), tmp_path / "no_such_run")
+
+
+def test_weights_alone_are_refused_or_passed_over_with_the_way_on(tmp_path: Path) -> None:
+    weights = left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
+    way_on = f"replace --resume by --checkpoint.initial_load_path {weights}"
+
+    for named in (tmp_path, weights):
+        with pytest.raises(EnvironmentProblem, match=re.escape(way_on)) as refusal:
+            find_checkpoint(config(), named)
+        assert len(str(refusal.value).replace(str(tmp_path), "")) < 200
+
+    whole = left_by_a_run(tmp_path, step=20, outer_step=1)
+    found, (note,) = find_checkpoint(config(), tmp_path)
+    assert found.path == whole
+    assert note.endswith(f"{way_on}; this run goes back to step 20")
 
 
 @pytest.mark.parametrize(
     ("other", "words"),
     [
         (config(steps=40), "is of step 40 and training.steps is 40: raise training.steps"),
-        (config(sync_every=10), "2 outer steps, which are 20 steps here, and no older one fits: diloco.sync_every and"),
+        (config(sync_every=10), "diloco.sync_every / diloco.fragments was 20 and is 10"),
         (config(engine="torchft"), '--resume needs diloco.engine = "elastic", not "torchft"'),
     ],
 )
@@ -77,22 +92,22 @@ def test_a_config_that_does_not_go_on_there_is_refused(other: RunConfig, words: 
         find_checkpoint(other, tmp_path)
 
 
-def test_where_training_steps_cut_the_last_interval_short_the_one_before_is_taken(tmp_path: Path) -> None:
-    before = left_by_a_run(tmp_path, step=90, outer_step=3)
-    left_by_a_run(tmp_path, step=100, outer_step=4)
+@pytest.mark.parametrize("is_released", [False, True])
+def test_the_end_of_a_short_last_interval_is_taken(tmp_path: Path, is_released: bool) -> None:
+    """The checkpoints of the releases do not record the interval. Their run's config has it."""
+    origin = {"diloco.sync_every": 30}
+    if is_released:
+        origin = {"diloco.sync_every": None, "diloco.fragments": None}
+        (tmp_path / "events.jsonl").touch()
+        (tmp_path / "config.toml").write_text(to_toml(config(sync_every=30)))
+    left_by_a_run(tmp_path, step=90, outer_step=3, origin=origin)
+    last = left_by_a_run(tmp_path, step=100, outer_step=4, origin=origin)
 
-    snapshot, passed = find_checkpoint(config(steps=200, sync_every=30), tmp_path)
+    found, passed = find_checkpoint(config(steps=200, sync_every=30), tmp_path)
 
-    assert snapshot.path == before
-    assert len(passed) == 1
-    assert "step-100 was passed over: it is of step 100 after 4 outer steps, which are 120 steps here" in passed[0]
-
-
-def test_if_no_older_one_fits_it_names_what_may_have_cut_it_short(tmp_path: Path) -> None:
-    left_by_a_run(tmp_path, step=100, outer_step=4)
-
-    with pytest.raises(ConfigError, match=r"step-100 .* no older one fits.* diloco\.sync_every .*training\.steps"):
-        find_checkpoint(config(steps=200, sync_every=30), tmp_path)
+    assert (found.path, passed) == (last, [])
+    with pytest.raises(ConfigError, match="was 30 and is 25"):
+        find_checkpoint(config(steps=200, sync_every=25), tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from elastic_train.replica.checkpoint.storage import (
     has_resumable,
 )
 
-FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", whole=True, origin={})
+FACTS = CheckpointInfo(step=1, outer_step=1, state_hash="00ff", whole=True, origin={}, tokens=64)
 QUICK = settings(max_examples=150, derandomize=True, database=None)
 NAMES = st.sampled_from(["", ".", "..", "/dev/zero", "../x", "a\0", "a\nb", "\ud83d", "x" * 300, "pipe", "tensors"])
 VALUES = st.recursive(
@@ -56,8 +56,16 @@ def refusal(path: Path, manifest: bytes) -> str | None:
     except CorruptCheckpoint as error:
         text = str(error)
     else:
-        assert [type(value) for value in vars(facts).values()] == [int, int, str, bool, dict]
-        assert min(facts.step, facts.outer_step) >= 0
+        tokens = 0 if facts.tokens is None else facts.tokens
+        assert [type(value) for value in (vars(facts) | {"tokens": tokens}).values()] == [
+            int,
+            int,
+            str,
+            bool,
+            dict,
+            int,
+        ]
+        assert min(facts.step, facts.outer_step, tokens) >= 0
         return None
     assert text.startswith(str(path.parent))
     assert text.isprintable()

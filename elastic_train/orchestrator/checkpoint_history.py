@@ -1,0 +1,114 @@
+"""What a ``--resume`` argument names: its run, and the checkpoints on the way that led there.
+
+A resumed run's history has its own checkpoints, the one that it began from, and those before that one. It lacks the
+checkpoints that the earlier run wrote later: a run that went back has abandoned them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import tomllib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from elastic_train.events import read_records
+from elastic_train.orchestrator.run_folder import RunFolder, holds_run
+from elastic_train.replica.checkpoint.storage import CONFIG_FILE, MANIFEST, step_folders, step_in_name
+
+_LISTED = 20
+"""How many steps a message lists."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunStart:
+    """How a run began, as far as its log says."""
+
+    name: str = ""
+    t: float = 0.0
+    checkpoint: Path | None = None
+    step: int = 0
+    """That of the checkpoint."""
+
+
+def is_checkpoint(resume: Path) -> bool:
+    """Return whether the path names one checkpoint, which may be missing or damaged."""
+    return (resume / MANIFEST).exists() or (step_in_name(resume) is not None and not holds_run(resume))
+
+
+def resumed_run(resume: Path) -> Path | None:
+    """Return the folder whose ``config.toml`` belongs to a ``--resume`` argument; None if there is none.
+
+    The argument is a run, a folder of runs with ``latest``, a checkpoint or a folder of checkpoints. A checkpoint
+    outside its run's folder is that folder itself, as it has a copy of the config.
+    """
+    resume = resume.resolve()
+    checkpoints = [resume] if is_checkpoint(resume) else step_folders(resume)
+    above = filter(holds_run, resume.parents) if checkpoints else [(resume / "latest").resolve()]
+    own = [] if is_checkpoint(resume) else [resume]
+    return next((folder for folder in (*own, *above, *checkpoints) if (folder / CONFIG_FILE).is_file()), None)
+
+
+def stored_settings(folder: Path | None, section: str) -> dict[str, Any]:
+    """Return a section of a folder's ``config.toml``; empty if it cannot be read. The paths in it need not exist."""
+    if folder is not None:
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            return dict(tomllib.loads((folder / CONFIG_FILE).read_text(encoding="utf-8"))[section])
+    return {}
+
+
+def checkpoint_folder(run_dir: Path, otherwise: str) -> Path:
+    """Return the folder of a run's checkpoints: the one in its config if it exists, else ``otherwise`` below it."""
+    stored = stored_settings(run_dir, "checkpoint").get("folder")
+    return run_dir / (stored if isinstance(stored, str) and (run_dir / stored).is_dir() else otherwise)
+
+
+def history(resume: Path, folder_name: str) -> Iterator[Path]:
+    """Yield the checkpoints in the history of a ``--resume`` argument, newest first. None of them is verified.
+
+    Args:
+        folder_name: ``checkpoint.folder``, for a run whose config does not say.
+    """
+    # Resolve links now: ``latest`` points to the new run by the time the checkpoint is read.
+    resume = resume.resolve()
+    run = resumed_run(resume)
+    if is_checkpoint(resume):
+        yield from step_folders(resume.parent)
+    else:
+        yield from step_folders(resume) or step_folders(checkpoint_folder(run or resume, folder_name))
+    start, seen = start_of(run), set[Path]()
+    while start.checkpoint is not None and start.checkpoint not in seen:
+        seen.add(start.checkpoint)
+        earlier = start_of(resumed_run(start.checkpoint))
+        if earlier.t > start.t:
+            # The earlier run was deleted, and a newer one has its path.
+            return
+        yield from (path for path in step_folders(start.checkpoint.parent) if (step_in_name(path) or 0) <= start.step)
+        start = earlier
+
+
+def listed(checkpoints: Iterable[Path]) -> str:
+    """Return the steps of checkpoint folders for a message, oldest first."""
+    steps = [str(step) for step in sorted({step_in_name(path) or 0 for path in checkpoints})]
+    if len(steps) > _LISTED:
+        steps[1 : 1 - _LISTED] = ["..."]
+    return ", ".join(steps) or "none"
+
+
+def start_of(run_dir: Path | None) -> RunStart:
+    """Read a run's log up to its first outer step."""
+    name, t, offset = "", 0.0, 0
+    while run_dir is not None:
+        records, after = read_records(RunFolder(run_dir).events, offset)
+        for event in records:
+            if event["event"] == "run_started":
+                name, t = event.get("name", ""), event["t"]
+            elif event["event"] == "run_restored" and "path" in event:
+                return RunStart(name=name, t=t, checkpoint=Path(event["path"]), step=event.get("inner_step", 0))
+            elif event["event"] == "sync_committed":
+                return RunStart(name=name, t=t)
+        if after == offset:
+            break
+        offset = after
+    return RunStart(name=name, t=t)

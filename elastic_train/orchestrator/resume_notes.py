@@ -1,0 +1,89 @@
+"""What a resumed run tells its user: where it goes on, what its learning rate does, and which checkpoints stay."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from elastic_train.config import RunConfig
+from elastic_train.lineage import config_in
+from elastic_train.orchestrator.checkpoint_history import history, listed, resumed_run
+from elastic_train.replica.checkpoint.disk_space import megabytes
+from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
+
+_NAMED = 3
+"""How many folders get a note of their own."""
+
+
+def resume_notes(config: RunConfig, resume: Path, checkpoint: Checkpoint, pruned: Collection[Path]) -> list[str]:
+    """Return the notes of a run that goes on from ``checkpoint``. ``resume.resumption`` has the arguments."""
+    folders = dict.fromkeys(path.parent for path in (checkpoint.path, *history(resume, config.checkpoint.folder)))
+    own = {folder.resolve() for folder in pruned}
+    return [
+        f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})",
+        *_schedule_notes(config, checkpoint),
+        *_staying_notes([folder for folder in folders if folder.resolve() not in own and step_folders(folder)]),
+    ]
+
+
+def learning_rate(config: RunConfig, step: int) -> float:
+    """Return the rate of an inner step, counted from 1, as torchtitan's schedule has it. This needs no torch."""
+    schedule, peak = config.lr_scheduler, config.optimizer.lr
+    length = schedule.total_steps or config.training.steps
+    warmup = min(schedule.warmup_steps, length)
+    if step <= warmup:
+        return peak * step / warmup
+    decay = length - warmup
+    if schedule.decay_ratio is not None:
+        decay = min(decay, round(length * schedule.decay_ratio))
+    progress = min(1.0, max(0.0, (step - 1 - length + decay) / decay)) if decay else 0.0
+    shapes = {"linear": progress, "sqrt": math.sqrt(progress), "cosine": (1 - math.cos(math.pi * progress)) / 2}
+    return peak * (1 - (1 - schedule.min_lr_factor) * shapes[schedule.decay_type])
+
+
+def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
+    folder = resumed_run(checkpoint.path)
+    before = None if folder is None else config_in(folder)
+    if folder is None:
+        yield (
+            "the checkpoint has no config.toml, so nothing is inherited: give CONFIG the diloco.outer_lr and "
+            "diloco.outer_momentum of its run, unless those were the defaults"
+        )
+    if before is None:
+        return
+    step, steps = checkpoint.facts.step, config.training.steps
+    if (before.training.steps, before.lr_scheduler, before.optimizer.lr) == (
+        steps,
+        config.lr_scheduler,
+        config.optimizer.lr,
+    ):
+        return
+    was, now = learning_rate(before, step), learning_rate(config, step + 1)
+    note = (
+        f"the learning rate was {was:.3g} at step {step}. It follows this run's schedule: {now:.3g} at step {step + 1}"
+        f", {learning_rate(config, steps):.3g} at step {steps}"
+    )
+    if now > was and step >= config.lr_scheduler.warmup_steps:
+        note += ". The loss may rise at first; lower optimizer.lr for a smaller jump"
+    yield note
+
+
+def _staying_notes(folders: list[Path]) -> Iterator[str]:
+    for folder in folders[:_NAMED]:
+        yield (
+            f"{folder} keeps its checkpoints (step {listed(step_folders(folder))}; {megabytes(_size(folder))}): "
+            "checkpoint.keep_latest_k does not count them, so delete them once you no longer need them"
+        )
+    if others := folders[_NAMED:]:
+        yield f"{len(others)} more of the earlier runs keep {megabytes(sum(map(_size, others)))} of checkpoints"
+
+
+def _size(folder: Path) -> int:
+    size = 0
+    for file in (file for path in step_folders(folder) for file in path.glob("*")):
+        # The other run may be alive, and pruning.
+        with contextlib.suppress(OSError):
+            size += file.stat().st_size
+    return size

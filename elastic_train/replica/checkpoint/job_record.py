@@ -1,0 +1,49 @@
+"""``job.json``: marks a run's folder as one of a job, so that ``checkpoint.keep_latest_k`` holds across its requeues.
+
+A folder's name proves nothing: ``run-2`` may be another user's run. Only a folder with the job's id is ever pruned.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from elastic_train.atomic_file import write_atomically
+
+_FILE = "job.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobRecord:
+    """The job that a run belongs to."""
+
+    id: str
+    earlier: Mapping[str, str]
+    """The job's earlier runs that have checkpoints, newest first: the folder's name, and its ``checkpoint.folder``."""
+
+    def write(self, run_dir: Path) -> None:
+        """Store it in a run's folder."""
+        write_atomically(run_dir / _FILE, json.dumps(dataclasses.asdict(self), indent=1).encode())
+
+    def checkpoint_folders(self, parent: Path) -> list[Path]:
+        """Return those of the earlier runs below ``parent`` that still have the job's id."""
+        runs = {parent / name: folder for name, folder in self.earlier.items()}
+        return [run / folder for run, folder in runs.items() if (other := job_of(run)) and other.id == self.id]
+
+
+def job_of(run_dir: Path) -> JobRecord | None:
+    """Return the record in a run's folder; None if there is no valid one."""
+    try:
+        content = json.loads((run_dir / _FILE).read_bytes())
+        return JobRecord(id=str(content["id"]), earlier={name: str(path) for name, path in content["earlier"].items()})
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return None
+
+
+def earlier_checkpoint_folders(run_dir: Path) -> list[Path]:
+    """Return the checkpoint folders of the earlier runs of this run's job, newest first."""
+    job = job_of(run_dir)
+    return [] if job is None else job.checkpoint_folders(run_dir.parent)
