@@ -150,14 +150,17 @@ def _is_value(word: str) -> bool:
     return not (word.startswith("-") or is_config)
 
 
-def load(config: Path, flags: Mapping[str, str | None], *, is_users: bool = True) -> Loaded:
-    """Load a config file with the flags applied, and add the notes for this machine's device.
+def load(
+    config: Path, flags: Mapping[str, str | None], *, is_users: bool = True, resumed: Path | None = None
+) -> Loaded:
+    """Load a config file with the flags applied, and add the notes on this machine's device and the outer optimizer.
 
     Raises:
         ConfigError: it is wrong.
     """
-    loaded = load_config(config, given(flags), os.environ, is_users=is_users)
-    return replace(loaded, notes=(*loaded.notes, *notes_on_cpu(loaded.config))) if _on_cpu(loaded.config) else loaded
+    loaded = load_config(config, given(flags), os.environ, is_users=is_users, resumed=resumed)
+    of_device = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
+    return replace(loaded, notes=(*loaded.notes, *of_device, *filter(None, [loaded.outer_note])))
 
 
 def _on_cpu(config: RunConfig) -> bool:

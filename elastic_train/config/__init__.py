@@ -16,6 +16,7 @@ This package does not import torch, so that config errors appear at once.
 - ``load``: from file, flags and environment to a checked config
 - ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
 - ``defaults``: defaults that give way to the user's values
+- ``outer_settings``: chooses the outer optimizer's settings
 - ``path_keys``: settles the keys that are paths
 - ``model_files``: settles sizes by the initial weights, and the vocabulary by the tokenizer
 - ``host_list``: parses and expands ``scheduler.hosts``
@@ -37,6 +38,7 @@ This package does not import torch, so that config errors appear at once.
 - ``kubernetes_template``: reads a user's pod template
 - ``fault_spec``: parses an injected fault
 - ``flavors``: the shapes of the models' flavors
+- ``parameter_count``: a model's parameters, counted from its shape
 - ``hf_config``: between Hugging Face's ``config.json`` and a shape
 - ``derived``: the digest of a config, and its tokens per step
 - ``reference``: generates the reference of keys and events

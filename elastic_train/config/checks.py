@@ -17,7 +17,6 @@ from elastic_train.config.keys import Problem, setting_text, value_of, value_tex
 from elastic_train.config.model_checks import sizes, unbuildable
 from elastic_train.config.model_layouts import unsupported_layout
 from elastic_train.config.model_schema import shape_of
-from elastic_train.config.optimizer_checks import optimizer_problems
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
@@ -57,7 +56,6 @@ def check(config: RunConfig) -> list[Problem]:
         *scheduler(config),
         *(list(parallelism(config)) or _layout(config)),
         *_training(config),
-        *optimizer_problems(config),
         *validation_problems(config),
         *_first_weights(config),
         *_faults(config),

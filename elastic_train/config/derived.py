@@ -49,6 +49,7 @@ _LATER = (
     "training.dataset_subset",
     "training.dataset_files",
     "optimizer.decay_norms_and_embeddings",
+    "optimizer.stochastic_rounding",
     "validation.holdout",
     "diloco.outer_warmup",
 )

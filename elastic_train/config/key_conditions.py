@@ -105,8 +105,6 @@ _OF_DEEPSEEK = (
 )  # fmt: skip
 _SAVES = equals("checkpoint.enable", True)
 _EVALUATES = equals("validation.enable", True)
-_NO_HOLDOUT = equals("validation.holdout", 0)
-_OF_A_DATASET = ("", "_path", "_column", "_split", "_subset", "_files")
 _PROFILES = equals("profiling.enable_profiling", True)
 _RECORDS_MEMORY = equals("profiling.enable_memory_snapshot", True) & ACCELERATOR
 _COMPILES = equals("compile.enable", True)
@@ -149,6 +147,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "model.route_norm": KeyRule(when=_EXPERTS, is_error=True),
         **{f"model.{key}": KeyRule(when=_FAMILY("deepseek_v3"), is_error=True) for key in _OF_DEEPSEEK},
         "optimizer.early_step_in_backward": KeyRule(off=False, why=_GONE),
+        "optimizer.stochastic_rounding": KeyRule(when=equals("training.dtype", "bfloat16")),
         "training.enable_cpu_offload": KeyRule(when=ACCELERATOR),
         "training.mixed_precision_param": KeyRule(when=ACCELERATOR, anyway="float32"),
         "training.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
@@ -214,7 +213,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "experimental.custom_import": KeyRule(off="", why="only elastic_train's own models are trained"),
         "experimental.custom_args_module": KeyRule(off="", why=_NO_PYTHON_CONFIGS),
         "validation": KeyRule(when=_EVALUATES),
-        **{f"validation.dataset{key}": KeyRule(when=_EVALUATES & _NO_HOLDOUT) for key in _OF_A_DATASET},
+        "validation.holdout": KeyRule(when=above("validation.holdout", 0)),
         "validation.dataloader.num_workers": KeyRule(off=0, why=_IN_PROCESS),
         "validation.dataloader.persistent_workers": KeyRule(off=False, why=_IN_PROCESS),
         "validation.dataloader.virtual_shards": KeyRule(

@@ -10,7 +10,7 @@ import math
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -25,6 +25,8 @@ from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import Key, Problem, keys, sections, value_text
 from elastic_train.config.model_checks import unbuildable
 from elastic_train.config.model_files import sizes_from_weights, vocabulary_from_tokenizer
+from elastic_train.config.optimizer_checks import optimizer_notes
+from elastic_train.config.outer_settings import outer_settings
 from elastic_train.config.path_keys import settled_paths
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.slurm_checks import slurm_notes
@@ -57,6 +59,7 @@ _TEXT = frozenset({"TORCHFT_LIGHTHOUSE"})
 SWITCH = "fault_tolerance.enable"
 
 _SYNC_EVERY = "diloco.sync_every"
+_HOLDOUT = "validation.holdout"
 _HOSTS = "scheduler.hosts"
 _OF_CHECKPOINTS = ("checkpoint.interval", "checkpoint.keep_latest_k", "checkpoint.folder", "checkpoint.async_mode")
 
@@ -89,27 +92,38 @@ class Loaded:
 
     config: RunConfig
     notes: tuple[str, ...]
+    outer_note: str = ""
+    """Which settings the outer optimizer was given, or advice on those that the config names; empty: neither."""
 
 
 def load_config(
-    path: Path, overrides: Mapping[str, str], environ: Mapping[str, str], *, is_users: bool = True
+    path: Path,
+    overrides: Mapping[str, str],
+    environ: Mapping[str, str],
+    *,
+    is_users: bool = True,
+    resumed: Path | None = None,
 ) -> Loaded:
     """Load and check a config.
 
     The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
     torchft. Paths are settled against the current folder: see `path_keys`. Raise a ConfigError with a line for each
     problem. A file that the user did not choose (`is_users`) gives way to the initial weights with its flavor.
+    `resumed` is the config.toml of the run that this one resumes, which settles holdout and outer optimizer.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
+    stored = None if resumed is None else {key: one.value for key, one in read_file(resumed).given.items()}
+    file, holdout_notes = (file, []) if stored is None else _with_holdout(file, stored)
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]
     chosen = {key for key in given if is_users or key != "model.flavor" or key in flags.given}
-    config, adjusted, model_notes = _checked(given, chosen, problems)
+    loaded = _checked(given, chosen, stored, problems)
+    config = loaded.config
     if fault_tolerance and _SYNC_EVERY not in given:
         notes.append(
             f"fault_tolerance.sync_steps is not set, so {_SYNC_EVERY} = {config.diloco.sync_every} holds "
@@ -118,19 +132,29 @@ def load_config(
     notes += [
         *flag_notes,
         *_environment_notes(environment, configured),
-        *(_adjustment_note(change) for change in adjusted if change.reason),
-        *model_notes,
+        *(holdout_notes if _HOLDOUT not in flags.given else ()),
+        *loaded.notes,
         *_checkpoint_notes(given),
         *notes_on_keys(config),
+        *optimizer_notes(config),
         *slurm_notes(config),
     ]
-    return Loaded(config, tuple(notes))
+    return replace(loaded, notes=tuple(notes))
+
+
+def _with_holdout(file: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:
+    """Return the file's settings with the resumed run's holdout, on which the order of its data depends, and notes."""
+    share = resumed.get(_HOLDOUT, 0.0)
+    if share == (file.given[_HOLDOUT].value if _HOLDOUT in file.given else 0.0):
+        return file, []
+    note = f"{_HOLDOUT} = {value_text(share)}, as in the resumed run: the order of its data depends on it"
+    return replace(file, given=file.given | {_HOLDOUT: Setting(share, _HOLDOUT)}), [note]
 
 
 def _checked(
-    given: Mapping[str, Setting], chosen: Collection[str], earlier: list[str]
-) -> tuple[RunConfig, list[Adapted], list[str]]:
-    """Return the final config, the defaults that gave way, and model notes. Raise ConfigError with all problems."""
+    given: Mapping[str, Setting], chosen: Collection[str], resumed: Mapping[str, Any] | None, earlier: list[str]
+) -> Loaded:
+    """Return the final config, with notes on the values that were settled. Raise ConfigError with all problems."""
     beyond = list(_beyond_limits(given))
     config, wrong = _build(given)
     if config is None or beyond:
@@ -144,8 +168,9 @@ def _checked(
         problems.append(Problem((_HOSTS,), str(error)))
     weights = sizes_from_weights(config, chosen)
     problems += weights.problems
-    notes = list(weights.notes)
-    final = {key: Setting(value, key) for key, value in (values | weights.values).items()}
+    outer = outer_settings(config, given, resumed)
+    notes = [*(_adjustment_note(change) for change in adjusted if change.reason), *weights.notes]
+    final = {key: Setting(value, key) for key, value in (values | outer.values | weights.values).items()}
     config, wrong = _build({**given, **final})
     if config is not None and not unbuildable(config):
         vocabulary = vocabulary_from_tokenizer(config)
@@ -159,7 +184,7 @@ def _checked(
         problems += check(config)
     if config is None or earlier or wrong or problems:
         raise _refusal([*earlier, *wrong, *(_placed(problem, given) for problem in problems)])
-    return config, adjusted, notes
+    return Loaded(config, tuple(notes), outer.note)
 
 
 def _refusal(problems: list[str]) -> ConfigError:

@@ -155,7 +155,7 @@ def timeouts(config: RunConfig) -> Iterator[Problem]:
 
 
 def _order(config: RunConfig) -> tuple[tuple[str, str, str], ...]:
-    return (*ORDER, _WITH_VALIDATION) if config.validation.enable else ORDER
+    return (*ORDER, _WITH_VALIDATION) if config.validation.enable or config.validation.holdout else ORDER
 
 
 def _seconds(config: RunConfig, key: str) -> float:

@@ -8,6 +8,7 @@ older incarnations are logged and ignored.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -162,6 +163,20 @@ class ReplicaActor(Actor):
         """Write the ``whole`` state, or the parameters only. A text is the reason why living ranks could not."""
         answers = await self._ranks.on_all_ranks(lambda trainer: trainer.save.call_one(whole))
         return answers if isinstance(answers, ReplicaFailure) else answers[0]
+
+    @concurrent_endpoint
+    async def evaluate(self) -> ReplicaFailure | None:
+        """Evaluate the shared model, before or after training."""
+        answers = await self._ranks.on_all_ranks(lambda trainer: trainer.evaluate.call_one())
+        return answers if isinstance(answers, ReplicaFailure) else None
+
+    @concurrent_endpoint
+    async def make_up(self, outer_step: int) -> None:
+        """Ask rank 0, which must be on this host, for an evaluation that another replica has lost."""
+        if self._ranks.procs is not None:
+            # A dead rank shows in ``train``.
+            with contextlib.suppress(Exception):
+                await self._ranks.procs.drain_actor(0).make_up.call_one(outer_step)
 
     @concurrent_endpoint
     async def report_training_error(self, slot: int, rank: int, incarnation: int, cause: str, traceback: str) -> None:

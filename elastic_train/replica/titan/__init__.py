@@ -5,6 +5,10 @@
 - ``families``: torchtitan's config of a model, from its shape
 - ``cpu_kernels``: attention and experts that train on a CPU
 - ``models``: a model for this device, and its random initial weights
+- ``optimizers``: the inner optimizers, and which parameters each trains and decays
+- ``muon``: Muon on sharded matrices
+- ``rounding``: optimizer steps in bfloat16 that keep small updates
+- ``lr_schedule``: the schedule of the inner learning rate
 - ``steps``: a joiner's throw-away step, and moving the LR schedule
 - ``step_metrics``: metrics for the console, TensorBoard and ``metrics.jsonl``
 """

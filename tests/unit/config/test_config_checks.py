@@ -550,7 +550,6 @@ ON = {
     "parallelism.context_parallel_rotate_method": "alltoall",
     "checkpoint.enable_ft_dataloader_checkpoints": "false",
     "checkpoint.initial_load_in_hf_quantized": "true",
-    "checkpoint.load_step": "10",
     "checkpoint.exclude_from_loading": '["optimizer"]',
     "checkpoint.load_only": "true",
     "checkpoint.create_seed_checkpoint": "true",

@@ -6,9 +6,9 @@ import pytest
 
 from elastic_train.config import RunConfig, load_config
 from elastic_train.config.model_schema import shape_of
+from elastic_train.config.parameter_count import total
 from elastic_train.orchestrator.monarch_env import SETTINGS
 from elastic_train.tools.planning.job_requests import requests_of
-from elastic_train.tools.planning.memory import total
 from elastic_train.tools.planning.plan import RunPlan, plan_lines, plan_of
 
 CONFIGS = Path(__file__).parents[3] / "configs"
