@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import tarfile
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from elastic_train.process_setup import limit_dns_timeout
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
 from tests.support.mutations import EXAMPLES_VARIABLE
+from tests.support.releases import FIRST, unpack_run
 
 TESTS = Path(__file__).parent
 
@@ -102,10 +102,7 @@ def stored_run(tmp_path: Path) -> Path:
     stored_run, ...)`. Two replicas trained the tiny model; one was killed once and came back. Its checkpoint was
     written with the code of that release, from numbers rounded to few bits so that the archive is small.
     """
-    folder = tmp_path / "stored"
-    with tarfile.open(TESTS / "released" / "98c3b20" / "run.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
-    return folder
+    return unpack_run(FIRST, tmp_path / "stored")
 
 
 def _put_caches_under(folder: Path, patch: pytest.MonkeyPatch) -> None:

@@ -1,13 +1,18 @@
-"""A run that the first release stored goes on under the present one."""
+"""The runs that the releases stored go on under the present one."""
 
+import json
+import re
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
+
+import pytest
 
 from elastic_train.events import Record, read_all
 from elastic_train.observe.invariants import violations
 from elastic_train.run_state import RunState
 from tests.process.conftest import Launch
+from tests.support.releases import SECOND, unpack_run
 
 END_S = 200
 STORED_AT, SYNC_EVERY = 340, 20
@@ -50,3 +55,23 @@ def test_it_is_resumed_with_its_own_config(launch: Launch, stored_run: Path) -> 
         written = always_there(now)
         gone = {name: fields - written[name] for name, fields in always_there(then).items() if name in written}
         assert not any(gone.values()), gone
+
+
+def test_it_goes_on_with_the_samples_and_losses_of_its_own_release(launch: Launch, tmp_path: Path) -> None:
+    stored = unpack_run(SECOND, tmp_path / "stored")
+    continued = json.loads((stored.parent / "continued.json").read_text())
+    # As its user wrote it: without the outer optimizer's keys, for which a new run would get other values.
+    config = tmp_path / "own.toml"
+    config.write_text(re.sub(r"(?m)^outer_.*\n", "", (stored / "config.toml").read_text()))
+
+    run = launch(
+        str(config), "--resume", str(stored), "--training.dataset", str(stored.parent / "data"),
+        "--faults.at", "[]", "--debug.min_step_s", "0",
+    )  # fmt: skip
+    assert run.wait(END_S) == 0, run.tail()
+
+    samples = [record for file in run.run_dir.glob("samples/*.jsonl") for record in read_all(file)]
+    drawn = [[record["shard"], record["index"], record["hash"]] for record in samples if "hash" in record]
+    assert sorted(drawn) == continued["samples"]
+    losses = {str(event["outer_step"]): event["loss"] for event in run.events() if event["event"] == "sync_committed"}
+    assert losses == pytest.approx(continued["losses"], rel=1e-4)

@@ -1,7 +1,6 @@
 """What a release offers to the programs around it, read from the package itself.
 
-`98c3b20/surface.json` is that of the first release. A later release gets a folder of its own beside it, written from a
-checkout of its commit:
+Each release has a folder here, named after its commit. Its `surface.json` is written from a checkout of that commit:
 
     PYTHONPATH=CHECKOUT python tests/released/surface.py RUN_DIR > tests/released/COMMIT/surface.json
 

@@ -16,11 +16,24 @@ from safetensors.numpy import load_file
 from elastic_train.cli import main
 from elastic_train.config import load_config
 from elastic_train.config.keys import value_of
-
-RELEASE = Path(__file__).with_name("98c3b20")
-TOLD = json.loads((RELEASE / "told.json").read_text())
+from tests.support.releases import RELEASED, RELEASES, unpack_run
 
 Command = Callable[..., str]
+
+
+@pytest.fixture(params=RELEASES)
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def stored_run(release: str, tmp_path: Path) -> Path:
+    return unpack_run(release, tmp_path / "stored")
+
+
+@pytest.fixture
+def told(release: str) -> dict[str, Any]:
+    return json.loads((RELEASED / release / "told.json").read_text())
 
 
 @pytest.fixture
@@ -46,30 +59,31 @@ def without_additions(answer: Any, then: Any) -> Any:
     return answer
 
 
-def test_status(stored_run: Path, command: Command) -> None:
-    assert "run llama3_tiny interrupted: 340 of 4000 steps" in command("status", stored_run)
-    assert "run llama3_tiny interrupted: 340 of 4000 steps" in command("watch", stored_run)
+def test_status(stored_run: Path, told: dict[str, Any], command: Command) -> None:
+    head = "run {name} interrupted: {inner_step} of {steps} steps".format(**told["status"])
+    assert head in command("status", stored_run)
+    assert head in command("watch", stored_run)
 
     status = json.loads(command("status", stored_run, "--json"))
-    assert without_additions(status, TOLD["status"]) == TOLD["status"]
+    assert without_additions(status, told["status"]) == told["status"]
 
 
-def test_report(stored_run: Path, command: Command) -> None:
+def test_report(stored_run: Path, told: dict[str, Any], command: Command) -> None:
     report = json.loads(command("report", stored_run, "--json"))
 
     (figures,) = report["runs"]
-    assert without_additions(figures, TOLD["report"]) == TOLD["report"]
-    assert [Path(picture).stem for picture in report["pictures"]] == TOLD["pictures"]
+    assert without_additions(figures, told["report"]) == told["report"]
+    assert [Path(picture).stem for picture in report["pictures"]] == told["pictures"]
     assert all(Path(path).stat().st_size for path in [report["page"], *report["pictures"]])
 
 
-def test_export(stored_run: Path, command: Command, tmp_path: Path) -> None:
+def test_export(stored_run: Path, told: dict[str, Any], command: Command, tmp_path: Path) -> None:
     command("export", stored_run, "--out", tmp_path / "hf")
 
     weights = load_file(tmp_path / "hf" / "model.safetensors")
-    assert {name: xxhash.xxh3_64_hexdigest(weights[name].tobytes()) for name in weights} == TOLD["weights"]
+    assert {name: xxhash.xxh3_64_hexdigest(weights[name].tobytes()) for name in weights} == told["weights"]
     model = json.loads((tmp_path / "hf" / "config.json").read_text())
-    assert without_additions(model, TOLD["model"]) == TOLD["model"]
+    assert without_additions(model, told["model"]) == told["model"]
 
 
 def given(section: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
@@ -81,13 +95,22 @@ def given(section: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
             yield f"{path}{name}", tuple(value) if isinstance(value, list) else value
 
 
-@pytest.mark.parametrize("name", ["config.toml", *sorted(path.name for path in RELEASE.glob("configs/*.toml"))])
-def test_configs(name: str, stored_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # A relative path that exists would become absolute.
-    monkeypatch.chdir(tmp_path)
-    file = stored_run / name if name == "config.toml" else RELEASE / "configs" / name
-
+def assert_it_loads_unchanged(file: Path) -> None:
     config = load_config(file, {}, {}).config
 
     stored = dict(given(tomllib.loads(file.read_text())))
     assert {key: value_of(config, key) for key in stored} == stored
+    if {"diloco.outer_lr", "diloco.outer_momentum"} & stored.keys():
+        assert config.diloco.outer_warmup == 0
+
+
+def test_the_config_of_the_run(stored_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A relative path that exists would become absolute.
+    monkeypatch.chdir(tmp_path)
+    assert_it_loads_unchanged(stored_run / "config.toml")
+
+
+@pytest.mark.parametrize("name", sorted(str(path.relative_to(RELEASED)) for path in RELEASED.glob("*/configs/*.toml")))
+def test_configs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert_it_loads_unchanged(RELEASED / name)

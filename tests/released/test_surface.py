@@ -7,15 +7,14 @@ from typing import Any
 import pytest
 
 from tests.released.surface import lost, read
-
-RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
+from tests.support.releases import RELEASED, RELEASES, unpack_run
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_what_was_offered_is_there(release: str, stored_run: Path) -> None:
-    then = json.loads((Path(__file__).parent / release / "surface.json").read_text())
+def test_what_was_offered_is_there(release: str, tmp_path: Path) -> None:
+    then = json.loads((RELEASED / release / "surface.json").read_text())
 
-    losses = lost(then, json.loads(json.dumps(read(stored_run))))
+    losses = lost(then, json.loads(json.dumps(read(unpack_run(release, tmp_path)))))
     assert not losses, "\n".join(losses)
 
 

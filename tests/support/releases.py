@@ -1,0 +1,17 @@
+"""The runs that the releases stored."""
+
+import tarfile
+from pathlib import Path
+
+RELEASED = Path(__file__).parents[1] / "released"
+FIRST, SECOND = RELEASES = ("98c3b20", "571285d")
+
+
+def unpack_run(release: str, folder: Path) -> Path:
+    """Unpack the run of a release into `folder`, and give the run's folder.
+
+    The second release's run has its data/ beside it, and continued.json: what that release did after `--resume`.
+    """
+    with tarfile.open(RELEASED / release / "run.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder if release == FIRST else folder / "run"
