@@ -42,6 +42,13 @@ groups:
           summary: "The loss of the run at {{ $labels.instance }} is not finite."
           runbook: docs/operations.md#alerts
 
+      - alert: ElasticTrainLossSpiked
+        expr: increase(elastic_train_loss_spikes_total[1h]) > 0 and elastic_train_up == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of all replicas of the run at {{ $labels.instance }} has spiked within the last hour."
+          runbook: docs/operations.md#alerts
+
       - alert: ElasticTrainReplicaDown
         expr: |
           sum without (state) (elastic_train_replica_state{state=~"PENDING|STARTING|JOINING|HEALING|BACKOFF"}) == 1

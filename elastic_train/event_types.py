@@ -33,9 +33,30 @@ _RUN = {
             "steps": "",
             "tokens": "that all replicas train in these steps if none fails, from step 0 on also with `--resume`",
             "tokens_before": "with `--resume`: that the checkpoint's model was trained on",
+            "step_tokens": "that all replicas train in one inner step",
             "config_digest": "",
             "name": "",
             "run_dir": "",
+            "model": "its name for people",
+            "parameters": "",
+            "data": "",
+            "weights": "that step 0 began from: their folder, or `random`",
+            "held_out_data": "if the run evaluates",
+            "held_out_key": "the same for runs that evaluate on the same data",
+        },
+    ),
+    "run_resumed": EventType(
+        "right after `run_started`, with `--resume`; it [sums up](run-folder.md#a-resumed-run) the runs that led to "
+        "the checkpoint",
+        {
+            "outer_step": "",
+            "inner_step": "",
+            "path": "",
+            "evaluations": "the held-out loss up to there, as about 200 points at most",
+            "intervals": "the training loss likewise",
+            "failures": "of replicas in those runs",
+            "fences": "their `fenced` events",
+            "spikes": "their spikes of the loss",
         },
     ),
     "note": EventType("the run has a message for the user", {"text": ""}),
@@ -173,11 +194,12 @@ _SYNC = {
         {"outer_step": "", "outcome": "`commit` or `abort`", "duration_s": ""},
     ),
     "fenced": EventType(
-        "it is excluded from the average and takes a peer's state in place; the events of a joiner follow",
+        "it is excluded from the average and takes a peer's state in place, and the events of a joiner follow; "
+        "alone, it trains the interval again",
         {
             "cause": "`non_finite`, `diverged`, or `outlier`: its update was far larger than is usual",
             "outer_step": "its own",
-            "norm": "of an outlier's update",
+            "norm": "of an outlier's update: the Euclidean norm or the largest element, whichever was further out",
             "usual_norm": "what `norm` was compared with",
         },
     ),
@@ -195,7 +217,16 @@ _SYNC = {
         "a peer was ahead; it took the peer's outer state and kept what it had trained",
         {"outer_step": "", "tokens": "of its own that were already in the peer's state", "donor": "slot"},
     ),
-    "checkpoint_saved": EventType("a checkpoint is complete on disk", {"outer_step": "", "path": "", "duration_s": ""}),
+    "checkpoint_saved": EventType(
+        "a checkpoint is complete on disk",
+        {
+            "outer_step": "",
+            "inner_step": "",
+            "path": "",
+            "resumable": "false if it holds only the weights",
+            "duration_s": "",
+        },
+    ),
     "validated": EventType(
         "it has evaluated the global model of that outer step on held-out data, for all replicas",
         {

@@ -23,7 +23,7 @@ import re
 import reprlib
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -281,16 +281,20 @@ def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[l
     return records, offset
 
 
-def read_all(path: Path) -> list[Record]:
-    """Return every complete record of `path`."""
-    records: list[Record] = []
+def each_record(path: Path) -> Iterator[Record]:
+    """Yield every complete record of `path`. Only a piece of the file is in memory at a time."""
     offset = 0
     while True:
         batch, after = read_records(path, offset)
         if after == offset:
-            return records
-        records += batch
+            return
+        yield from batch
         offset = after
+
+
+def read_all(path: Path) -> list[Record]:
+    """Return every complete record of `path`."""
+    return list(each_record(path))
 
 
 def _skip_line(file: BinaryIO, begun: bytes) -> None:
@@ -374,6 +378,14 @@ def _is_bytes_by_slot(value: Any) -> bool:
     return isinstance(value, dict) and all(map(_is_count, value.values()))
 
 
+def _is_loss_point(value: Any) -> bool:
+    if not isinstance(value, dict) or not {"outer_step", "inner_step", "loss"} <= value.keys():
+        return False
+    known = {name: figure for name, figure in value.items() if name in _OF_A_POINT}
+    return all(FIELD_CHECKS[name](figure) or (name, figure) == ("loss", None) for name, figure in known.items())
+
+
+_OF_A_POINT = ("outer_step", "inner_step", "loss", "tokens", "held_out_tokens", "held_out_key")
 _is_count = _whole(0, 2**63 - 1)
 _is_slot = _whole(0, REPLICA_LIMIT - 1)
 _is_time = _number(0, 1e10)
@@ -389,7 +401,8 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _number(-3.5e38, 3.5e38): " ".join(_MEASURES),
     # A finite update may have a norm beyond the range of float32.
     _number(0, math.inf): "norm usual_norm",
-    _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes",
+    _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
+    "held_out_tokens parameters failures fences spikes",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
@@ -400,9 +413,11 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _is_slot: "replica",
     _list_of(_is_slot): "participants donors rank_donors",
     lambda value: _whole(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
-    lambda value: isinstance(value, bool): "standby out_of_memory",
+    lambda value: isinstance(value, bool): "standby out_of_memory resumable",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
-    "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint",
+    "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
+    "model data weights held_out_data held_out_key",
+    _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_text): "hosts rank_hashes",
 }
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import NamedTuple, Self
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.timeline import Timeline
+from elastic_train.timeline import EVALUATE, Timeline
 
 _BUCKET_OF_STATE: Mapping[ReplicaState, str] = {
     ReplicaState.PENDING: "down",
@@ -108,6 +108,20 @@ class CheckpointRecord:
     t: float
     outer_step: int
     path: str
+    inner_step: int | None = None
+    resumable: bool | None = None
+    """None: the log does not say."""
+
+    @classmethod
+    def of(cls, t: float, event: Record) -> Self:
+        """Read a checkpoint_saved event, or one of a run that begins from a checkpoint."""
+        return cls(
+            t=t,
+            outer_step=event["outer_step"],
+            path=event.get("path", ""),
+            inner_step=event.get("inner_step"),
+            resumable=event.get("resumable") if event["event"] == "checkpoint_saved" else True,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,6 +132,8 @@ class Validation:
     outer_step: int
     inner_step: int
     loss: float
+    tokens: int | None = None
+    """Held-out ones."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -211,7 +227,10 @@ class ReplicaView:
         )
 
 
-class _OuterStep(NamedTuple):
+class OuterStepTotal(NamedTuple):
+    """An outer step, over the replicas that have logged it."""
+
+    inner_step: int = 0
     tokens: int = 0
     of_all: bool = False
     """Whether an event gave the total; otherwise `tokens` sums the replicas' own counts."""
@@ -224,52 +243,56 @@ class OuterSteps:
 
     def __init__(self) -> None:
         self.tokens = 0
-        self._steps: dict[int, _OuterStep] = {}
+        self.inner_step = 0
+        """Of the latest one, or of the checkpoint that the run went back to."""
+        self.by_number: dict[int, OuterStepTotal] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._steps)
+        return bool(self.by_number)
 
     def add(self, outer_step: int, tokens: int, of_all: int | None = None) -> None:
         """Add one replica's tokens to an outer step, or set the total `of_all` if the event has it.
 
         The total includes a replica that died before it logged its commit, or that learned of the commit later.
         """
-        before = self._steps.get(outer_step, _OuterStep())
+        before = self.by_number.get(outer_step, OuterStepTotal())
         if of_all is not None:
             now = before._replace(tokens=of_all, of_all=True)
         else:
             now = before if before.of_all else before._replace(tokens=before.tokens + tokens)
         self.tokens += now.tokens - before.tokens
-        self._steps[outer_step] = now
+        self.by_number[outer_step] = now
 
     def commit(self, sync: SyncRecord, event: Record) -> None:
         """Add a sync_committed event."""
         self.add(sync.outer_step, sync.tokens, event.get("all_tokens"))
-        step = self._steps[sync.outer_step]
+        step = self.by_number[sync.outer_step]
         loss = number(event, "loss") if step.loss is None else step.loss
-        self._steps[sync.outer_step] = step._replace(t=sync.t, loss=loss)
+        self.by_number[sync.outer_step] = step._replace(inner_step=sync.inner_step, t=sync.t, loss=loss)
+        self.inner_step = max(self.inner_step, sync.inner_step)
 
-    def rewind(self, outer_step: int) -> None:
-        """Forget the outer steps after `outer_step`."""
-        for later in [k for k in self._steps if k > outer_step]:
-            self.tokens -= self._steps.pop(later).tokens
+    def rewind(self, outer_step: int, inner_step: int) -> None:
+        """Forget the outer steps after `outer_step`, which ended at `inner_step`."""
+        self.inner_step = inner_step
+        for later in [k for k in self.by_number if k > outer_step]:
+            self.tokens -= self.by_number.pop(later).tokens
 
     def tokens_of(self, outer_step: int) -> int:
-        return self._steps.get(outer_step, _OuterStep()).tokens
+        return self.by_number.get(outer_step, OuterStepTotal()).tokens
 
     def tokens_until(self, outer_step: int) -> int:
-        return sum(step.tokens for k, step in self._steps.items() if k <= outer_step)
+        return sum(step.tokens for k, step in self.by_number.items() if k <= outer_step)
 
     @property
     def last_t(self) -> float | None:
         """When the latest one was committed."""
-        return next((step.t for step in reversed(self._steps.values()) if step.t is not None), None)
+        return next((step.t for step in reversed(self.by_number.values()) if step.t is not None), None)
 
     @property
     def losses(self) -> tuple[float, float] | None:
         """The mean loss of the first and of the latest interval; None if the log has none."""
-        first = next((step.loss for step in self._steps.values() if step.loss is not None), None)
-        last = next((step.loss for step in reversed(self._steps.values()) if step.loss is not None), None)
+        first = next((step.loss for step in self.by_number.values() if step.loss is not None), None)
+        last = next((step.loss for step in reversed(self.by_number.values()) if step.loss is not None), None)
         return None if first is None or last is None else (first, last)
 
 
@@ -328,6 +351,49 @@ class SlotRecord:
         down_s = max(0.0, buckets["down"] - starting_s)
         stopped_s = 0.0 if self.stopped_t is None else min(down_s, max(0.0, now - self.stopped_t))
         return {"start": starting_s, **buckets, "down": down_s - stopped_s, "stop": stopped_s}
+
+    def renew(self, incarnation: int) -> None:
+        """Forget the figures of the incarnation before."""
+        view = self.view
+        self.view = ReplicaView(
+            slot=view.slot, incarnation=incarnation, state=view.state, hosts=view.hosts, last_sync=view.last_sync
+        )
+        self.retry_s = 0.0
+        self.trains = False
+
+    def committed(self, sync: SyncRecord) -> None:
+        """Take in a commit of the current incarnation."""
+        last_sync = self.view.last_sync
+        if self.fault is not None and last_sync is not None and last_sync.t > self.fault.t:
+            # Two commits later, the incarnation has survived the fault. A later failure has another cause.
+            self.fault = None
+        self.view = replace(self.view, outer_step=sync.outer_step, step=sync.inner_step, last_sync=sync)
+        if self.timeline.is_in("train"):
+            # Backwards from the commit: the reduction came last.
+            self.timeline.move(sync.t, sync.reduce_s, "sync")
+            self.timeline.move(sync.t, sync.wait_s, "wait")
+
+    def evaluated(self, t: float, seconds: float) -> None:
+        """Take in an evaluation. That of the starting weights may come before the replica counts as training."""
+        if self.timeline.is_in("train") or self.timeline.is_in("wait"):
+            self.timeline.move(t, seconds, EVALUATE)
+
+    def failed(self, t: float, t_fault: float | None) -> None:
+        """Take in the failure of the current incarnation, which was detected at `t`."""
+        self.timeline.move(t, 0.0 if t_fault is None else t - t_fault, "down")
+        self.timeline.switch(t, "down")
+        self.timeline.end_start(t)
+        self.retry_s = 0.0
+
+
+def shares_of(slots: Iterable[SlotRecord], now: float) -> dict[str, float]:
+    """Return each activity's share of the replicas' time since training began; empty if none has passed."""
+    spent: dict[str, float] = {}
+    for slot in slots:
+        for name, seconds in slot.activities(now).items():
+            spent[name] = spent.get(name, 0.0) + max(0.0, seconds - slot.before_training.get(name, 0.0))
+    total = sum(spent.values())
+    return {name: seconds / total for name, seconds in spent.items()} if total else {}
 
 
 class WaitTracker:

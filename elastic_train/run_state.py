@@ -7,12 +7,12 @@ event of a dead incarnation may arrive after its successor's first.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Self
 
 from elastic_train.events import Record
+from elastic_train.learning import Earlier, Learning, Subject
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.recovery_times import Recovery, RecoveryTracker, distinct
 from elastic_train.run_records import (
@@ -28,8 +28,9 @@ from elastic_train.run_records import (
     Waited,
     WaitTracker,
     number,
+    shares_of,
 )
-from elastic_train.timeline import Progress, Stretch, Timeline
+from elastic_train.timeline import Progress, Stretch, Timeline, bucket_of, in_buckets
 
 
 class RunState:
@@ -39,7 +40,7 @@ class RunState:
     """
 
     def __init__(self, *, keep_stretches: bool = False) -> None:
-        """`keep_stretches` enables `stretches`, at the cost of memory that grows with the run."""
+        """`keep_stretches` enables `lane` and `stretches`, at the cost of memory that grows with the run."""
         self.status = "starting"
         """starting, running, then the status of run_finished: succeeded, failed or interrupted."""
         self.cause = ""
@@ -82,7 +83,8 @@ class RunState:
         self._recoveries = RecoveryTracker()
         self._waits = WaitTracker()
         self._outer_steps = OuterSteps()
-        self._validations: dict[int, Validation] = {}
+        self.learning = Learning(self._outer_steps)
+        self._step_tokens: int | None = None
         self._first_loss = MeanAtStep(sign=-1)
         self._last_loss = MeanAtStep(sign=+1)
         self._final_loss: float | None = None
@@ -133,18 +135,29 @@ class RunState:
 
     @property
     def validations(self) -> list[Validation]:
-        """The evaluations of the global model that no restore superseded, by outer step."""
-        return [self._validations[outer_step] for outer_step in sorted(self._validations)]
+        """The evaluations of the global model in this log that no restore superseded, by outer step."""
+        return [each for _, each in sorted(self.learning.validations.items())]
 
     @property
     def validation(self) -> Validation | None:
-        """The latest evaluation."""
-        return self._validations[max(self._validations)] if self._validations else None
+        """The last of `validations`."""
+        return self.learning.validations.get(max(self.learning.validations, default=0))
 
     @property
     def tokens_in_model(self) -> int:
         """All tokens that the model was trained on, according to the log."""
         return (self.tokens_before or 0) + self.tokens_committed
+
+    @property
+    def committed_step(self) -> int:
+        """The inner step of the latest outer step."""
+        return self._outer_steps.inner_step
+
+    def tokens_planned_until(self, step: int) -> int | None:
+        """Return the part of `tokens_planned` up to a step of this log; None if unknown."""
+        if self.tokens_planned is None or self._step_tokens is None or self.steps is None:
+            return None
+        return self.tokens_planned - self._step_tokens * (self.steps - step)
 
     def tokens_of(self, outer_step: int) -> int:
         """Return the tokens that all replicas trained for that outer step."""
@@ -164,10 +177,10 @@ class RunState:
 
     def buckets(self, replica: int, now: float | None = None) -> dict[str, float]:
         """Return one replica's seconds by bucket; they add up to `wall_s(now)`."""
-        return self._slots[replica].timeline.totals(self._until(now))
+        return in_buckets(self._slots[replica].timeline.totals(self._until(now)))
 
     def activities(self, replica: int, now: float | None = None) -> dict[str, float]:
-        """Return `buckets`, with the replica's first start ("start") and a stop ("stop") apart from downtime."""
+        """Return `buckets`, with its first start and a stop apart from downtime, and evaluations apart from waits."""
         return self._slots[replica].activities(self._until(now))
 
     def is_starting(self, replica: int) -> bool:
@@ -176,16 +189,15 @@ class RunState:
 
     def shares(self, now: float | None = None) -> dict[str, float]:
         """Return each activity's share of all replicas' time since training began; empty before that."""
-        spent: dict[str, float] = {}
-        for slot in self._slots.values():
-            for name, seconds in slot.activities(self._until(now)).items():
-                spent[name] = spent.get(name, 0.0) + max(0.0, seconds - slot.before_training.get(name, 0.0))
-        total = 0.0 if self.training_t is None else sum(spent.values())
-        return {name: seconds / total for name, seconds in spent.items()} if total else {}
+        return {} if self.training_t is None else shares_of(self._slots.values(), self._until(now))
+
+    def lane(self, replica: int, now: float | None = None) -> list[Stretch]:
+        """Return one replica's timeline, with evaluations apart from waits."""
+        return self._slots[replica].timeline.stretches(self._until(now))
 
     def stretches(self, replica: int, now: float | None = None) -> list[Stretch]:
-        """Return one replica's timeline; the lengths add up to `buckets(replica, now)`."""
-        return self._slots[replica].timeline.stretches(self._until(now))
+        """Return `lane` by buckets; the lengths add up to `buckets(replica, now)`."""
+        return [each._replace(bucket=bucket_of(each.bucket)) for each in self.lane(replica, now)]
 
     def efficiency(self, now: float | None = None) -> float | None:
         """Return the share of all replicas' time spent in inner steps, with the start; None if no time has passed."""
@@ -241,22 +253,31 @@ class RunState:
         self.procs_per_replica = event.get("procs_per_replica", 1)
         self.tokens_planned = event.get("tokens")
         self.tokens_before = event.get("tokens_before", 0)
+        # Older logs lack the field. Its value follows from the plan, unless the run was resumed.
+        is_even = self.tokens_planned and self.steps and "tokens_before" not in event
+        self._step_tokens = event.get("step_tokens", event["tokens"] // event["steps"] if is_even else None)
+        self.learning.subject = Subject.of(event)
         for replica in range(event["replicas"]):
             self._slot(replica)
+
+    def _on_run_resumed(self, t: float, event: Record) -> None:
+        self.learning.go_on_from(Earlier.of(event))
+        self._on_run_restored(t, event)
 
     def _on_run_restored(self, t: float, event: Record) -> None:
         self.outer_step = event["outer_step"]
         self.inner_step = event.get("inner_step", self.inner_step)
+        self._progress = Progress()
         if self._last_loss.step is not None and self._last_loss.step > self.inner_step:
             self._last_loss = MeanAtStep(sign=+1)
         if self.outer_step and not self._outer_steps:
             self.tokens_before = self.tokens_before or None
             self.first_step = self.inner_step
-            self.resumed_from = CheckpointRecord(t=t, outer_step=self.outer_step, path=event.get("path", ""))
-        self._outer_steps.rewind(self.outer_step)
+            self.resumed_from = CheckpointRecord.of(t, event)
+        self._outer_steps.rewind(self.outer_step, self.inner_step)
         if self.checkpoint is not None:
-            self.checkpoint = CheckpointRecord(t=t, outer_step=self.outer_step, path=event["path"])
-        self._validations = {k: each for k, each in self._validations.items() if k <= self.outer_step}
+            self.checkpoint = CheckpointRecord.of(t, event)
+        self.learning.rewind(self.outer_step)
         self._recoveries.rewind(self.outer_step)
 
     def _on_run_finished(self, t: float, event: Record) -> None:
@@ -315,15 +336,7 @@ class RunState:
         self._outer_steps.commit(sync, event)
         if not current:
             return
-        last_sync = slot.view.last_sync
-        if slot.fault is not None and last_sync is not None and last_sync.t > slot.fault.t:
-            # Two commits later, the incarnation has survived the fault. A later failure has another cause.
-            slot.fault = None
-        slot.view = replace(slot.view, outer_step=sync.outer_step, step=sync.inner_step, last_sync=sync)
-        if slot.timeline.is_in("train"):
-            # Backwards from the commit: the reduction came last.
-            slot.timeline.move(t, sync.reduce_s, "sync")
-            slot.timeline.move(t, sync.wait_s, "wait")
+        slot.committed(sync)
         self._recoveries.charge_wait(slot.view, sync, sync.wait_s + slot.retry_s, self.outer_step)
         slot.retry_s = 0.0
 
@@ -372,10 +385,7 @@ class RunState:
         t_fault = fault.t if fault is not None else t - event["detect_s"] if "detect_s" in event else None
         if current:
             self._waits.end_all(slot, t)
-            slot.timeline.move(t, 0.0 if t_fault is None else t - t_fault, "down")
-            slot.timeline.switch(t, "down")
-            slot.timeline.end_start(t)
-            slot.retry_s = 0.0
+            slot.failed(t, t_fault)
         self._recoveries.begin(event, (replica, failed), t=t, t_fault=t_fault, fault=fault)
 
     def _on_restart_scheduled(self, t: float, event: Record) -> None:
@@ -417,19 +427,19 @@ class RunState:
         self._recoveries.reach(self._key(event), "t_first_step", t)
 
     def _on_checkpoint_saved(self, t: float, event: Record) -> None:
-        self.checkpoint = CheckpointRecord(t=t, outer_step=event["outer_step"], path=event["path"])
+        self.checkpoint = CheckpointRecord.of(t, event)
 
     def _on_validated(self, t: float, event: Record) -> None:
-        loss = number(event, "loss")
-        self._validations[event["outer_step"]] = Validation(
-            t=t,
-            outer_step=event["outer_step"],
-            inner_step=event["inner_step"],
-            loss=math.nan if loss is None else loss,
-        )
+        self.learning.evaluated(t, event)
         slot, current = self._slot_of(event)
-        if current and slot.timeline.is_in("train"):
-            slot.timeline.move(t, event.get("duration_s", 0.0), "wait")
+        if current:
+            slot.evaluated(t, event.get("duration_s", 0.0))
+
+    def _on_fenced(self, t: float, event: Record) -> None:
+        self.learning.fenced(t, event)
+
+    def _on_loss_spiked(self, t: float, event: Record) -> None:
+        self.is_echo = self.learning.spiked(t, event)
 
     # Helpers
 
@@ -471,12 +481,7 @@ class RunState:
         incarnation = record.get("incarnation", known)
         if incarnation > known:
             self._waits.end_all(slot, self._last_t)
-            view = slot.view
-            slot.view = ReplicaView(
-                slot=view.slot, incarnation=incarnation, state=view.state, hosts=view.hosts, last_sync=view.last_sync
-            )
-            slot.retry_s = 0.0
-            slot.trains = False
+            slot.renew(incarnation)
         return slot, incarnation >= known
 
     def _advance_step(self, event: Record) -> tuple[SlotRecord, bool]:

@@ -10,10 +10,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 BUCKETS = ("train", "wait", "sync", "heal", "down")
 """Inner steps, waiting for others, the outer sync, fetching a state, being down."""
+
+EVALUATE = "evaluate"
+"""A timeline keeps evaluations apart. In the figures that programs read, they are part of the bucket "wait"."""
 
 _REMEMBERED = 100
 """Steps over which the pace is measured: enough to smooth one slow interval, few enough to follow a change."""
@@ -40,7 +44,7 @@ class Timeline:
 
     def __init__(self, start: float, *, keep: bool = False) -> None:
         """With `keep`, store the stretches as well as their sums. That memory grows with the run."""
-        self._seconds = dict.fromkeys(BUCKETS, 0.0)
+        self._seconds = dict.fromkeys((*BUCKETS, EVALUATE), 0.0)
         self._bucket = "down"
         self._start = self._cursor = start
         self._started: float | None = None
@@ -119,6 +123,20 @@ class Timeline:
                 later.append(stretch)
         for stretch in reversed(later):
             _appended(kept, stretch)
+
+
+def bucket_of(activity: str) -> str:
+    """Return the name under which programs find an activity."""
+    return "wait" if activity == EVALUATE else activity
+
+
+def in_buckets(spent: Mapping[str, float]) -> dict[str, float]:
+    """Return seconds or shares by activity, with those of evaluations as part of "wait"."""
+    return {
+        name: amount + (spent[EVALUATE] if name == "wait" else 0.0)
+        for name, amount in spent.items()
+        if name != EVALUATE
+    }
 
 
 def _appended(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:

@@ -13,11 +13,12 @@ import click
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
+from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
 from elastic_train.observe.status import lasts_until, read_controller, read_run_state
 from elastic_train.orchestrator.run_folder import holds_run
 
-_HEADER = ("run", "status", "step", "loss", "started", "duration")
+_HEADER = ("run", "status", "step", "held-out loss", "training loss", "started", "duration")
 
 
 def show_runs(folder: Path, as_json: bool) -> None:
@@ -48,7 +49,7 @@ def _run_folders(folder: Path) -> Iterator[Path]:
 
 
 def _described(run_dir: Path) -> dict[str, Any]:
-    unknown = dict.fromkeys(("name", "status", "inner_step", "steps", "loss", "started", "wall_s"))
+    unknown = dict.fromkeys(("name", "status", "inner_step", "steps", "held_out", "loss", "started", "wall_s"))
     try:
         run_state = read_run_state(run_dir)
     except (EnvironmentProblem, OSError) as problem:
@@ -61,6 +62,7 @@ def _described(run_dir: Path) -> dict[str, Any]:
         "status": "killed" if is_killed else run_state.status,
         "inner_step": run_state.inner_step,
         "steps": run_state.steps,
+        "held_out": held_out_fields(run_state),
         "loss": run_state.losses[1] if run_state.losses else None,
         "started": run_state.started_t,
         "wall_s": run_state.wall_s(now),
@@ -72,12 +74,21 @@ def _row(run: dict[str, Any], folder: Path) -> tuple[str, ...]:
     name = str(path.relative_to(folder) if folder in path.parents else path)
     name = name if name.isprintable() else ascii(name)
     if run["started"] is None:
-        return (name, run["status"], "", "", "", "")
+        return (name, run["status"], "", "", "", "", "")
     return (
         name,
         run["status"],
         f"{run['inner_step']}/{run['steps'] or '?'}",
+        _held_out(run["held_out"]),
         "" if run["loss"] is None else f"{run['loss']:.4f}",
         time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started"])),
         seconds(run["wall_s"]),
     )
+
+
+def _held_out(losses: dict[str, Any] | None) -> str:
+    if losses is None:
+        return "-"
+    since = f" (step {losses['first_step']})" if losses["first_step"] else ""
+    first = f"{losses['first_loss']:.4f}{since}"
+    return first if losses["first_step"] == losses["step"] else f"{first} -> {losses['loss']:.4f}"

@@ -95,6 +95,7 @@ class EventMessage:
     seq: int
     event: str
     text: str
+    replica: int | None
 
 
 class RunHistory:
@@ -161,7 +162,7 @@ class RunHistory:
             return
         text = messages.event_message(event, self.run_state)
         if text is not None:
-            self.event_messages.append(EventMessage(event["t"], event.get("seq", 0), name, text))
+            self.event_messages.append(EventMessage(event["t"], event.get("seq", 0), name, text, event.get("replica")))
 
     def apply_metrics(self, record: Record) -> None:
         """Apply one record of metrics.jsonl."""
@@ -195,7 +196,7 @@ def active(history: RunHistory, now: float | None = None) -> list[tuple[float, i
     changes: dict[float, int] = {}
     for slot in history.run_state.replicas:
         here = False
-        for stretch in history.run_state.stretches(slot, now):
+        for stretch in history.run_state.lane(slot, now):
             if stretch.bucket in (("down", "heal") if here else ("train",)):
                 here = not here
                 changes[stretch.start] = changes.get(stretch.start, 0) + (1 if here else -1)

@@ -129,20 +129,20 @@ def quorum_ids_rise(events: Sequence[Record]) -> Iterator[str]:
 
 
 def one_evaluates_for_all(events: Sequence[Record]) -> Iterator[str]:
-    """The global model of an outer step is evaluated once at most, by a replica that has it."""
+    """The global model of an outer step is evaluated once at most, by a replica that has it. All have step 0."""
     evaluated: dict[int, str] = {}
     holds: set[tuple[IncarnationKey, int]] = set()
     for event in events:
         if event["event"] == "run_restored":
             evaluated = {step: name for step, name in evaluated.items() if step <= event["outer_step"]}
-        elif event["event"] == "sync_committed":
+        elif event["event"] in ("sync_committed", "heal_finished", "caught_up"):
             holds.add((_key(event), event["outer_step"]))
         elif event["event"] == "validated":
             outer_step = event["outer_step"]
             if outer_step in evaluated:
                 yield f"outer step {outer_step}: {_named(event)} evaluated it, as {evaluated[outer_step]} did"
-            elif (_key(event), outer_step) not in holds:
-                yield f"outer step {outer_step}: {_named(event)} evaluated it without having committed it"
+            elif outer_step and (_key(event), outer_step) not in holds:
+                yield f"outer step {outer_step}: {_named(event)} evaluated it without having it"
             evaluated[outer_step] = _named(event)
 
 

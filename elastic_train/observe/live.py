@@ -21,6 +21,7 @@ from rich.text import Text
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
 from elastic_train.observe import messages, table, vocabulary
+from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run, read_controller, whether_alive
 from elastic_train.observe.summary import summary_lines
@@ -37,7 +38,7 @@ _PROGRESS_S = 5.0
 """Between two plain lines of progress."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 # Lines of the view besides the replica rows: heading, bar, figures, table header, blank lines.
-_OTHER_LINES = _MESSAGES_SHOWN + 10
+_OTHER_LINES = _MESSAGES_SHOWN + 11
 
 _POLL_S = 0.25
 
@@ -62,6 +63,7 @@ class LiveView:
         self._live: Live | None = None
         self._progress = ""
         self._progress_t: float | None = None
+        self._shown_step = 0
         self._error_logged = False
 
     @property
@@ -148,6 +150,8 @@ class LiveView:
         with self._lock:
             if event["event"] == "run_started":
                 self._progress = ""
+            elif event["event"] == "run_restored":
+                self._shown_step = 0
             event = self._time.shifted(event, "events")
             self.run_state.apply(event)
             if self.run_state.is_echo:
@@ -156,8 +160,6 @@ class LiveView:
             line = None if text is None else self._time_of(event) + text
             if line is not None:
                 self._event_messages.append(line)
-        if event["event"] == "sync_committed":
-            line = self._time_of(event) + printable(sync_line(event))
         if line is not None and not self.console.is_interactive:
             self._line(line)
 
@@ -165,8 +167,12 @@ class LiveView:
         with self._lock:
             record = self._time.shifted(record, "metrics")
             self.run_state.apply_metrics(record)
-        if not self.console.is_interactive:
-            self._line(self._time_of(record) + printable(step_line(record, self.run_state.procs_per_replica)))
+            # One line for a logged step, from the first replica that gets there.
+            if self.console.is_interactive or record["step"] <= self._shown_step:
+                return
+            self._shown_step = record["step"]
+            line = self._time_of(record) + printable(step_line(record, self.run_state))
+        self._line(line)
 
     def _show_progress(self, text: str) -> None:
         if self._live is not None:
@@ -202,6 +208,7 @@ class LiveView:
         with self._lock:
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
+            spikes = [spike for spike in self.run_state.learning.spikes[-1:] if not spike.is_undone]
             return Group(
                 table.heading(self.run_state, now, is_abandoned=is_gone),
                 Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now),
@@ -209,30 +216,27 @@ class LiveView:
                 table.replicas(self.run_state, now, room, width=self.console.width, is_abandoned=is_gone),
                 Text(),
                 Text("\n".join(self._event_messages), no_wrap=True, overflow="ellipsis"),
+                # It stays when its event has scrolled away, and is not cut: it ends in a command.
+                *(Text(printable(messages.spike_message(each, self.run_state)), TERMINAL["down"]) for each in spikes),
             )
 
 
-def step_line(record: Record, ranks: int = 1) -> str:
-    """Format a record of metrics.jsonl, of a replica with that many ranks, like a step on torchtitan's console."""
-    figures = [f"step: {record['step']:2}"]
+def step_line(record: Record, run_state: RunState) -> str:
+    """Format a record of metrics.jsonl as the run's progress, with its replica's figures as on torchtitan's console."""
+    lead = [f"step {record['step']}/{run_state.steps or '?'}"]
+    losses = run_state.learning.held_out
+    # `watch` reads all earlier events before the first of these records.
+    if losses is not None and losses.last.inner_step <= record["step"]:
+        lead.append(f"held-out loss: {losses.last.loss:.4f}")
+    figures = [*lead, f"replica {record['replica']}"]
     for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("lr", ".2e")):
         if (value := number(record, name)) is not None:
             figures.append(f"{name}: {value:{form}}")
     if (tps := number(record, "tps")) is not None:
-        figures.append(f"{vocabulary.RATE}: {tps * ranks:,.0f}")
+        figures.append(f"{vocabulary.RATE}: {tps * run_state.procs_per_replica:,.0f}")
     if record.get("memory_bytes"):
         figures.append(f"memory: {messages.size(record['memory_bytes'])}")
-    return f"replica {record['replica']}  " + "  ".join(figures)
-
-
-def sync_line(event: Record) -> str:
-    """Format one replica's commit of an outer step."""
-    line = f"replica {event['replica']}  outer step: {event['outer_step']:2}"
-    line += f"  with {messages.slots(event['participants'])}"
-    for name, verb in (("wait_s", "waited"), ("reduce_s", "reduced")):
-        if name in event:
-            line += f"  {verb}: {event[name]:.2f} s"
-    return line
+    return "  ".join(figures)
 
 
 def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None = None) -> bool:

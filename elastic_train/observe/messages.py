@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from elastic_train.events import Record
-from elastic_train.observe import places
+from elastic_train.learning import Fence, Spike
+from elastic_train.observe import headline, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
 from elastic_train.recovery_times import Recovery
@@ -28,9 +30,13 @@ _CAUSES: Mapping[str, str] = {
     "heal_failed": "no donor available",
     "diverged": "parameters differ from the others'",
     "non_finite": "values are not finite",
+    "outlier": "its update is far larger than usual",
     "data_error": "the data cannot be read",
     "config_error": "the configuration is wrong",
 }
+
+_IMPORTS = "PyTorch to be imported"
+"""The wait that is part of every start on a host with a fork server. It is no trouble, so it gets one line."""
 
 _NAMED = 8
 """Above this number, replicas are counted instead of listed."""
@@ -129,11 +135,15 @@ def tokens(trained: int, planned: int | None) -> str:
 
 
 def tokens_in_model(run_state: RunState) -> str:
-    """Describe how many of the planned tokens are in the model; empty if both numbers are unknown."""
-    if not run_state.tokens_planned and not run_state.tokens_in_model:
-        return ""
-    since = " since the run was resumed" if run_state.tokens_before is None else ""
-    return f"{tokens(run_state.tokens_in_model, run_state.tokens_planned)}{since} are in the model"
+    """Describe how many of the tokens planned so far are in the model; empty if there is nothing to say yet."""
+    trained, step = run_state.tokens_in_model, run_state.committed_step
+    if run_state.steps is None or step >= run_state.steps or not run_state.tokens_planned:
+        since = " since the run was resumed" if run_state.tokens_before is None else ""
+        return f"{tokens(trained, run_state.tokens_planned)}{since} are in the model" if trained else ""
+    whole = f"{amount(run_state.tokens_planned)} are planned in all"
+    if not (due := run_state.tokens_planned_until(step)):
+        return f"{amount(trained)} tokens are in the model; {whole}"
+    return f"{amount(trained)} tokens are in the model, {100 * trained // due} % of those due by step {step}; {whole}"
 
 
 def training_figures(run_state: RunState) -> str:
@@ -173,6 +183,46 @@ def failure_message(recovery: Recovery) -> str:
     return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{what}"
 
 
+def fence_message(fence: Fence) -> str:
+    """Describe which replica was excluded from the average, and why."""
+    when = "" if fence.outer_step is None else f" after outer step {fence.outer_step}"
+    why = cause(fence.cause)
+    if fence.norm is not None and fence.usual_norm:
+        why = f"its update was {fence.norm / fence.usual_norm:.3g} times the usual size"
+    return f"replica {fence.replica} was excluded from the average{when}: {why}"
+
+
+def spike_message(spike: Spike, run_state: RunState) -> str:
+    """Describe a spike of the loss, and the way back."""
+    text = f"the loss of all replicas spiked at step {spike.inner_step}"
+    if spike.loss is not None:
+        text += f", {'' if spike.usual_loss is None else f'from {spike.usual_loss:.4f} '}to {spike.loss:.4f}"
+    if spike.is_undone:
+        return f"{text}; the run has since gone back to a checkpoint before it"
+    if not spike.checkpoint:
+        return f"{text}; there is no checkpoint from before it"
+    path = places.located(spike.checkpoint, run_state)
+    return f"{text}; to go back to the last good checkpoint: elastic-train run --resume {shlex.quote(path)}"
+
+
+def incidents(run_state: RunState, latest: int) -> list[str]:
+    """Describe the `latest` spikes of the loss and the `latest` fences, and what went wrong before a resume."""
+    learning = run_state.learning
+    lines = [spike_message(spike, run_state) for spike in learning.spikes[-latest:]]
+    lines += map(fence_message, learning.fences[-latest:])
+    if more := troubles(fences=max(0, len(learning.fences) - latest), spikes=max(0, len(learning.spikes) - latest)):
+        lines.append(f"the log has more: {more}")
+    if learning.earlier is not None and (before := troubles(**learning.earlier.counts())):
+        lines.append(f"before the run was resumed: {before}")
+    return [printable(line) for line in lines]
+
+
+def troubles(*, failures: int = 0, fences: int = 0, spikes: int = 0) -> str:
+    """Count what went wrong: `2 failures, 1 loss spike`; empty if nothing did."""
+    counts = {"failure": failures, "excluded update": fences, "loss spike": spikes}
+    return ", ".join(f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count)
+
+
 def event_message(event: Record, run_state: RunState) -> str | None:
     """Return the message for an event that was just applied to `run_state`; None if the event is not shown."""
     formatter = _FORMATTERS.get(event["event"])
@@ -195,12 +245,17 @@ def _failure_detected(event: Record, run_state: RunState) -> str:
     return failure_message(recovery) + noticed + stacks
 
 
-def _wait_started(event: Record, run_state: RunState) -> str:
+def _wait_started(event: Record, run_state: RunState) -> str | None:
+    if event["what"] == _IMPORTS:
+        waiting = sum(wait.what == _IMPORTS for view in run_state.replicas.values() for wait in view.waits)
+        return "PyTorch is still being imported" if waiting == 1 else None
     why = f": {event['reason']}" if event.get("reason") else ""
     return f"replica {event['replica']} waits for {event['what']}{why}"
 
 
-def _wait_ended(event: Record, run_state: RunState) -> str:
+def _wait_ended(event: Record, run_state: RunState) -> str | None:
+    if event["what"] == _IMPORTS:
+        return None
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"replica {event['replica']} no longer waits for {event['what']}{took}"
 
@@ -228,6 +283,7 @@ def waited(run_state: RunState) -> list[str]:
         f"replicas waited for {what} {'once' if wait.times == 1 else f'{wait.times} times'}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
         for what, wait in run_state.waited.items()
+        if what != _IMPORTS
     ]
 
 
@@ -243,7 +299,8 @@ def _procs_started(event: Record, run_state: RunState) -> str | None:
     if (after := _since_failure(event, run_state)) is None:
         view = run_state.replicas[event["replica"]]
         where = f" on {places.listed(view.hosts)}" if view.hosts else ""
-        doing = "" if event.get("standby") else ": it imports PyTorch and builds the model"
+        imports = "" if _IMPORTS in run_state.waited else "imports PyTorch and "
+        doing = "" if event.get("standby") else f": it {imports}builds the model"
         return f"replica {view.slot} is starting{where}, pid {places.listed(view.pids)}{doing}"
     how = "switches to its standby" if event.get("standby") else "has processes again"
     return f"replica {event['replica']} {how}, {after}"
@@ -333,13 +390,27 @@ def _caught_up(event: Record, run_state: RunState) -> str:
 
 
 def _validated(event: Record, run_state: RunState) -> str:
-    loss = math.nan if event.get("loss") is None else event["loss"]
-    took = f", in {seconds(event['duration_s'])}" if "duration_s" in event else ""
-    return f"validation loss {loss:.4f} after outer step {event['outer_step']}, by replica {event['replica']}{took}"
+    took = f" in {seconds(event['duration_s'])}" if "duration_s" in event else ""
+    by, losses = f"evaluated by replica {event['replica']}{took}", run_state.learning.held_out
+    if losses is not None and losses.last.outer_step == event["outer_step"]:
+        return f"held-out loss {headline.course(losses)}; {by}"
+    # The evaluation of a later step was logged first.
+    loss = run_state.learning.validations[event["outer_step"]].loss
+    return f"held-out loss was {loss:.4f} at step {event['inner_step']}; {by}"
+
+
+def _run_started(event: Record, run_state: RunState) -> str:
+    return ": ".join(filter(None, [f"run started with {event['replicas']} replicas", headline.subject(run_state)]))
+
+
+def _run_resumed(event: Record, run_state: RunState) -> str | None:
+    losses = run_state.learning.held_out
+    return None if losses is None else f"before the run was resumed, its held-out loss {headline.course(losses)}"
 
 
 _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
-    "run_started": lambda e, _: f"run started with {e['replicas']} replicas",
+    "run_started": _run_started,
+    "run_resumed": _run_resumed,
     "run_degraded": lambda e, _: f"continuing with {e['live']} replicas",
     "run_restored": lambda e, _: f"all replicas restore the checkpoint of outer step {e['outer_step']}",
     "run_finished": lambda e, _: f"run {e['status']}",
@@ -362,9 +433,10 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "quorum_changed": _quorum_changed,
     "sync_retried": _sync_retried,
     "doubt_settled": _doubt_settled,
-    "fenced": lambda e, _: f"replica {e['replica']} is excluded from the average: {cause(e['cause'])}",
+    "fenced": lambda _, state: fence_message(state.learning.fences[-1]),
+    "loss_spiked": lambda _, state: spike_message(state.learning.spikes[-1], state),
     "caught_up": _caught_up,
-    "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {places.located(e['path'], state)}",
+    "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {places.inside(e['path'], state)}",
     "validated": _validated,
     "fault_injected": _fault_injected,
     "drain_started": _drain_started,

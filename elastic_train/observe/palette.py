@@ -29,6 +29,7 @@ INKS: Mapping[str, tuple[str, str]] = {
     # Where time goes.
     "start": ("#d5dade", "#7c8387"),
     "train": ("#9cc3e0", "#4f86ad"),
+    "evaluate": ("#b7a6e3", "#9483d1"),
     "wait": ("#f0c35a", "#e8bd58"),
     "sync": ("#1f5f93", "#b9dcf5"),
     "heal": ("#aa4499", "#c468b4"),

@@ -22,6 +22,12 @@ def located(path: str, run_state: RunState) -> str:
     return path
 
 
+def inside(path: str, run_state: RunState) -> str:
+    """Return a path that the log names, relative to the run folder if it lies there."""
+    is_inside = run_state.run_dir and Path(path).is_relative_to(run_state.run_dir)
+    return str(Path(path).relative_to(run_state.run_dir)) if is_inside else path
+
+
 def log_of(view: ReplicaView) -> str:
     """Return the log of the replica's first rank, relative to the run folder. Those of other ranks lie beside it."""
     return f"logs/replica_{view.slot}/rank_0.log"

@@ -13,15 +13,17 @@ import psutil
 from rich.console import Console
 from rich.text import Text
 
+from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.observe import places, table, vocabulary
+from elastic_train.observe import headline, messages, places, table, vocabulary
 from elastic_train.observe.run_log import RunLog
-from elastic_train.observe.summary import recovery_lines, summary_lines
+from elastic_train.observe.summary import INCIDENTS_SHOWN, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
 from elastic_train.run_records import ReplicaView
 from elastic_train.run_state import RunState
+from elastic_train.timeline import EVALUATE, in_buckets
 
 _HINT = "give the folder of a run, for example outputs/latest"
 
@@ -52,6 +54,7 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     console = console or Console()
     folder = find_run(run_dir)
     run_state = read_run_state(folder)
+    lineage.complete(run_state)
     controller = read_controller(folder)
     now = lasts_until(run_state, controller, clock or SystemClock())
     if as_json:
@@ -59,7 +62,7 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
         return
     Output.under(console)
     is_gone = is_abandoned(run_state, controller)
-    lines = table.whereabouts(run_state)
+    lines = [*filter(None, [headline.subject(run_state)]), *table.whereabouts(run_state)]
     if run_state.ended_t is not None:
         console.print(Text("\n".join(summary_lines(run_state))), soft_wrap=True)
     else:
@@ -67,6 +70,7 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
         console.print(Text(whether_alive(controller)), soft_wrap=True)
         console.print(table.progress(run_state, now))
         lines += [line for recovery in run_state.recoveries for line in recovery_lines(recovery, run_state)]
+        lines += messages.incidents(run_state, INCIDENTS_SHOWN)
     console.print(table.replicas(run_state, now, width=console.width, is_abandoned=is_gone))
     console.print(Text("\n".join(lines)), soft_wrap=True)
 
@@ -125,13 +129,17 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
     """Return the part of the status that does not grow with the run."""
     is_gone = is_abandoned(run_state, controller)
     first_loss, last_loss = run_state.losses or (None, None)
+    learning, shares = run_state.learning, run_state.shares(now)
     status: dict[str, Any] = plain(
         {
+            "held_out": headline.held_out_fields(run_state),
             "status": run_state.status,
             "condition": vocabulary.run_condition(run_state, is_abandoned=is_gone),
             "name": run_state.name,
             "run_dir": run_state.run_dir,
             "folder": places.folder(run_state),
+            "subject": dataclasses.asdict(learning.subject),
+            "earlier": None if learning.earlier is None else learning.earlier.counts(),
             "started_t": run_state.started_t,
             "training_t": run_state.training_t,
             "first_step": run_state.first_step,
@@ -148,11 +156,13 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "tokens_committed": run_state.tokens_committed,
             "tokens_in_model": run_state.tokens_in_model,
             "tokens_planned": run_state.tokens_planned,
+            "tokens_due": run_state.tokens_planned_until(run_state.committed_step),
             "tokens_per_s": run_state.tokens_per_s,
             "wall_s": run_state.wall_s(now),
             "time_left_s": run_state.time_left_s(now),
             "efficiency": run_state.efficiency(now),
-            "shares": run_state.shares(now),
+            "shares": in_buckets(shares),
+            "evaluating_share": shares.get(EVALUATE),
             "taking_part": vocabulary.members_now(run_state),
             "quorum": None if run_state.quorum is None else dataclasses.asdict(run_state.quorum),
             "replicas": [_replica(view, run_state, now, is_gone) for view in run_state.replicas.values()],
@@ -172,11 +182,12 @@ def _replica(view: ReplicaView, run_state: RunState, now: float | None, is_gone:
         "seconds": run_state.buckets(view.slot, now),
         "starting_s": spent["start"],
         "stopped_s": spent["stop"],
+        "evaluating_s": spent[EVALUATE],
     }
 
 
 def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
-    """Return the failures, faults and validations of the run: the `latest` of each, or all for 0."""
+    """Return the failures, faults, validations, fences and spikes of the run: the `latest` of each, or all for 0."""
     recoveries, faults, validations = (
         run_state.recoveries[-latest:],
         run_state.faults[-latest:],
@@ -187,6 +198,8 @@ def past(run_state: RunState, latest: int = 0) -> dict[str, Any]:
             "recoveries": [dataclasses.asdict(recovery) | {"phases": recovery.phases()} for recovery in recoveries],
             "faults": [dataclasses.asdict(fault) for fault in faults],
             "validations": [dataclasses.asdict(validation) for validation in validations],
+            "fences": [dataclasses.asdict(fence) for fence in run_state.learning.fences[-latest:]],
+            "spikes": [dataclasses.asdict(spike) for spike in run_state.learning.spikes[-latest:]],
         }
     )
     return fields

@@ -1,4 +1,4 @@
-"""The summary at the end of a run: the loss, the failures, and what they cost."""
+"""The summary at the end of a run: the held-out loss, the failures, and what they cost."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import shlex
 import statistics
 from pathlib import Path
 
-from elastic_train.observe import messages, places
+from elastic_train.observe import headline, messages, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
 from elastic_train.recovery_times import Recovery
@@ -14,6 +14,7 @@ from elastic_train.run_state import RunState
 
 # With more recoveries, the first lines of the summary would scroll off the screen.
 _RECOVERIES_SHOWN = 10
+INCIDENTS_SHOWN = 5
 
 
 def summary_lines(run_state: RunState) -> list[str]:
@@ -22,8 +23,10 @@ def summary_lines(run_state: RunState) -> list[str]:
         *_outcome(run_state),
         *messages.waited(run_state),
         *_recoveries(run_state),
+        *messages.incidents(run_state, INCIDENTS_SHOWN),
         *_retired(run_state),
         *_places(run_state),
+        *_use(run_state),
     ]
     return [printable(line) for line in lines]
 
@@ -49,20 +52,15 @@ def _outcome(run_state: RunState) -> list[str]:
     of_steps = "" if run_state.steps is None else f" of {run_state.steps}"
     lines = [
         f"{named} {run_state.status}{why}: {run_state.inner_step}{of_steps} steps, {run_state.outer_step} outer steps, "
-        f"{messages.seconds(run_state.wall_s())}"
+        f"{messages.seconds(run_state.wall_s())}",
+        headline.held_out(run_state),
     ]
     if shown := messages.tokens_in_model(run_state):
         lines.append(shown)
     if run_state.losses is not None:
         first_loss, last_loss = run_state.losses
-        lines.append(
-            f"loss {first_loss:.4f} -> {last_loss:.4f}" if first_loss != last_loss else f"loss {last_loss:.4f}"
-        )
-    validations = run_state.validations
-    if validations:
-        first, last = validations[0], validations[-1]
-        since = f"{first.loss:.4f} -> " if len(validations) > 1 else ""
-        lines.append(f"validation loss {since}{last.loss:.4f} (outer step {last.outer_step})")
+        since = f" since step {run_state.first_step}" if run_state.first_step else ""
+        lines.append(f"training loss {f'{first_loss:.4f} -> ' * (first_loss != last_loss)}{last_loss:.4f}{since}")
     if figures := messages.training_figures(run_state):
         lines.append(figures)
     return [*lines, *_times(run_state)]
@@ -75,7 +73,9 @@ def _times(run_state: RunState) -> list[str]:
     if run_state.training_t is None or not shares:
         return [started]
     # What would print as 0.0% is left out, so that a healthy run does not mention downtime.
-    rest = [f"{ACTIVITIES[name]} {share:.1%}" for name, share in shares.items() if name != "train" and share >= 0.0005]
+    rest = [
+        f"{word} {shares[name]:.1%}" for name, word in ACTIVITIES.items() if name != "train" and shares[name] >= 0.0005
+    ]
     return [
         f"{started}; training began after {messages.seconds(run_state.training_t - run_state.started_t)}",
         f"since then {shares['train']:.1%} of the replicas' time went into training"
@@ -86,7 +86,9 @@ def _times(run_state: RunState) -> list[str]:
 def _recoveries(run_state: RunState) -> list[str]:
     recoveries = run_state.recoveries
     if not recoveries:
-        return ["nothing failed"]
+        if run_state.learning.fences or run_state.learning.spikes:
+            return []
+        return ["nothing failed" if run_state.resumed_from is None else "no failure since the run was resumed"]
     lines = [f"{len(recoveries)} {'failure' if len(recoveries) == 1 else 'failures'}:"]
     shown = recoveries[-_RECOVERIES_SHOWN:]
     if len(shown) < len(recoveries):
@@ -108,10 +110,11 @@ def _transfer(recovery: Recovery) -> str:
 
 
 def _cost(recovery: Recovery, run_state: RunState) -> str:
-    down_s = _down_until(recovery, run_state) - recovery.t_origin
+    idle_s = _idle_until(recovery, run_state) - recovery.t_origin
     total_s = run_state.wall_s() * len(run_state.replicas)
-    share = down_s / total_s if total_s > 0 else 0.0
-    parts = [f"replica {recovery.replica} down for {messages.seconds(down_s)}, {share:.1%} of the replicas' time"]
+    share = idle_s / total_s if total_s > 0 else 0.0
+    lasted = messages.seconds(idle_s)
+    parts = [f"replica {recovery.replica} not training for {lasted}, {share:.1%} of the replicas' time"]
     if recovery.outage_wait_s is not None:
         parts.append(f"others waited at most {messages.seconds(recovery.outage_wait_s)} at a sync without it")
     if recovery.survivor_wait_s is not None:
@@ -129,7 +132,7 @@ def _never_back(recovery: Recovery, run_state: RunState) -> str:
     return "it is not back yet" if run_state.ended_t is None else "it was not back when the run ended"
 
 
-def _down_until(recovery: Recovery, run_state: RunState) -> float:
+def _idle_until(recovery: Recovery, run_state: RunState) -> float:
     """Return the time of the replica's first step, else of its next failure, else of the end of the log."""
     for t in (recovery.t_first_step, recovery.t_failed_again):
         if t is not None:
@@ -149,5 +152,23 @@ def _places(run_state: RunState) -> list[str]:
         lines.append(f"for charts: elastic-train report {shlex.quote(folder)}")
     if (checkpoint := run_state.checkpoint) is not None:
         path = places.located(checkpoint.path, run_state)
-        lines.append(f"last checkpoint: {path} (outer step {checkpoint.outer_step})")
+        step = (
+            f"outer step {checkpoint.outer_step}" if checkpoint.inner_step is None else f"step {checkpoint.inner_step}"
+        )
+        if checkpoint.resumable is False:
+            lines.append(f"final weights: {path} ({step}, not resumable)")
+        else:
+            # In an older log, the last state of a finished run may be either.
+            is_known = checkpoint.resumable or run_state.status != "succeeded"
+            lines.append(f"{'last checkpoint' if is_known else 'last state'}: {path} ({step})")
     return lines
+
+
+def _use(run_state: RunState) -> list[str]:
+    """Say how to export the finished model, and end with what it has learned."""
+    folder, losses = places.folder(run_state), run_state.learning.held_out
+    if run_state.status != "succeeded" or run_state.checkpoint is None or not folder:
+        return []
+    lines = [f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR"]
+    # The first lines of the summary may be off the screen by now.
+    return lines if losses is None else [*lines, f"in all, the held-out loss {headline.course(losses)}"]

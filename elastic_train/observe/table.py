@@ -9,7 +9,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from elastic_train.observe import messages, places, vocabulary
+from elastic_train.observe import headline, messages, places, vocabulary
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.terminal import printable
 from elastic_train.run_records import ReplicaView
@@ -27,18 +27,18 @@ _STARTING = "the replicas import PyTorch and build the model; this can take a mi
 
 
 def heading(run_state: RunState, now: float | None, *, is_abandoned: bool = False) -> Text:
-    """Describe the run in one line."""
+    """Describe the run in one line, and its held-out loss in a second."""
     status = vocabulary.run_condition(run_state, is_abandoned=is_abandoned)
     parts = [f"{run_state.name or 'run'} {status}", messages.seconds(run_state.wall_s(now))]
     if members := vocabulary.taking_part(run_state, is_abandoned=is_abandoned):
         parts.append(members)
-    if failures := len(run_state.recoveries):
-        parts.append(f"{failures} {'failure' if failures == 1 else 'failures'}")
+    fences, spikes = len(run_state.learning.fences), len(run_state.learning.spikes)
+    if troubles := messages.troubles(failures=len(run_state.recoveries), fences=fences, spikes=spikes):
+        parts.append(troubles)
     if shares := run_state.shares(now):
         parts.append(f"efficiency {shares['train']:.0%}")
-    if run_state.validation is not None:
-        parts.append(f"validation loss {run_state.validation.loss:.4f}")
-    return Text(printable("  ".join(parts)), style="bold", no_wrap=True, overflow="ellipsis")
+    lines = [printable("  ".join(parts)), headline.held_out(run_state)]
+    return Text("\n".join(lines), style="bold", no_wrap=True, overflow="ellipsis")
 
 
 def progress(run_state: RunState, now: float | None) -> RenderableType:
@@ -51,7 +51,7 @@ def progress(run_state: RunState, now: float | None) -> RenderableType:
         count.append(f"  about {messages.approximate(left_s)} left")
     lines = [messages.tokens_in_model(run_state), messages.training_figures(run_state)]
     if run_state.losses is not None:
-        lines[0] = ", ".join(filter(None, [f"loss {run_state.losses[1]:.4f}", lines[0]]))
+        lines[1] = ", ".join(filter(None, [f"training loss {run_state.losses[1]:.4f}", lines[1]]))
     if now is not None and run_state.training_t is None and any(view.pids for view in run_state.replicas.values()):
         lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
     if run_state.started_t is not None:

@@ -15,6 +15,7 @@ RATE = "tokens/s"
 ACTIVITIES: Mapping[str, str] = {
     "start": "starting",
     "train": "training",
+    "evaluate": "evaluating",
     "wait": "waiting",
     "sync": "syncing",
     "heal": "fetching state",

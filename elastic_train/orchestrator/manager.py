@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from elastic_train.config import ConfigError, EnvironmentProblem, digest
+from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState, Trigger
@@ -23,7 +23,8 @@ from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSuperviso
 from elastic_train.orchestrator.random_faults import random_faults
 from elastic_train.orchestrator.restore import Restorer
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, token_plan
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
+from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.wandb_run import WandbRun
@@ -58,25 +59,13 @@ class OrchestrationManager:
         self._lighthouse = LighthouseSupervisor(run)
         self._hosts = HostChanges(run, self._slots)
         self._control = ControlServer(self._answer)
-        self._wandb = WandbRun(run)
+        self._wandb = WandbRun(run, self._run_state)
         self._background: list[asyncio.Task[None]] = []
 
     async def run(self, signals: ShutdownSignals) -> RunResult:
         """Train to the end of the run, or until it is interrupted. Nothing is left running afterwards."""
         config, log = self._run.config, self._run.log
-        # For a resumed run, this reads the previous run's log.
-        tokens = await asyncio.to_thread(token_plan, config, self._run.run_attempt.checkpoint)
-        log.emit(
-            "run_started",
-            replicas=config.orchestrator.replicas,
-            procs_per_replica=config.orchestrator.procs_per_replica,
-            steps=config.training.steps,
-            tokens=tokens.whole,
-            tokens_before=tokens.before,
-            config_digest=digest(config),
-            name=self._name,
-            run_dir=str(self._run.folder.path),
-        )
+        await log_start(self._run, self._name)
         if note := unset_variables_note(config):
             log.emit("note", text=note)
         end = RunResult(status="failed", cause="exception", reason="the controller failed")
@@ -130,7 +119,8 @@ class OrchestrationManager:
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         merging = [self._keep_merging(slot) for slot in self._slots]
         watching = (self._random_faults(), self._watch_disk(), self._hosts.keep_emptying())
-        self._background = [asyncio.ensure_future(work) for work in (*merging, *watching)]
+        evaluating = self._run.evaluations.keep(self._slots, self._merge_all)
+        self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
         ends = [
             asyncio.ensure_future(end)
@@ -171,6 +161,7 @@ class OrchestrationManager:
                         slots[task].apply(Trigger.PEERS_FINISHED)
         finished = [slot for slot in self._slots if slot.finished]
         if await write_last_state(self._run, finished, whole=not self._run.config.checkpoint.last_save_model_only):
+            await self._run.evaluations.at_end(finished)
             return RunResult(status="succeeded")
         if last is not None and last.cause is not None:
             return RunResult(status="failed", cause=last.cause, reason=f"no replica is left: {last.reason}")
@@ -339,7 +330,9 @@ class Drain:
             await self._await_end(training)
             return
         await self._merge_all()
-        await self._save([slot for slot in holders if slot.has_left])
+        left = [slot for slot in holders if slot.has_left]
+        await self._save(left)
+        await run.evaluations.at_end(left, run.run_attempt.began_at)
 
     async def _await_end(self, training: asyncio.Future[Any]) -> None:
         """Wait for the end of a run that has trained its last step. No timeout ends the retries of its last state."""

@@ -23,9 +23,11 @@ from typing import Any
 from elastic_train.atomic_file import write_atomically
 from elastic_train.events import Record, plain
 from elastic_train.futures import cancel_all
+from elastic_train.learning import LossPoint
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import WANDB_FILE
+from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
 
@@ -43,10 +45,12 @@ _IDENTITY = {
 
 
 class WandbRun:
-    """Sends a run's metrics, if ``metrics.enable_wandb`` is set. The sender starts with the first logged step."""
+    """Sends a run's metrics, if ``metrics.enable_wandb`` is set. The sender starts with the first row."""
 
-    def __init__(self, run: RunContext) -> None:
+    def __init__(self, run: RunContext, run_state: RunState) -> None:
+        """`run_state` must get each event before this object does."""
         self._run = run
+        self._run_state = run_state
         self._rows: asyncio.Queue[bytes] = asyncio.Queue()
         """Lines for the sender; an empty one ends them."""
         self._backlog = 0
@@ -72,6 +76,11 @@ class WandbRun:
         self._settings = init_settings(identity, run.folder.path, os.environ) | {"config": config}
         run.on_metrics.append(self._on_metrics)
         run.log.subscribe(self._on_event)
+        earlier = self._run_state.learning.earlier
+        if checkpoint and earlier and identity["id"] != _stored_identity(checkpoint.path / WANDB_FILE).get("id"):
+            # This run at the service has not seen the earlier part. The last point follows with run_restored.
+            for point in earlier.evaluations[:-1]:
+                self._put(self._held_out_row(point))
 
     async def close(self, exit_code: int, *, hurried: bool) -> None:
         """Finish the run at the service, if that is done in time, and end the sender."""
@@ -97,19 +106,36 @@ class WandbRun:
         self._put(row | {wandb_sender.STEP: record["step"]})
 
     def _on_event(self, event: Record) -> None:
-        row: Record
+        run_state = self._run_state
         match event["event"]:
             case "run_restored":
                 self._step, self._outer_step = event["inner_step"], event["outer_step"]
-                return
+                # The service keeps the rows that are superseded now. Its summary has the last one that it got.
+                if evaluations := run_state.learning.from_the_start(run_state.tokens_before).evaluations:
+                    self._put(self._held_out_row(evaluations[-1]))
             case "sync_committed" if event["outer_step"] > self._outer_step:
                 self._outer_step = event["outer_step"]
                 row = {"outer_step": self._outer_step, "replicas": len(event["participants"])}
+                self._put(
+                    row | _tokens(self._tokens_until(self._outer_step)) | {wandb_sender.STEP: event["inner_step"]}
+                )
             case "validated":
-                row = {"validation_metrics/loss": event.get("loss")}
-            case _:
-                return
-        self._put(row | {wandb_sender.STEP: event["inner_step"]})
+                point = LossPoint.of(event)._replace(tokens=self._tokens_until(event["outer_step"]))
+                self._put(self._held_out_row(point) | {"validation_metrics/loss": event.get("loss")})
+
+    def _held_out_row(self, point: LossPoint) -> Record:
+        """Names without a slash come first in the service's workspace."""
+        losses = self._run_state.learning.held_out
+        first = point if losses is None else losses.first
+        row = {"held_out_loss": point.loss, "held_out_loss_change": point.loss - first.loss}
+        return row | _tokens(point.tokens) | {wandb_sender.STEP: point.inner_step}
+
+    def _tokens_until(self, outer_step: int) -> int | None:
+        run_state = self._run_state
+        if run_state.tokens_before is None:
+            return None
+        is_latest = outer_step == run_state.outer_step
+        return run_state.tokens_in_model if is_latest else run_state.tokens_before + run_state.tokens_until(outer_step)
 
     def _put(self, row: Record) -> None:
         if self._sending is None:
@@ -160,6 +186,10 @@ class WandbRun:
 
     def _note(self, text: str) -> None:
         self._run.log.emit("note", text=text)
+
+
+def _tokens(in_model: int | None) -> Record:
+    return {} if in_model is None else {"tokens": in_model}
 
 
 def run_identity(run_dir: Path, checkpoint: Path | None, environ: Mapping[str, str]) -> dict[str, str]:

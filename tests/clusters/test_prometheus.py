@@ -79,6 +79,10 @@ SCENES = {
         Scene({"sync_age_seconds": "0+60x90"}, 31, False, ENDED),
     ],
     "LossNotFinite": [Scene({"loss": "3 NaN NaN NaN NaN"}, 4, True), Scene({"loss": "3 3 NaN 3 3"}, 4, False)],
+    "LossSpiked": [
+        Scene({"loss_spikes_total": "0x10 1x80"}, 20, True),
+        Scene({"loss_spikes_total": "0x10 1x80"}, 80, False),
+    ],
     "ReplicaDown": [
         Scene({PENDING: "1x15 0x30", BACKOFF: "0x15 1x30"}, 35, True),
         Scene({PENDING: "1x15 0x30", 'replica_state{replica="0",state="RUNNING"}': "0x15 1x30"}, 35, False),

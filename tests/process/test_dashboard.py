@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 
 from elastic_train.events import LineFile
 from elastic_train.observe.dashboard.beside_run import WithDashboard
+from elastic_train.observe.palette import INKS
 from elastic_train.observe.vocabulary import ACTIVITIES
 from elastic_train.orchestrator.run_folder import RunFolder
 from scripts.screenshot import dashboard
@@ -64,8 +65,8 @@ def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: 
     with dashboard(run_dir) as address:
         page.goto(address)
         expect(page.locator("#name")).to_have_text("tiny")
-        done = "Step 41 of 60, outer step 2, 500 of 900 tokens (55 %) in the model"
-        expect(page.locator("#steps")).to_have_text(done)
+        done = "Step 41 of 60, outer step 2; 500 tokens are in the model, 83 % of those due by step 40"
+        expect(page.locator("#steps")).to_contain_text(done)
         expect(page.locator("#quorum")).to_contain_text("replicas 1 2 train towards it")
         expect(page.locator("#replicas tr")).to_have_count(3)
         expect(page.locator("#replicas tr").nth(0)).to_contain_text("joining")
@@ -107,16 +108,47 @@ def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: 
     ]
 
 
-def colours(page: Page) -> int:
-    """How many colours are on the canvas of the lanes, of those that fill more than a few pixels."""
-    script = """canvas => {
+def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, run_dir: Path) -> None:
+    expect.set_options(timeout=PATIENCE_MS)
+    log = LineFile(run_dir / "events.jsonl")
+    for seq, each in enumerate(walkthrough.resumed_events()):
+        log.append(each | {"seq": seq})
+    with dashboard(run_dir) as address:
+        page.goto(address)
+        expect(page.locator("#subject")).to_contain_text("from the weights in <b>base</b>; data: texts")
+        expect(page.locator("#figures div").first).to_have_text("Held-out loss5.0000down from 8.0000 at the start")
+        expect(page.locator("#figures div").last).to_contain_text("2 before the resume")
+        expect(page.locator("#learning-legend")).to_contain_text("held-out loss5.0000")
+        page.locator("#learning .u-over").hover(position={"x": 1, "y": 10})
+        expect(page.locator("#learning-legend")).to_contain_text("held-out loss8.0000")
+        expect(page.locator("#replicas .share")).to_have_attribute(
+            "title", re.compile("evaluating 20.0%, waiting 0.0%")
+        )
+        assert colours(page, ink="evaluate") == 1
+
+        later = [walkthrough.event(11.0, "transfer_progress", 1, bytes=k, total_bytes=4) for k in (1, 2, 3)]
+        later.append(walkthrough.event(12.0, "loss_spiked", outer_step=4, inner_step=80, checkpoint="a/step-40"))
+        later.append(walkthrough.event(12.0, "validated", 0, outer_step=4, inner_step=80, loss=9.0))
+        for seq, each in enumerate(later, 100):
+            log.append(each | {"seq": seq})
+        log.close()
+        expect(page.locator("#held-out")).to_contain_text("Held-out loss rose from 8.0000 at the start to 9.0000")
+        expect(page.locator("#incidents li").first).to_contain_text("elastic-train run --resume a/step-40")
+        expect(page.locator("#feed li", has_text="% of")).to_have_text([re.compile("has 75 % of")])
+        expect(page.locator("main")).not_to_contain_text("Nothing has failed")
+
+
+def colours(page: Page, ink: str = "") -> int:
+    """How many colours fill more than a few pixels of the lanes. With `ink`, only that one counts."""
+    script = """(canvas, wanted) => {
         const drawn = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
         const pixels = new Uint32Array(drawn.data.buffer);
         const seen = new Map();
         for (const pixel of pixels) seen.set(pixel, (seen.get(pixel) ?? 0) + 1);
-        return [...seen.values()].filter((count) => count > 100).length;
+        return [...seen].filter(([pixel, count]) => count > 100 && (wanted ?? pixel) === pixel).length;
     }"""
-    found = page.locator("#lanes").evaluate(script)
+    wanted = int.from_bytes(bytes.fromhex(f"{INKS[ink][0][1:]}ff"), "little") if ink else None
+    found = page.locator("#lanes").evaluate(script, wanted)
     assert isinstance(found, int)
     return found
 

@@ -132,6 +132,21 @@ def events() -> list[Record]:
     return log
 
 
+def resumed_events() -> list[Record]:
+    """Another run, of one replica: resumed at step 40 after two failures, it commits step 60 and evaluates for 2 s."""
+    at = {"outer_step": 2, "inner_step": 40, "path": "gone/checkpoint/step-40"}
+    curve = [{"outer_step": k, "inner_step": 20 * k, "loss": 8.0 - k, "tokens": 100 * k} for k in range(3)]
+    subject = {"model": "Llama 3 tiny", "parameters": 1234, "data": "texts", "weights": "<b>base</b>"}
+    return [
+        event(0.0, "run_started", replicas=1, steps=80, tokens=400, tokens_before=200, step_tokens=5, **subject),
+        event(0.0, "run_resumed", evaluations=curve, intervals=curve[1:], failures=2, **at),
+        event(1.0, "run_restored", **at),
+        *states(1.0, 0, 0, "JOINING", "RUNNING"),
+        sync(8.0, 0, 3, [0], 0.0) | {"loss": 5.5},
+        event(10.0, "validated", 0, outer_step=3, inner_step=60, loss=5.0, duration_s=2.0),
+    ]
+
+
 def metrics_records() -> list[Record]:
     return [
         *(metrics(5.2, r, 1, 8.0 + r / 10) for r in (0, 1, 2)),

@@ -242,9 +242,18 @@ def test_the_tokens_of_a_replica_that_died_in_its_commit_count() -> None:
 @pytest.mark.parametrize(
     ("start", "log", "told"),
     [
-        ({"tokens": 2000}, [], "0 of 2 k tokens (0 %) are in the model"),
-        ({"tokens": 101}, [sync(1.0, 0, 1, [0], 0.0)], "100 of 101 tokens (99 %) are in the model"),
-        ({"tokens": 1_000_100, "tokens_before": 1_000_000}, [sync(1.0, 0, 1, [0], 0.0)], "1 M of 1 M tokens (100 %)"),
+        ({"tokens": 2000}, [], "0 tokens are in the model; 2 k are planned in all"),
+        ({"tokens": 101, "steps": 20}, [sync(1.0, 0, 1, [0], 0.0)], "100 of 101 tokens (99 %) are in the model"),
+        (
+            {"tokens": 400, "steps": 40},
+            [sync(1.0, 0, 1, [0], 0.0)],
+            "100 tokens are in the model, 50 % of those due by step 20; 400 are planned in all",
+        ),
+        (
+            {"tokens": 1_000_100, "tokens_before": 1_000_000, "steps": 20},
+            [sync(1.0, 0, 1, [0], 0.0)],
+            "1 M of 1 M tokens (100 %)",
+        ),
         ({}, [], ""),
         ({}, [sync(1.0, 0, 1, [0], 0.0)], "100 tokens are in the model"),
         (

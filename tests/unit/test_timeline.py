@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.timeline import BUCKETS, Stretch, Timeline
+from elastic_train.timeline import BUCKETS, EVALUATE, Stretch, Timeline
 
 
 def test_what_a_sync_took_is_cut_out_of_the_end_of_the_training_before_it() -> None:
@@ -36,7 +36,8 @@ def test_stretches_that_were_not_kept_are_not_made_up() -> None:
 
 
 _CHANGES = st.lists(
-    st.tuples(st.booleans(), st.integers(-2, 20), st.integers(0, 15), st.sampled_from(BUCKETS)), max_size=30
+    st.tuples(st.booleans(), st.integers(-2, 20), st.integers(0, 15), st.sampled_from((*BUCKETS, EVALUATE))),
+    max_size=30,
 )
 
 
@@ -54,7 +55,7 @@ def test_stretches_follow_each_other_and_add_up_to_the_sums(changes: list[tuple[
     stretches = line.stretches(end)
     assert stretches[0].start == 0
     assert all(before.end == after.start and before.bucket != after.bucket for before, after in pairwise(stretches))
-    sums = dict.fromkeys(BUCKETS, 0.0)
+    sums = dict.fromkeys((*BUCKETS, EVALUATE), 0.0)
     for stretch in stretches:
         sums[stretch.bucket] += stretch.seconds
     assert sums == pytest.approx(line.totals(end))

@@ -90,8 +90,7 @@ def _next_sync(history: RunHistory, config: RunConfig | None) -> int | None:
     if config is None:
         return None
     interval = max(1, config.diloco.sync_every // config.diloco.fragments)
-    last = history.latest_commit
-    return min((0 if last is None else last.inner_step) + interval, config.training.steps)
+    return min(history.run_state.committed_step + interval, config.training.steps)
 
 
 def _status(

@@ -11,12 +11,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from elastic_train import lineage
 from elastic_train.clock import Clock
-from elastic_train.config import ConfigError, RunConfig, load_config
+from elastic_train.events import plain
+from elastic_train.observe import headline, messages
 from elastic_train.observe.dashboard.next_quorum import next_quorum
-from elastic_train.observe.dashboard.series import LaneNews, Lanes, Rows, Series
+from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, LaneNews, Lanes, Rows, Series
 from elastic_train.observe.history import FIGURES, Commit, LoggedStep, RunHistory, active
 from elastic_train.observe.status import Controller, as_dict, lasts_until, past, present, read_controller
+from elastic_train.timeline import BUCKETS, EVALUATE, bucket_of
 
 Message = dict[str, Any]
 Timed = TypeVar("Timed", LoggedStep, Commit)
@@ -25,6 +28,7 @@ COMMIT_COLUMNS = ("loss", "participants", "wait_s", "reduce_s", "bytes", "tokens
 """The figures of an outer step, in column order."""
 
 _LAST_PIECE_S = 0.001
+_INCIDENTS_SHOWN = 3
 
 SHOWN = 300
 """How many of the latest failures, faults and event messages a page gets at once."""
@@ -40,7 +44,7 @@ class PageState:
         self._run_dir = run_dir
         self._clock = clock
         self._log = self.history.log_of(run_dir)
-        self.config = _config_of(run_dir)
+        self.config = lineage.config_in(run_dir)
         """None if the folder has none that can be read."""
         self._controller: Controller | None = None
         self._curves = {name: Series() for name in FIGURES}
@@ -53,6 +57,9 @@ class PageState:
         self._sent = 0
         """The number of event messages sent so far."""
         self._past: tuple[object, ...] = ()
+        self._learned: Message = {}
+        self._learned_at: tuple[object, ...] = ()
+        self._completed_at: tuple[object, ...] = ()
 
     def read(self) -> None:
         """Read the folder's new records."""
@@ -60,6 +67,11 @@ class PageState:
         is_other, self._controller = controller != self._controller, controller
         if self._log.read() or is_other:
             self.version += 1
+        run_state = self.history.run_state
+        # An older release logs that a run was resumed only when its replicas are ready.
+        if (stage := (run_state.steps, run_state.first_step)) != self._completed_at:
+            self._completed_at = stage
+            lineage.complete(run_state)
 
     @property
     def now(self) -> float | None:
@@ -80,16 +92,21 @@ class PageState:
         self._take_commits(start)
         message = self._present()
         run_state = self.history.run_state
-        events = (tuple(run_state.recoveries), len(run_state.faults), run_state.validation)
+        learning = run_state.learning
+        evaluated = (len(learning.validations), run_state.validation)
+        events = (tuple(run_state.recoveries), len(run_state.faults), evaluated, len(learning.fences), *learning.spikes)
         if events != self._past:
             self._past = events
             message |= past(run_state, SHOWN)
+        if (learned_at := (run_state.outer_step, run_state.tokens_in_model, evaluated)) != self._learned_at:
+            self._learned_at, self._learned = learned_at, self._learning_curves()
+            message["learning"] = self._learned
         sent, self._sent = self._sent, len(self.history.event_messages)
         if sent < self._sent:
             message["happenings"] = self._event_messages(max(sent, self._sent - SHOWN))
         # Include the stretch that began with the last event: the page extends the last piece to the present.
         until = start + run_state.wall_s() + _LAST_PIECE_S
-        lanes = self._lanes.news({slot: run_state.stretches(slot, until) for slot in run_state.replicas}, start)
+        lanes = self._lanes.news({slot: run_state.lane(slot, until) for slot in run_state.replicas}, start)
         message["lanes"] = _lanes(lanes)
         if any(lane.comes_or_goes for lane in lanes.values()):
             self._active = [(t - start, count) for t, count in active(self.history)]
@@ -105,6 +122,7 @@ class PageState:
         message = self._present() | past(self.history.run_state, SHOWN)
         message["happenings"] = self._event_messages(max(0, self._sent - SHOWN))
         message["lanes"] = _lanes(self._lanes.whole())
+        message["learning"] = self._learned
         message["active"] = self._replicas_active()
         return message | {name: _rows(series.whole()) for name, series in self._series}
 
@@ -119,9 +137,7 @@ class PageState:
             syncs.add(commit.t - start, _columns(commit))
         lanes = {
             slot: [
-                each
-                for each in history.run_state.stretches(slot)
-                if start + since < each.end and each.start < start + until
+                each for each in history.run_state.lane(slot) if start + since < each.end and each.start < start + until
             ]
             for slot in history.run_state.replicas
         }
@@ -149,6 +165,20 @@ class PageState:
             "run": present(run_state, self._controller, now),
             "failures": len(run_state.recoveries),
             "next_quorum": self._next_quorum(),
+            "sentences": {
+                "held_out": headline.held_out(run_state),
+                "subject": headline.subject(run_state),
+                "tokens": messages.tokens_in_model(run_state),
+                "incidents": messages.incidents(run_state, _INCIDENTS_SHOWN),
+            },
+        }
+
+    def _learning_curves(self) -> Message:
+        run_state = self.history.run_state
+        curves = run_state.learning.from_the_start(run_state.tokens_before)
+        return {
+            name: plain([(point.inner_step, point.tokens, round(point.loss, 5)) for point in points])
+            for name, points in (("held_out", curves.evaluations), ("training", curves.intervals))
         }
 
     def _next_quorum(self) -> Message:
@@ -157,7 +187,7 @@ class PageState:
     def _event_messages(self, first: int) -> list[Message]:
         start = self._start
         return [
-            {"seq": sent.seq, "t": round(sent.t - start, 3), "event": sent.event, "text": sent.text}
+            dataclasses.asdict(sent) | {"t": round(sent.t - start, 3)}
             for sent in self.history.event_messages[first : self._sent]
         ]
 
@@ -184,14 +214,6 @@ class PageState:
             self._syncs.add(commit.t - start, _columns(commit))
 
 
-def _config_of(run_dir: Path) -> RunConfig | None:
-    """Return the run's config, if the folder has it."""
-    try:
-        return load_config(run_dir / "config.toml", {}, {}).config
-    except ConfigError:
-        return None
-
-
 def _add(curves: Mapping[str, Series], slot: int, step: LoggedStep, start: float) -> None:
     for name, series in curves.items():
         series.add(step.t - start, {slot: getattr(step, name)})
@@ -202,7 +224,17 @@ def _rows(rows: Rows) -> Message:
 
 
 def _lanes(lanes: Mapping[int, LaneNews]) -> Message:
-    return {str(slot): {"since": lane.since, "pieces": lane.pieces} for slot, lane in lanes.items()}
+    return {str(slot): _lane(lane) for slot, lane in lanes.items()}
+
+
+def _lane(lane: LaneNews) -> Message:
+    """Programs know only the buckets, so an evaluation is a piece of "wait" that a second list points to."""
+    named = [(LANE_ACTIVITIES[number], end) for number, end in lane.pieces]
+    return {
+        "since": lane.since,
+        "pieces": [(BUCKETS.index(bucket_of(activity)), end) for activity, end in named],
+        "evaluating": [place for place, (activity, _) in enumerate(named) if activity == EVALUATE],
+    }
 
 
 def _columns(commit: Commit) -> dict[int, float | None]:

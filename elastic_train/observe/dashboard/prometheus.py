@@ -15,11 +15,23 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from elastic_train.event_types import CAUSES
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe.dashboard.page_state import PageState
+from elastic_train.observe.headline import held_out_fields
 from elastic_train.run_records import ReplicaView
+from elastic_train.timeline import EVALUATE
 
 _SYNC_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _WITHOUT_RANKS = (ReplicaState.PENDING, ReplicaState.BACKOFF)
+
+_FENCE_CAUSES = frozenset({"diverged", "non_finite", "outlier"})
+
+_HELD_OUT = {
+    "loss": "Held-out loss of the shared model at its latest evaluation, also from before a resume",
+    "step": "Inner step of that evaluation",
+    "first_loss": "Held-out loss at the first evaluation, over all resumes",
+    "first_step": "Inner step of that evaluation; 0: the starting weights",
+}
+"""By their names in `held_out_fields`."""
 
 _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "incarnation": ("Restarts of the replica", lambda view: view.incarnation),
@@ -64,6 +76,8 @@ class RunCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         self._page_state.read()
+        held_out = held_out_fields(self._page_state.history.run_state) or {}
+        yield from (_gauge(f"held_out_{name}", text, held_out.get(name)) for name, text in _HELD_OUT.items())
         yield from self._run()
         yield from self._progress()
         yield from self._replicas()
@@ -88,6 +102,8 @@ class RunCollector(Collector):
         yield _gauge("tokens", "Tokens in committed outer steps", run_state.tokens_committed)
         yield _gauge("model_tokens", "Tokens in the model, also from before a resume", run_state.tokens_in_model)
         yield _gauge("planned_tokens", "Tokens of all steps if no replica fails", run_state.tokens_planned)
+        due = run_state.tokens_planned_until(run_state.committed_step)
+        yield _gauge("due_tokens", "Tokens of the committed steps if no replica had failed", due)
         yield _gauge("tokens_per_second", "Committed tokens per second since training began", run_state.tokens_per_s)
         yield _gauge("interval_loss", "Mean loss of the last interval", (run_state.losses or (None, None))[1])
         yield _gauge(
@@ -135,6 +151,9 @@ class RunCollector(Collector):
         seconds = GaugeMetricFamily(
             "elastic_train_replica_seconds", "Replica time by bucket; the buckets add up", labels=["replica", "bucket"]
         )
+        evaluating = GaugeMetricFamily(
+            "elastic_train_replica_evaluating_seconds", "The evaluations' part of the bucket wait", labels=["replica"]
+        )
         retired = GaugeMetricFamily("elastic_train_replica_retired", "1 if it was given up", labels=["replica"])
         families = {
             name: GaugeMetricFamily(f"elastic_train_replica_{name}", text, labels=["replica"])
@@ -146,11 +165,12 @@ class RunCollector(Collector):
                 state.add_metric([str(slot), each], float(view.state is each))
             for bucket, spent in run_state.buckets(slot, now).items():
                 seconds.add_metric([str(slot), bucket], spent)
+            evaluating.add_metric([str(slot)], run_state.activities(slot, now)[EVALUATE])
             for name, (_, figure) in _FIGURES.items():
                 value = figure(view)
                 if value is not None:
                     families[name].add_metric([str(slot)], value)
-        yield from (state, seconds, retired, *families.values())
+        yield from (state, seconds, evaluating, retired, *families.values())
 
     def _hosts(self) -> Iterator[Metric]:
         labels = ["replica", "host"]
@@ -172,12 +192,13 @@ class RunCollector(Collector):
 
     def _events(self) -> Iterator[Metric]:
         history = self._page_state.history
-        failures = CounterMetricFamily("elastic_train_failures", "Failures of replicas", labels=["cause"])
-        counts = Counter(recovery.cause for recovery in history.run_state.recoveries)
-        # Prometheus sees no increase in a series that begins at 1.
-        for cause in sorted(CAUSES | counts.keys()):
-            failures.add_metric([cause], counts[cause])
-        yield failures
+        learning = history.run_state.learning
+        yield _by_cause("failures", "Failures of replicas", CAUSES, (r.cause for r in history.run_state.recoveries))
+        fences = (fence.cause for fence in learning.fences)
+        yield _by_cause("fences", "Times that a replica was excluded from the average", _FENCE_CAUSES, fences)
+        yield CounterMetricFamily(
+            "elastic_train_loss_spikes", "Spikes of the loss in all replicas together", value=len(learning.spikes)
+        )
         yield CounterMetricFamily(
             "elastic_train_faults_injected", "Injected faults", value=len(history.run_state.faults)
         )
@@ -206,6 +227,14 @@ def _gauge(name: str, text: str, value: float | None, /, **labels: str) -> Metri
     family = GaugeMetricFamily(f"elastic_train_{name}", text, labels=list(labels))
     if value is not None:
         family.add_metric(list(labels.values()), float(value))
+    return family
+
+
+def _by_cause(name: str, text: str, known: frozenset[str], causes: Iterable[str]) -> Metric:
+    family, counts = CounterMetricFamily(f"elastic_train_{name}", text, labels=["cause"]), Counter(causes)
+    # Prometheus sees no increase in a series that begins at 1.
+    for cause in sorted(known | counts.keys()):
+        family.add_metric([cause], counts[cause])
     return family
 
 

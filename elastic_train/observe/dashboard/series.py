@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from elastic_train.timeline import BUCKETS, Stretch
+from elastic_train.timeline import BUCKETS, EVALUATE, Stretch
 
 CELLS = 500
 """Maximum number of cells, of up to two rows each. A line on a screen cannot show more."""
@@ -30,8 +30,10 @@ PIECES = 20_000
 """Maximum number of pieces in all lanes together."""
 _AWAY = ("down", "heal")
 
+LANE_ACTIVITIES = (*BUCKETS, EVALUATE)
+
 Piece = tuple[int, float]
-"""The number of a bucket in BUCKETS, and when it ends; it begins where the one before ends."""
+"""The number of an activity in LANE_ACTIVITIES, and when it ends; it begins where the one before ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +185,8 @@ class Lanes:
             return LaneNews(stretches[-1].end - self._start if stretches else 0.0, [])
         since = stretches[index].start - self._start
         if not self._width:
-            pieces = [(BUCKETS.index(each.bucket), round(each.end - self._start, 3)) for each in stretches[index:]]
+            later = stretches[index:]
+            pieces = [(LANE_ACTIVITIES.index(each.bucket), round(each.end - self._start, 3)) for each in later]
             return LaneNews(round(since, 3), pieces)
         cell = math.floor(since / self._width)
         while index > 0 and stretches[index - 1].end - self._start > cell * self._width:
@@ -204,7 +207,7 @@ class Lanes:
         pieces: list[Piece] = []
         for number, buckets in sorted(spent.items()):
             shown = next((name for name in _AWAY if name in buckets), max(buckets, key=lambda b: buckets[b]))
-            piece = (BUCKETS.index(shown), round(min(ends, (number + 1) * self._width), 3))
+            piece = (LANE_ACTIVITIES.index(shown), round(min(ends, (number + 1) * self._width), 3))
             if pieces and pieces[-1][0] == piece[0]:
                 pieces.pop()
             pieces.append(piece)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.history import RunHistory, active
-from elastic_train.timeline import BUCKETS
+from elastic_train.timeline import BUCKETS, EVALUATE, in_buckets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +42,11 @@ class Figures:
     loss: float | None
     """Over the last interval; of the last logged step if the outer syncs have no loss."""
     held_out_loss: float | None
-    """Of the global model, when it was last evaluated."""
+    """Of the global model, when it was last evaluated in this run folder."""
+    held_out: Mapping[str, Any] | None
+    """The same from its first evaluation to its last, over all resumes."""
+    fences: int
+    spikes: int
     faults: int
     """Injected on purpose."""
     failures: int
@@ -50,6 +55,8 @@ class Figures:
     """The share of all replicas' time that went into inner steps, the start included."""
     shares: Mapping[str, float]
     """Of all replicas' time since training began, by activity."""
+    evaluating_share: float | None
+    """The part of the share "wait" that went into evaluations."""
     buckets: Mapping[str, float]
     """Where the time of all replicas went, in seconds."""
     starting_s: float
@@ -98,10 +105,14 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         trained_s=span.seconds,
         loss=next((c.loss for c in reversed(commits) if c.loss is not None), run_state.last_loss),
         held_out_loss=None if run_state.validation is None else run_state.validation.loss,
+        held_out=held_out_fields(run_state),
+        fences=len(run_state.learning.fences),
+        spikes=len(run_state.learning.spikes),
         faults=len(run_state.faults),
         failures=len(run_state.recoveries),
         efficiency=run_state.efficiency(now),
-        shares=run_state.shares(now),
+        shares=in_buckets(run_state.shares(now)),
+        evaluating_share=run_state.shares(now).get(EVALUATE),
         buckets={bucket: sum(buckets[bucket] for buckets in spent) for bucket in BUCKETS},
         starting_s=sum(run_state.activities(slot, now)["start"] for slot in run_state.replicas),
         unaccounted_s=max((abs(seconds - run_state.wall_s(now)) for seconds in drawn), default=0.0),

@@ -19,7 +19,7 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.observe import messages, palette, places, vocabulary
+from elastic_train.observe import headline, messages, palette, places, vocabulary
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
@@ -32,6 +32,7 @@ from elastic_train.recovery_times import Recovery
 # Sections that do not define the training: output paths, injected faults and monitoring.
 _NO_TRAINING = ("job", "faults", "metrics", "checkpoint", "dashboard")
 _DIFFERENCES_SHOWN = 20
+_INCIDENTS_SHOWN = 10
 _NONE = "-"
 
 # A larger difference is a bug in the log or its reader, not a rounding error.
@@ -78,7 +79,8 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
         return Tile(value=value(mine), name=name, beside=beside)
 
     shown = [
-        tile("loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
+        *([tile(f"held-out loss{_since(mine.held_out)}", lambda f: _held_out(f, "loss"))] if mine.held_out else []),
+        tile("training loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
         tile(RATE, lambda f: _number(f.tokens_per_s, ",.0f")),
         tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
         tile(f"of {replicas} replicas took part, on average", lambda f: _number(f.participants_mean, ".2f")),
@@ -91,16 +93,23 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
     return shown
 
 
+def _since(held_out: Mapping[str, Any]) -> str:
+    when = f"at step {held_out['first_step']}" if held_out["first_step"] else "at the start"
+    if held_out["first_step"] == held_out["step"]:
+        return f" {when}"
+    way = {"fell": "down from", "rose": "up from", "stayed": "the same as"}.get(held_out["trend"], "from")
+    return f", {way} {held_out['first_loss']:.4f} {when}"
+
+
+def _held_out(figures: Figures, name: str, form: str = ".4f") -> str:
+    return _number((figures.held_out or {}).get(name), form)
+
+
 def setup(run: Run) -> str:
-    """Describe the model, the replicas and the sync interval, as far as the run folder has them."""
+    """Describe the replicas and the sync interval, as far as the run folder has them."""
     run_state, settings = run.history.run_state, run.settings
     processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
     parts = [f"{len(run_state.replicas)} replicas of {processes}"]
-    if "model" in settings:
-        model = settings["model"]
-        sizes = [f"{key} {model[key]}" for key in ("n_layers", "dim", "num_experts") if key in model]
-        size = f"({', '.join(sizes)})" if sizes else model.get("flavor", "")
-        parts.insert(0, f"{model.get('name', '')} {size}".strip())
     if "diloco" in settings:
         parts.append(f"a sync every {settings['diloco'].get('sync_every')} steps")
     return ", ".join(parts)
@@ -160,8 +169,13 @@ def _number(value: float | None, form: str) -> str:
 
 
 _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
-    ("Loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
-    ("Loss on held-out data", "of the global model", lambda f: _number(f.held_out_loss, ".4f")),
+    ("Held-out loss", "of the shared model, at its last evaluation", lambda f: _held_out(f, "loss")),
+    (
+        "First held-out loss",
+        "over all resumes; step 0 is the starting weights",
+        lambda f: f"{_held_out(f, 'first_loss')} at step {_held_out(f, 'first_step', 'd')}" if f.held_out else _NONE,
+    ),
+    ("Training loss", "mean over the last interval", lambda f: _number(f.loss, ".4f")),
     (
         "Efficiency",
         "share of all replicas' time that went into inner steps, since training began",
@@ -204,6 +218,8 @@ _PUBLISHED: Sequence[tuple[str, str, Callable[[Figures], str]]] = (
         lambda f: _number(f.bytes_per_token, ",.1f"),
     ),
     ("Failures", "of replicas, whatever the cause", lambda f: str(f.failures)),
+    ("Excluded updates", "times that a replica was kept out of the average", lambda f: str(f.fences or _NONE)),
+    ("Loss spikes", "of all replicas together", lambda f: str(f.spikes or _NONE)),
     ("Recovery time", "median, until the end of the first inner step", lambda f: _spread(f.recovered)),
     (
         "Survivors' longest wait",
@@ -229,6 +245,9 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         light=palette.variables(dark=False),
         dark=palette.variables(dark=True),
         pictures={name: (_inline(each.svg), _inline(each.narrow_svg)) for name, each in pictures.items()},
+        held_out=headline.held_out(run_state),
+        subject=headline.subject(run_state),
+        incidents=messages.incidents(run_state, _INCIDENTS_SHOWN),
         facts=facts(run),
         replicas=[_replica(slot, run) for slot in run_state.replicas],
         tiles=tiles(runs),
@@ -310,9 +329,9 @@ def write(run_dirs: Sequence[Path], clock: Clock) -> Written:
     }
     if runs[0].history.run_state.recoveries:
         drawn["recoveries"] = pictures.recoveries(runs[0])
-    # This one is on the page only: programs rely on the list of files.
-    curves = pictures.training(runs[0])
-    page = render(runs, drawn if curves is None else drawn | {"training": curves}, clock.now())
+    # These are on the page only: programs rely on the list of files.
+    more = {"learning": pictures.learning(runs), "training": pictures.training(runs[0])}
+    page = render(runs, drawn | {name: each for name, each in more.items() if each is not None}, clock.now())
     folder = runs[0].folder / FOLDER
     try:
         folder.mkdir(exist_ok=True)

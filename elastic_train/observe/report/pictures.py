@@ -16,8 +16,9 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
+from elastic_train.learning import LossPoint
 from elastic_train.observe import messages
-from elastic_train.observe.history import Commit, RunHistory, active
+from elastic_train.observe.history import RunHistory, active
 from elastic_train.observe.palette import CURVES
 from elastic_train.observe.report.figures import training_span
 from elastic_train.observe.report.reported_run import Run
@@ -74,10 +75,7 @@ def step_losses(history: RunHistory) -> list[Loss]:
 
 def interval_losses(history: RunHistory) -> list[Loss]:
     """Return the mean over interval and participants for each outer step, at the middle of the interval."""
-    return _at_middles(history.commits, history.run_state.first_step, training_span(history).start)
-
-
-def _at_middles(commits: Sequence[Commit], first_step: int, first_t: float) -> list[Loss]:
+    commits, first_step, first_t = history.commits, history.run_state.first_step, training_span(history).start
     steps, times = [first_step, *(c.inner_step for c in commits)], [first_t, *(c.t for c in commits)]
     return [
         Loss((steps[place] + c.inner_step) / 2, (times[place] + c.t) / 2, c.loss)
@@ -87,11 +85,13 @@ def _at_middles(commits: Sequence[Commit], first_step: int, first_t: float) -> l
 
 
 def earlier_losses(run: Run) -> list[Loss]:
-    """Return the interval losses from before the run was resumed. Their times mean nothing in this run."""
-    if not run.earlier:
-        return []
-    first = run.earlier[0]
-    return _at_middles(run.earlier, first.inner_step - first.inner_step // max(1, first.outer_step), first.t)
+    """Return the interval losses from before the run was resumed. They have no time in this run."""
+    earlier = run.history.run_state.learning.earlier
+    return [
+        Loss(point.inner_step * (1 - 0.5 / max(1, point.outer_step)), run.start, point.loss)
+        for point in (earlier.intervals if earlier else ())
+        if math.isfinite(point.loss)
+    ]
 
 
 def interrupted(curve: Sequence[tuple[float, float]], gaps: Sequence[float]) -> list[list[tuple[float, float]]]:
@@ -108,7 +108,7 @@ def replica_curve(run: Run, slot: int, name: str) -> list[tuple[float, float]]:
     long_s = max(1.0, _LONG_WAIT * run.figures.wall_s)
     gaps = [
         (each.start + each.end) / 2
-        for each in run.history.run_state.stretches(slot, run.now)
+        for each in run.history.run_state.lane(slot, run.now)
         if each.bucket in _NEVER_HIDDEN or (each.bucket == "wait" and each.seconds >= long_s)
     ]
     size, curve = -(-len(logged) // POINTS), list[tuple[float, float]]()
@@ -161,6 +161,41 @@ def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = 
             left = shown.pop().start
         shown.append(Stretch(bucket, left, start + (column + 1) * width))
     return shown
+
+
+def learning(runs: Sequence[Run]) -> Picture | None:
+    """Draw the held-out and the training loss of each run by tokens, over all resumes; None if there is neither."""
+    states = [run.history.run_state for run in runs]
+    curves = [state.learning.from_the_start(state.tokens_before) for state in states]
+    if not (points := [point for each in curves for point in (*each.evaluations, *each.intervals)]):
+        return None
+    # The tokens before a resume may be unknown.
+    by_tokens = all(point.tokens is not None for point in points)
+    is_evaluated = any(each.evaluations for each in curves)
+
+    def line(points: Sequence[LossPoint]) -> tuple[list[float], list[float]]:
+        return [(p.tokens or 0) if by_tokens else p.inner_step for p in points], [p.loss for p in points]
+
+    def paint(figure: Figure) -> None:
+        (axes,) = panels(figure, 1, 1, top=0.3)
+        faint: dict[str, Any] = {"lw": 1.0, "alpha": 0.45} if is_evaluated else {"lw": 1.8}
+        for run, each in reversed(list(zip(runs, curves, strict=True))):
+            marker = "o" if len(each.evaluations) <= _EVALUATIONS_SHOWN else "none"
+            axes.plot(*line(each.intervals), color=light(run.ink), **faint)
+            axes.plot(*line(each.evaluations), color=light(run.ink), lw=1.8, marker=marker, ms=3.5, zorder=3)
+        ink = light("muted" if len(runs) > 1 else runs[0].ink)
+        entries = [Line2D([], [], color=light(run.ink), lw=2, label=run.name) for run in runs if len(runs) > 1]
+        entries += [Line2D([], [], color=ink, lw=1.8, marker="o", ms=3.5, label="held-out loss")] * is_evaluated
+        entries.append(Line2D([], [], color=ink, label="training loss", **faint))
+        if states[0].first_step:
+            resumed_at = (states[0].tokens_before or 0) if by_tokens else states[0].first_step
+            entries.append(axes.axvline(resumed_at, color=light("muted"), lw=0.8, ls=":", label="resumed"))
+        axes.set(xlabel="tokens in the model" if by_tokens else "inner step", ylabel="loss")
+        axes.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
+        axes.xaxis.set_major_formatter(lambda x, _: messages.amount(round(x)) if by_tokens else f"{x:,.0f}")
+        legend(axes, entries)
+
+    return _picture(3.3, paint)
 
 
 def losses(runs: Sequence[Run]) -> Picture:
@@ -254,16 +289,17 @@ def draw_losses(by_step: Axes, by_time: Axes | None, runs: Sequence[Run]) -> Non
             look: dict[str, Any] = {"color": light(run.ink), "lw": curve.width, "alpha": curve.strength, "ms": 3.5}
             look |= {"marker": curve.marker, "zorder": depth if curve.strength == 1 else 2}
             by_step.plot([point.step for point in curve.points], [point.loss for point in curve.points], **look)
-            for part in interrupted([(point.t, point.loss) for point in curve.points], outages):
+            # A replica that skips steps logs a later step before the others log an earlier one.
+            for part in interrupted(sorted((point.t, point.loss) for point in curve.points), outages):
                 if by_time is not None:
                     by_time.plot([(t - began) / unit.seconds for t, _ in part], [loss for _, loss in part], **look)
         if earlier := thinned(earlier_losses(run)):
             joined = [*earlier, *interval_losses(run.history)[:1]]
             by_step.plot([p.step for p in joined], [p.loss for p in joined], color=light(run.ink), lw=1.4, ls=":")
-    if any(run.earlier for run in runs):
+    if any(map(earlier_losses, runs)):
         entries.append(Line2D([], [], color=light("muted"), lw=1.4, ls=":", label="before it was resumed"))
     if any(run.history.run_state.validations for run in runs):
-        entries.append(Line2D([], [], color=light("muted"), lw=0.8, marker="o", ms=3.5, label="on held-out data"))
+        entries.append(Line2D([], [], color=light("muted"), lw=0.8, marker="o", ms=3.5, label="held-out loss"))
     by_step.set(xlabel="inner step", ylabel="loss")
     by_step.xaxis.set_major_formatter("{x:,.0f}")
     by_step.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True, steps=[1, 2, 5, 10]))
@@ -335,7 +371,7 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
     slots = list(run.history.run_state.replicas)
     bars: dict[str, list[tuple[int, float, float]]] = {bucket: [] for bucket in ACTIVITIES}
     for place, slot in enumerate(slots):
-        stretches = run.history.run_state.stretches(slot, run.now)
+        stretches = run.history.run_state.lane(slot, run.now)
         spent = run.history.run_state.activities(slot, run.now)
         begun, stopped = run.start + spent["start"], run.end - spent["stop"]
         bars["start"].append((place, 0.0, spent["start"]))

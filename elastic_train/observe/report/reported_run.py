@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import os
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
+from elastic_train import lineage
 from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import messages, vocabulary
-from elastic_train.observe.history import Commit, RunHistory
+from elastic_train.observe.history import RunHistory
 from elastic_train.observe.report.figures import Figures, figures_of
 from elastic_train.observe.status import Controller, find_run, is_abandoned, lasts_until, read_controller, whether_alive
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state import RunState
-
-_CHECKPOINT_DEPTH = 3
-"""How many folders above a checkpoint the log of its run is looked for."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,8 +38,6 @@ class Run:
     """Whether its controller is gone although its log has no end."""
     is_reference: bool = False
     """Whether it is the run without failures that the others are compared with."""
-    earlier: Sequence[Commit] = ()
-    """The outer steps of the runs that it was resumed from, as far as their logs are still there."""
 
     @classmethod
     def read(cls, path: Path, clock: Clock) -> Self:
@@ -51,6 +46,7 @@ class Run:
         history = RunHistory.of(folder)
         if history.run_state.started_t is None:
             raise EnvironmentProblem(f"{folder}: the log is still empty; try again in a moment")
+        lineage.complete(history.run_state)
         controller = read_controller(folder)
         now = lasts_until(history.run_state, controller, clock)
         return cls(
@@ -63,13 +59,13 @@ class Run:
             standing=_standing(history.run_state, controller, now),
             now=now,
             is_abandoned=is_abandoned(history.run_state, controller),
-            earlier=_earlier(history, folder),
         )
 
     @property
     def is_calm(self) -> bool:
-        """Whether the run had no failure and no injected fault."""
-        return not self.history.run_state.recoveries and not self.history.run_state.faults
+        """Whether the run had no failure, injected fault, fence or spike of the loss."""
+        run_state = self.history.run_state
+        return not (run_state.recoveries or run_state.faults or run_state.learning.fences or run_state.learning.spikes)
 
     @property
     def start(self) -> float:
@@ -101,24 +97,6 @@ def with_distinct_labels(runs: Sequence[Run]) -> list[Run]:
         name += ", without failures" if index == calm else ""
         labelled.append(replace(run, name=name, ink=ink, is_reference=index == calm))
     return labelled
-
-
-def _earlier(history: RunHistory, folder: Path) -> list[Commit]:
-    """Follow the checkpoints that were resumed from, each to the log of the run that wrote it."""
-    commits, seen = list[Commit](), {folder}
-    while (checkpoint := history.run_state.resumed_from) is not None:
-        above = Path(checkpoint.path).parents[:_CHECKPOINT_DEPTH]
-        before = next((each for each in above if os.path.isfile(each / "events.jsonl")), None)
-        if before is None or before in seen:
-            break
-        seen.add(before)
-        try:
-            history = RunHistory.of(before)
-        except OSError:
-            break
-        until = commits[0].outer_step - 1 if commits else checkpoint.outer_step
-        commits[:0] = [commit for commit in history.commits if commit.outer_step <= until]
-    return commits
 
 
 def _standing(run_state: RunState, controller: Controller | None, now: float | None) -> str:

@@ -122,7 +122,8 @@ def test_the_model_of_an_outer_step_is_evaluated_once_by_one_that_has_it() -> No
     assert found(first) == found(first, restored, again) == []
     assert found(first, again) == ["outer step 2: replica 2 incarnation 0 evaluated it, as replica 1 incarnation 0 did"]
     # It was away then.
-    assert found(other) == ["outer step 2: replica 0 incarnation 0 evaluated it without having committed it"]
+    assert found(other) == ["outer step 2: replica 0 incarnation 0 evaluated it without having it"]
+    assert found(other | {"incarnation": 1}) == found(other | {"outer_step": 0}) == []
 
 
 def test_a_catch_up_counts_like_a_commit() -> None:

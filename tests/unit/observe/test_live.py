@@ -1,6 +1,7 @@
 """The live view shows the run, gives the terminal back and never harms what it shows."""
 
 import errno
+import inspect
 import io
 import logging
 import os
@@ -13,6 +14,9 @@ from elastic_train.clock import ManualClock
 from elastic_train.events import Record
 from elastic_train.observe import messages, table
 from elastic_train.observe.live import LiveView, step_line
+from elastic_train.observe.summary import summary_lines
+from elastic_train.replica import rank_supervisor
+from elastic_train.run_state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 from tests.support.walkthrough import START, event, events, metrics, metrics_records, states
@@ -62,8 +66,7 @@ def test_without_a_terminal_there_are_plain_lines() -> None:
     ]
     for line in [
         "    0.5 s  replica 1 is starting on node-1, pid 101: it imports PyTorch and builds the model",
-        "    5.2 s  replica 1  step:  1  loss:  8.10000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234",
-        "    7.0 s  replica 2  outer step:  1  with replicas 0 1 2  waited: 0.20 s  reduced: 0.10 s",
+        "    5.2 s  step 1/60  replica 0  loss:  8.00000  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234",
         "    6.7 s  replica 0 has a standby, made in 1.50 s",
         "    8.0 s  fault injected: kill in replica 0 rank 0 at point step",
         "    8.2 s  replica 0 rank 0 failed at step 25: killed by SIGKILL, noticed after 0.20 s",
@@ -78,6 +81,26 @@ def test_without_a_terminal_there_are_plain_lines() -> None:
         "   14.0 s  run succeeded",
     ]:
         assert lines.count(line) == 1, line
+    assert [line.split()[3] for line in lines if "loss:" in line] == ["1/60", "20/60", "40/60", "60/60"]
+
+
+def test_steps_that_a_restore_repeats_are_shown_again() -> None:
+    view = LiveView(console=plain_console())
+    view.on_metrics(metrics(1.0, 0, 30, 2.5))
+    view.on_event(event(2.0, "run_restored", outer_step=1, inner_step=20, path="p"))
+    view.on_metrics(metrics(3.0, 0, 30, 2.5))
+    assert output(view.console).count("step 30/") == 2
+
+
+def test_the_imports_take_one_line() -> None:
+    what = "PyTorch to be imported"
+    assert f'waiting("{what}")' in inspect.getsource(rank_supervisor)
+    view = LiveView(console=plain_console())
+    for name in ("wait_started", "wait_ended", "procs_started"):
+        for slot in range(3):
+            view.on_event(event(1.0, name, slot, what=what, duration_s=8.0, pids=[1]))
+    view.conclude(summary_lines(view.run_state))
+    assert output(view.console).count("PyTorch") == 1
 
 
 def test_a_terminal_shows_every_replica_and_what_happened() -> None:
@@ -119,7 +142,7 @@ def test_a_dumb_terminal_gets_plain_lines() -> None:
     console = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "dumb"})
     with LiveView(console=console) as view:
         view.on_metrics(metrics(1.0, 0, 3, 2.5))
-    assert "0.0 s  replica 0  step:  3  loss:  2.50000" in output(console)
+    assert "0.0 s  step 3/?  replica 0  loss:  2.50000" in output(console)
 
 
 def test_what_it_cannot_read_is_logged_once_and_does_no_harm(caplog: pytest.LogCaptureFixture) -> None:
@@ -198,7 +221,7 @@ def test_a_start_does_not_read_as_a_failure() -> None:
 
 
 def test_a_small_screen_shows_those_in_trouble() -> None:
-    view = LiveView(console=Console(file=io.StringIO(), width=110, height=23))
+    view = LiveView(console=Console(file=io.StringIO(), width=110, height=24))
     view.on_event(event(0.0, "run_started", replicas=30))
     for slot in range(30):
         path = ["JOINING", "RUNNING", "BACKOFF"] if slot == 29 else ["JOINING", "RUNNING"]
@@ -236,8 +259,8 @@ def test_it_shows_what_replicas_wait_for_and_since_when() -> None:
 
 
 def test_a_loss_that_is_no_number_is_shown_as_such() -> None:
-    assert step_line(metrics(1.0, 0, 3, None)) == (
-        "replica 0  step:  3  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
+    assert step_line(metrics(1.0, 0, 3, None), RunState()) == (
+        "step 3/?  replica 0  loss:      nan  grad_norm:  1.2500  lr: 1.00e-03  tokens/s: 1,234"
     )
 
 
@@ -258,6 +281,8 @@ def test_every_event_can_be_told() -> None:
         "sync_retried": {"outer_step": 1, "attempt": 2, "cause": "comm_error"},
         "doubt_settled": {"outer_step": 1, "outcome": "commit"},
         "fenced": {"cause": "diverged", "outer_step": 1},
+        "loss_spiked": {"outer_step": 1, "inner_step": 20},
+        "run_resumed": {"outer_step": 1, "evaluations": [{"outer_step": 0, "inner_step": 0, "loss": 8.0}]},
         "caught_up": {"outer_step": 1, "tokens": 3},
         "failure_detected": {"cause": "signal", "signal": "SIGKILL"},
         "wait_started": {"what": "the data hub"},
@@ -279,7 +304,7 @@ def test_every_event_can_be_told() -> None:
         "note": {"text": "t"},
     }
     untold = {"first_step"}
-    for name in messages.SHOWN_EVENTS:
+    for name in sorted(messages.SHOWN_EVENTS):
         each = walkthrough.event(1.0, name, 0, **fields.get(name, {}))
         run_state.apply(each)
         assert (messages.event_message(each, run_state) is None) == (name in untold), name

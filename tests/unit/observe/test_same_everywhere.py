@@ -26,7 +26,7 @@ from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.report.style import Picture
 from elastic_train.observe.terminal import printable
 from elastic_train.run_state import RunState
-from elastic_train.timeline import BUCKETS, SteadyTime
+from elastic_train.timeline import BUCKETS, EVALUATE, SteadyTime
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 from tests.support.walkthrough import START, event, states
@@ -131,7 +131,7 @@ def test_the_pages_have_no_colours_and_no_words_for_activities_of_their_own(tmp_
     assert not re.findall(r"#[0-9a-f]{6}\b", sources)
     assert set(re.findall(r"var\(--([a-z0-9-]+)[,)]", sources)) - {"c", "gutter"} <= palette.INKS.keys()
     assert vocabulary.ACTIVITIES["heal"] not in sources
-    assert list(vocabulary.ACTIVITIES) == ["start", *BUCKETS, "stop"]
+    assert set(vocabulary.ACTIVITIES) == {"start", *BUCKETS, EVALUATE, "stop"}
 
     folder = walkthrough.write(tmp_path)
     colours, words = served(folder, "/palette.css", "/vocabulary.js")

@@ -105,7 +105,7 @@ def test_a_moved_folder_is_named_where_it_is(tmp_path: Path) -> None:
     text = shown(folder)
     assert "outputs/tiny" not in text
     assert f"elastic-train report '{folder}'" in text
-    assert f"last checkpoint: {folder}/last" in text
+    assert f"last state: {folder}/last" in text
     told = json.loads(shown(folder, as_json=True))
     assert (told["run_dir"], told["folder"]) == ("outputs/tiny", str(folder))
 

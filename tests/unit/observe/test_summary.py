@@ -7,6 +7,8 @@ from elastic_train.observe.summary import summary_lines
 from elastic_train.run_state import RunState
 from tests.support.walkthrough import START, event, events, metrics_records, states
 
+NO_EVALUATION = "no held-out loss: a run with validation.holdout = 0.01 evaluates on that share of its data"
+
 
 def test_the_walk_through_in_words() -> None:
     run_state = RunState.of(events())
@@ -14,8 +16,9 @@ def test_the_walk_through_in_words() -> None:
         run_state.apply_metrics(record)
     assert summary_lines(run_state) == [
         "run tiny succeeded: 60 of 60 steps, 3 outer steps, 14.0 s",
+        NO_EVALUATION,
         "800 of 900 tokens (88 %) are in the model",
-        "loss 8.1000 -> 5.2500",
+        "training loss 8.1000 -> 5.2500",
         "100 tokens/s, learning rate 0.001, gradient norm 1.25",
         f"started {messages.date_and_time(START)}; training began after 5.00 s",
         "since then 64.1% of the replicas' time went into training "
@@ -25,12 +28,13 @@ def test_the_walk_through_in_words() -> None:
         "    state from replica 1, 12.3 MB in 0.50 s",
         "    after its failure, in its standby: detected 0.20 s, processes up 0.50 s, trainers built 3.00 s, "
         "state received 3.60 s, first step 3.80 s, averaging again 4.90 s",
-        "    cost: replica 0 down for 3.80 s, 9.0% of the replicas' time; "
+        "    cost: replica 0 not training for 3.80 s, 9.0% of the replicas' time; "
         "others waited at most 1.50 s at a sync without it; "
         "others waited 0.05 s at the sync in which it joined",
         "log: outputs/tiny/events.jsonl",
         "for charts: elastic-train report outputs/tiny",
-        "last checkpoint: outputs/tiny/last (outer step 3)",
+        "last state: outputs/tiny/last (outer step 3)",
+        "to use the model: elastic-train export outputs/tiny --out DIR",
     ]
 
 
@@ -40,22 +44,19 @@ def test_a_run_without_failures_says_so() -> None:
 
 
 @pytest.mark.parametrize(
-    ("evaluated", "line"),
-    [
-        ({2: 5.25}, "validation loss 5.2500 (outer step 2)"),
-        ({2: 6.5, 4: 5.25}, "validation loss 6.5000 -> 5.2500 (outer step 4)"),
-    ],
+    ("resumable", "line"),
+    [(True, "last checkpoint: step-40 (step 40)"), (False, "final weights: step-40 (step 40, not resumable)")],
 )
-def test_the_loss_on_held_out_data_is_told(evaluated: dict[int, float], line: str) -> None:
-    log = [event(0.0, "run_started", replicas=1)]
-    log += [event(1.0 + k, "validated", 0, outer_step=k, inner_step=10 * k, loss=loss) for k, loss in evaluated.items()]
-    assert line in summary_lines(RunState.of(log))
+def test_weights_are_not_called_a_checkpoint(resumable: bool, line: str) -> None:
+    saved = event(1.0, "checkpoint_saved", outer_step=2, inner_step=40, path="step-40", resumable=resumable)
+    assert line in summary_lines(RunState.of([saved, event(2.0, "run_finished", status="succeeded")]))
 
 
 def test_a_run_that_ended_at_once_has_a_summary() -> None:
     lines = summary_lines(RunState.of([event(0.0, "run_finished", status="failed", cause="config_error")]))
     assert lines == [
         "run failed (the configuration is wrong): 0 steps, 0 outer steps, 0.00 s",
+        NO_EVALUATION,
         f"started {messages.date_and_time(START)}",
         "nothing failed",
     ]
@@ -106,7 +107,7 @@ def test_a_replica_that_was_given_up_is_named() -> None:
     ]
     lines = summary_lines(RunState.of(log))
     assert "  replica 1 failed: no progress: no step for 5 s" in lines
-    assert "    cost: replica 1 down for 4.00 s, 20.0% of the replicas' time; it did not come back" in lines
+    assert "    cost: replica 1 not training for 4.00 s, 20.0% of the replicas' time; it did not come back" in lines
     assert "replica 1 was given up: no progress" in lines
 
 
@@ -119,8 +120,9 @@ def test_a_failure_on_the_way_back_is_told() -> None:
         event(8.0, "run_finished", status="succeeded"),
     ]
     lines = summary_lines(RunState.of(log))
-    assert "    cost: replica 0 down for 1.00 s, 12.5% of the replicas' time; it failed again while recovering" in lines
-    assert "    cost: replica 0 down for 4.00 s, 50.0% of the replicas' time" in lines
+    cost = "    cost: replica 0 not training for 1.00 s, 12.5% of the replicas' time; it failed again while recovering"
+    assert cost in lines
+    assert "    cost: replica 0 not training for 4.00 s, 50.0% of the replicas' time" in lines
 
 
 def test_of_many_failures_the_last_are_told_and_all_are_counted() -> None:
@@ -180,7 +182,7 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         (
             "fenced",
             {"cause": "non_finite", "outer_step": 4},
-            "replica 2 is excluded from the average: values are not finite",
+            "replica 2 was excluded from the average after outer step 4: values are not finite",
         ),
         (
             "doubt_settled",
@@ -201,12 +203,13 @@ def test_amounts_are_readable(count: int, text: str) -> None:
         (
             "validated",
             {"outer_step": 5, "inner_step": 100, "loss": 5.25, "tokens": 256, "duration_s": 1.5},
-            "validation loss 5.2500 after outer step 5, by replica 2, in 1.50 s",
+            "held-out loss is 5.2500 at step 100; evaluated by replica 2 in 1.50 s",
         ),
     ],
 )
 def test_what_a_sync_met_with_is_a_sentence(name: str, fields: dict[str, object], sentence: str) -> None:
-    assert messages.event_message(event(1.0, name, 2, **fields), RunState()) == sentence
+    told = event(1.0, name, 2, **fields)
+    assert messages.event_message(told, RunState.of([told])) == sentence
 
 
 @pytest.mark.parametrize(

@@ -4,18 +4,21 @@ import asyncio
 import json
 import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from elastic_train.config import MetricsConfig, RunConfig
-from elastic_train.events import read_all
+from elastic_train.events import Record, read_all
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.wandb_run import WandbRun, init_settings, run_identity
 from elastic_train.replica.checkpoint.storage import WANDB_FILE, Checkpoint, CheckpointInfo
+from elastic_train.run_state import RunState
 from tests.support.contexts import context_in
+from tests.support.walkthrough import event
 
 STAND_IN = """
 import json, os, signal, types
@@ -50,8 +53,20 @@ def stand_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
 
 
-def train(folder: Path, monkeypatch: pytest.MonkeyPatch, *, after_note: bool = False, **given: Any) -> list[Any]:
-    """Log a step of two replicas and their commit. Return the calls that wandb got."""
+def train(
+    folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    after_note: bool = False,
+    before: Sequence[Record] = (),
+    first: Sequence[Record] = (),
+    then: Sequence[Record] = (),
+    **given: Any,
+) -> list[Any]:
+    """Log a step of two replicas and their commit. Return the calls that wandb got.
+
+    Other events come `before` the start, `first` after it, and `then` after the commit.
+    """
     (folder / "logs").mkdir(parents=True)
     monkeypatch.setenv("CALLS", str(calls := folder / "calls"))
     calls.touch()
@@ -60,12 +75,20 @@ def train(folder: Path, monkeypatch: pytest.MonkeyPatch, *, after_note: bool = F
         run = context_in(folder, config=RunConfig(metrics=MetricsConfig(enable_wandb=True)), **given)
         noted = asyncio.Event()
         run.log.subscribe(lambda event: noted.set() if event["event"] == "note" else None)
-        wandb = WandbRun(run)
+        run_state = RunState.of(before)
+        run.log.subscribe(run_state.apply)
+        wandb = WandbRun(run, run_state)
         wandb.start()
+        for each in first:
+            run.log.append(each)
         for replica in (1, 0):
             run.on_metrics[0]({"replica": replica, "step": 5, "torchtitan": {"loss": 2.0 + replica}})
         for replica in (0, 1):
-            run.log.emit("sync_committed", replica=replica, outer_step=1, inner_step=5, participants=[0, 1])
+            run.log.emit(
+                "sync_committed", replica=replica, outer_step=1, inner_step=5, participants=[0, 1], all_tokens=70
+            )
+        for each in then:
+            run.log.append(each)
         if after_note:
             await asyncio.wait_for(noted.wait(), 60)
         await wandb.close(130, hurried=False)
@@ -88,12 +111,44 @@ def test_all_replicas_and_a_resumed_run_are_one_named_run(tmp_path: Path, monkey
     assert rows == [
         {"step": 5, "replica_1/loss": 3.0, "loss": 3.0},
         {"step": 5, "replica_0/loss": 2.0},
-        {"step": 5, "outer_step": 1, "replicas": 2},
+        {"step": 5, "outer_step": 1, "replicas": 2, "tokens": 70},
         130,
     ]
     assert (again["id"], again["name"], again["resume"]) == (settings["id"], "first", "allow")
     assert run_identity(tmp_path / "first", None, {})["id"] != settings["id"]
     assert notes(tmp_path / "first") == []
+
+
+def test_the_held_out_loss_follows_a_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = event(0.0, "validated", 0, outer_step=0, inner_step=0, loss=8.0)
+    later = [
+        start | {"outer_step": 1, "inner_step": 5, "loss": 6.0},
+        event(1.0, "run_restored", outer_step=0, inner_step=0),
+    ]
+    _, *rows, _ = train(tmp_path / "run", monkeypatch, first=[start], then=later)
+
+    names = ("step", "tokens", "held_out_loss", "held_out_loss_change", "validation_metrics/loss")
+    told = [tuple(map(row.get, names)) for row in rows if "held_out_loss" in row]
+    assert told == [(0, 0, 8.0, 0.0, 8.0), (5, 70, 6.0, -2.0, 6.0), (0, 0, 8.0, 0.0, None)]
+
+
+@pytest.mark.parametrize(("was_there", "steps"), [(True, [40]), (False, [0, 40])])
+def test_a_resumed_run_sends_the_earlier_curve_to_a_run_that_lacks_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_there: bool, steps: list[int]
+) -> None:
+    if was_there:
+        (tmp_path / WANDB_FILE).write_text('{"id": "old"}', encoding="utf-8")
+    facts = CheckpointInfo(step=40, outer_step=2, state_hash="", whole=True, origin={})
+    resumed = RunAttempt(barrier=StartBarrier(2), checkpoint=Checkpoint(path=tmp_path, facts=facts))
+    curve = [{"outer_step": k, "inner_step": 20 * k, "loss": 8.0 - k, "tokens": 100 * k} for k in (0, 2)]
+    at = {"outer_step": 2, "inner_step": 40}
+    before, first = [event(0.0, "run_resumed", evaluations=curve, **at)], [event(1.0, "run_restored", **at)]
+
+    _, *rows, _ = train(tmp_path / "run", monkeypatch, run_attempt=resumed, before=before, first=first)
+
+    sent = [row for row in rows if "held_out_loss" in row]
+    assert [row["step"] for row in sent] == steps
+    assert sent[-1] == {"step": 40, "tokens": 200, "held_out_loss": 6.0, "held_out_loss_change": -2.0}
 
 
 def test_rows_wait_until_the_service_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,13 +3,14 @@
 import { Charts } from "./charts.js";
 import { Control } from "./control.js";
 import { Lanes } from "./lanes.js";
+import { LearningChart } from "./learning.js";
 import { Model } from "./model.js";
 import { drawColumns, drawFeed, drawPhases, drawRecoveries, drawReplicas, drawRun, drawTimes } from "./panels.js";
 import { Range } from "./range.js";
 import { watchTheme } from "./theme.js";
 
 const model = new Model(), range = new Range(), control = new Control();
-const lanes = new Lanes(model, range), charts = new Charts(model, range);
+const lanes = new Lanes(model, range), charts = new Charts(model, range), learning = new LearningChart(model);
 let showsAll = false;
 let isZooming = false;
 let waiting = []; // messages that came since the last frame
@@ -37,6 +38,7 @@ function recolour() {
   lanes.recolour();
   if (!model.run) return;
   charts.remake();
+  learning.remake();
   redraw();
 }
 
@@ -48,7 +50,8 @@ function update() {
   for (const { message, isWhole } of messages) model.apply(message, isWhole);
   drawRun(model);
   if (messages.some(({ message }) => message.happenings)) drawFeed(model);
-  if (messages.some(({ message }) => message.recoveries)) drawRecoveries(model, showsAll);
+  if (messages.some(({ message }) => message.recoveries || message.learning)) drawRecoveries(model, showsAll);
+  if (messages.some(({ message }) => message.learning)) learning.draw();
   drawReplicas(model, control.acts);
   redraw();
   zoom();
@@ -102,6 +105,7 @@ document.getElementById("more").addEventListener("click", () => {
 });
 new ResizeObserver(() => {
   charts.resize();
+  learning.resize();
   redraw();
 }).observe(document.getElementById("charts"));
 setInterval(() => {

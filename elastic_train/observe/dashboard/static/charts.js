@@ -78,8 +78,8 @@ function heldOut({ validations, start }) {
 
 const CHARTS = [
   {
-    title: "Loss",
-    height: 190,
+    title: "Loss over time",
+    height: 150,
     lines: (model, span) => [
       ...ofReplicas(model, "loss", span),
       { label: "interval mean", ink: "text", width: 2.25, data: ofSyncs(model, LOSS) },
@@ -293,11 +293,11 @@ class Chart {
 
 const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400, 172800, 604800];
 
-function style(name) {
+export function style(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(name);
 }
 
-function colour(ink) {
+export function colour(ink) {
   return style(`--${ink}`).trim();
 }
 
@@ -308,11 +308,11 @@ function hasRoom(plot, t) {
 }
 
 // Whether there is room for a dot at each row that is shown.
-function isSparse(plot, _, first, last) {
+export function isSparse(plot, _, first, last) {
   return last - first < plot.width / 4;
 }
 
-function limits(low, high, zero) {
+export function limits(low, high, zero) {
   if (low === null || high === null) return [0, 1];
   if (zero) return [0, high * 1.1 || 1];
   const room = (high - low) * 0.06 || Math.abs(high) * 0.1 || 1;
@@ -337,7 +337,7 @@ function upTo([times, values = []], now) {
   return times.length && now > times.at(-1) ? [[...times, now], [...values, values.at(-1)]] : [times, values];
 }
 
-function before(times, t) {
+export function before(times, t) {
   let low = 0, high = times.length;
   while (low < high) {
     const middle = (low + high) >> 1;

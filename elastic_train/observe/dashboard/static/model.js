@@ -1,6 +1,7 @@
 // The run's data from the server: the full state first, then the changes. docs/dashboard.md describes the messages.
 
-export const BUCKETS = ["train", "wait", "sync", "heal", "down"];
+export const BUCKETS = ["train", "wait", "sync", "heal", "down", "evaluate"];
+const EVALUATE = BUCKETS.indexOf("evaluate");
 const TABLES = ["loss", "tps", "grad_norm", "lr", "memory_bytes", "syncs"];
 const KEPT = 300;
 
@@ -37,7 +38,7 @@ class Picture {
   }
 
   // The pieces of a lane are kept as two lists: buckets and end times.
-  #extend(slot, { since, pieces }) {
+  #extend(slot, { since, pieces, evaluating }) {
     const lane = this.lanes.get(slot) ?? { start: since, buckets: [], ends: [] };
     while (lane.ends.length && lane.ends.at(-1) > since) {
       if ((lane.ends.at(-2) ?? lane.start) < since) {
@@ -47,7 +48,9 @@ class Picture {
       lane.ends.pop();
       lane.buckets.pop();
     }
-    for (const [bucket, end] of pieces) {
+    const evaluations = new Set(evaluating);
+    for (const [place, [logged, end]] of pieces.entries()) {
+      const bucket = evaluations.has(place) ? EVALUATE : logged;
       if (lane.buckets.at(-1) === bucket) lane.ends[lane.ends.length - 1] = end;
       else {
         lane.buckets.push(bucket);
@@ -74,7 +77,7 @@ export class Model {
       this.#whole = new Picture();
       this.happenings = [];
     }
-    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "next_quorum", "wall_s", "clock_shifts"]) {
+    for (const name of ["run", "start", "failures", "lives", "recoveries", "faults", "validations", "fences", "spikes", "learning", "sentences", "next_quorum", "wall_s", "clock_shifts"]) {
       if (name in message) this[name] = message[name];
     }
     this.#received = performance.now();

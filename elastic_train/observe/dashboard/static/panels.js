@@ -2,13 +2,13 @@
 
 import { ACTIVITIES, PHASES, RATE } from "/vocabulary.js";
 import {
-  approximate, count, dateAndTime, figure, listed, moment, percent, replicas, seconds, short, size, timeOfDay,
+  approximate, count, dateAndTime, figure, listed, moment, percent, replicas, seconds, size, timeOfDay,
 } from "./format.js";
 
-const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "fenced"]);
+const BAD = new Set(["failure_detected", "lighthouse_lost", "allocation_lost", "heal_failed", "replica_retired", "run_degraded", "fenced", "loss_spiked"]);
 const GOOD = new Set(["joined", "run_restored"]);
 const FIRST = 8;
-const RATE_TITLE = RATE[0].toUpperCase() + RATE.slice(1);
+const RATE_TITLE = capital(RATE);
 
 const at = (id) => document.getElementById(id);
 
@@ -22,6 +22,16 @@ function make(tag, text = "", className = "") {
   element.textContent = text;
   if (className) element.className = className;
   return element;
+}
+
+function writeList(list, texts) {
+  while (list.children.length > texts.length) list.lastElementChild.remove();
+  while (list.children.length < texts.length) list.append(make("li"));
+  texts.forEach((text, index) => write(list.children[index], text));
+}
+
+function capital(text) {
+  return text[0].toUpperCase() + text.slice(1);
 }
 
 // A time of day, and below it the time since the start.
@@ -44,7 +54,13 @@ export function drawRun(model) {
   at("bar").setAttribute("aria-valuenow", run.inner_step);
   at("done").style.width = `${run.steps ? Math.min(100, (100 * run.inner_step) / run.steps) : 0}%`;
   const steps = `Step ${count(run.inner_step)}${run.steps ? ` of ${count(run.steps)}` : ""}, outer step ${count(run.outer_step)}${run.first_step ? ` (resumed at step ${count(run.first_step)})` : ""}`;
-  write(at("steps"), `${steps}${tokens(run)}`);
+  const { sentences } = model;
+  write(at("steps"), [steps, sentences.tokens].filter(Boolean).join("; "));
+  write(at("subject"), sentences.subject);
+  write(at("held-out"), capital(sentences.held_out));
+  at("held-out").dataset.trend = run.held_out?.trend ?? "";
+  writeList(at("incidents"), sentences.incidents.map(capital));
+  at("incidents").dataset.kind = model.fences.length || model.spikes.length ? "bad" : "";
   write(at("quorum"), model.next_quorum.text);
   drawTimes(model);
   drawFigures(model);
@@ -57,22 +73,21 @@ export function drawTimes(model) {
   write(at("times"), run.started_t === null ? "" : `Started ${dateAndTime(run.started_t)}, ${lives ? "running for" : "ran for"} ${seconds(now)}${left}`);
 }
 
-// Round down, so that 100 % means complete.
-function tokens({ tokens_in_model: trained, tokens_planned: planned }) {
-  if (!planned) return trained ? `, ${short(trained)} tokens in the model` : "";
-  return `, ${short(trained)} of ${short(planned)} tokens (${Math.floor((100 * trained) / planned)}\u00a0%) in the model`;
-}
-
 // The replicas that wait for the next quorum, or keep others waiting, and since when.
 function drawStandings({ next_quorum, start, now }) {
   const told = next_quorum.replicas.filter((each) => each.since !== null && each.part !== "ended").slice(0, FIRST);
-  const list = at("standings");
-  while (list.children.length > told.length) list.lastElementChild.remove();
-  while (list.children.length < told.length) list.append(make("li"));
-  told.forEach((each, index) => {
+  writeList(at("standings"), told.map((each) => {
     const lasted = seconds(Math.max(0, start + now - each.since));
-    write(list.children[index], `Replica ${each.replica} ${each.text}, ${each.part === "there" ? `${lasted} ago` : `for ${lasted} now`}`);
-  });
+    return `Replica ${each.replica} ${each.text}, ${each.part === "there" ? `${lasted} ago` : `for ${lasted} now`}`;
+  }));
+}
+
+function heldOut({ held_out: losses, subject }) {
+  if (!losses) return ["–", subject.held_out_data ? "not evaluated yet" : "needs validation.holdout"];
+  const when = (step) => (step ? `at step ${count(step)}` : "at the start");
+  if (losses.first_step === losses.step) return [figure(losses.loss), when(losses.step)];
+  const way = { fell: "down from", rose: "up from", stayed: "the same as" }[losses.trend] ?? "from";
+  return [figure(losses.loss), `${way} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
 }
 
 function drawFigures({ run, failures, recoveries, start }) {
@@ -82,13 +97,14 @@ function drawFigures({ run, failures, recoveries, start }) {
   const absent = run.replicas.map((view) => view.slot).filter((slot) => !members.includes(slot));
   const before = isOver ? "training never began" : ACTIVITIES.start;
   const median = (took[took.length >> 1] + took[(took.length - 1) >> 1]) / 2;
+  const back = took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : "", earlier = run.earlier?.failures ?? 0;
   const figures = [
-    ["Loss", figure(run.interval_loss), run.interval_loss === null ? "" : `${run.outer_step ? "interval mean" : "last step"}, from ${figure(run.first_interval_loss, 2)}`],
+    ["Held-out loss", ...heldOut(run)],
+    ["Training loss", figure(run.interval_loss), run.interval_loss === null ? "" : run.tokens_committed ? "mean of the last interval" : "of the last step"],
     [RATE_TITLE, run.tokens_per_s === null ? "–" : count(run.tokens_per_s), run.tokens_per_s === null ? "known after the first sync" : "trained into the model"],
     ["Efficiency", "train" in run.shares ? percent(run.shares.train) : "–", isStarting ? before : `since training began at ${moment(run.training_t - start)}`],
     [isOver ? "In the last sync" : "Taking part", isStarting ? "–" : `${members.length}`, isStarting ? before : absent.length ? `without ${replicas(absent)}` : "", ` of ${run.replicas.length} replicas`],
-    ["Outer steps", count(run.outer_step), lastSync(run)],
-    ["Failures", count(failures), took.length ? `typically back in ${seconds(median)}` : failures ? "not back" : ""],
+    ["Failures", count(failures + earlier), [earlier ? `${count(earlier)} before the resume` : "", back].filter(Boolean).join("; ")],
   ];
   const list = at("figures");
   figures.forEach(([name, value, note, of = ""], index) => {
@@ -105,11 +121,6 @@ function drawFigures({ run, failures, recoveries, start }) {
   });
 }
 
-function lastSync(run) {
-  const syncs = run.replicas.map((view) => view.last_sync).filter((sync) => sync && sync.outer_step === run.outer_step);
-  return syncs.length ? `the last in ${seconds(Math.max(...syncs.map((sync) => sync.reduce_s)))}` : "";
-}
-
 export function drawFeed(model) {
   const { happenings } = model;
   const feed = at("feed"), atTop = feed.scrollTop < 8;
@@ -118,8 +129,12 @@ export function drawFeed(model) {
   const last = Number(feed.firstElementChild?.dataset.seq ?? -1);
   for (const told of happenings) {
     if (told.seq <= last) continue;
+    // The progress of a transfer has one row, until the replica's next message.
+    if (told.replica !== null) feed.querySelector(`[data-transfer="${told.replica}"]`)?.remove();
     const item = make("li");
     item.dataset.seq = told.seq;
+    item.title = told.text;
+    if (told.event === "transfer_progress") item.dataset.transfer = told.replica;
     item.dataset.kind = BAD.has(told.event) ? "bad" : GOOD.has(told.event) ? "good" : "";
     item.append(when(model, told.t), make("span", told.text));
     feed.prepend(item);
@@ -141,7 +156,9 @@ export function drawRecoveries(model, all) {
   const list = at("recoveries"), latest = [...model.recoveries].reverse(), shown = all ? latest : latest.slice(0, FIRST);
   const longest = Math.max(...shown.map((each) => Math.max(0, ...Object.values(each.phases))), 1);
   list.replaceChildren(...shown.map((each) => recovery(each, model, longest)));
-  if (!shown.length) list.append(make("li", "Nothing has failed.", "none"));
+  const isCalm = !model.fences.length && !model.spikes.length;
+  const none = `${isCalm && !model.run.first_step ? "Nothing has failed" : "No replica had to restart"}${model.run.first_step ? " since the run was resumed" : ""}.`;
+  if (!shown.length) list.append(make("li", none, "none"));
   at("more").hidden = all || latest.length <= FIRST;
   write(at("more"), `Show the last ${latest.length}`);
 }
@@ -211,7 +228,7 @@ export function drawReplicas(model, acts) {
     });
     row.cells[STATE].style.setProperty("--c", `var(--${view.condition.ink})`);
     row.cells[STATE].title = view.waits.map((wait) => `for ${wait.what}${wait.reason ? `: ${wait.reason}` : ""}`).join("\n");
-    const spent = { ...view.seconds, start: view.starting_s, stop: view.stopped_s, down: Math.max(0, view.seconds.down - view.starting_s - view.stopped_s) };
+    const spent = { ...view.seconds, start: view.starting_s, stop: view.stopped_s, evaluate: view.evaluating_s, wait: view.seconds.wait - view.evaluating_s, down: Math.max(0, view.seconds.down - view.starting_s - view.stopped_s) };
     const total = Object.values(spent).reduce((sum, value) => sum + value, 0) || 1, share = row.cells[SHARES].firstElementChild;
     Object.keys(ACTIVITIES).forEach((activity, number) => (share.children[number].style.width = `${(100 * spent[activity]) / total}%`));
     share.title = Object.entries(ACTIVITIES).map(([activity, word]) => `${word} ${percent(spent[activity] / total)}`).join(", ");

@@ -131,6 +131,23 @@ def test_a_resumed_run_goes_on_where_the_other_one_stopped(tmp_path: Path) -> No
     assert [(each.step, each.loss) for each in pictures.earlier_losses(run)] == [(10, 9.0), (30, 8.0)]
     assert [(each.step, each.loss) for each in pictures.interval_losses(run.history)] == [(50, 7.0), (70, 6.0)]
     assert "resumed at step 40" in run.standing
+    # This log does not say how many tokens came before it.
+    drawn = pictures.learning([run])
+    assert drawn is not None
+    assert "inner step" in drawn.svg
+
+
+def test_the_loss_over_time_never_runs_backwards(tmp_path: Path) -> None:
+    """Replica 1 has skipped steps, so it logs step 59 before replica 0 logs step 50."""
+    log = LineFile(walkthrough.write(tmp_path) / "metrics.jsonl")
+    for each in (walkthrough.metrics(12.0, 1, 59, 5.5), walkthrough.metrics(12.5, 0, 50, 5.6, 1)):
+        log.append(each)
+    log.close()
+    by_step, by_time = Figure().subplots(1, 2)
+    pictures.draw_losses(by_step, by_time, [Run.read(tmp_path, ManualClock(START))])
+    ((times, _),) = [line.get_data() for line in by_time.lines]
+    assert len(times) == 6
+    assert list(times) == sorted(times)
 
 
 def test_pictures_show_something(written: Written) -> None:

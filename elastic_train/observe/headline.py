@@ -1,0 +1,97 @@
+"""What every view leads with: how the held-out loss has changed, and what the run trains."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from elastic_train.learning import RANDOM_WEIGHTS, HeldOutLoss, LossPoint
+from elastic_train.observe.terminal import printable
+from elastic_train.run_state import RunState
+
+_HOW_TO_EVALUATE = "a run with validation.holdout = 0.01 evaluates on that share of its data"
+
+
+def held_out(run_state: RunState) -> str:
+    """Describe the held-out loss from its first evaluation to its latest, or say why there is none."""
+    losses = run_state.learning.held_out
+    if losses is None:
+        return f"no held-out loss: {absence(run_state)}"
+    return "; ".join([f"held-out loss {course(losses)}", *remarks(losses)])
+
+
+def absence(run_state: RunState) -> str:
+    """Say why a run has no held-out loss."""
+    if not run_state.learning.subject.held_out_data:
+        return _HOW_TO_EVALUATE
+    return "the first evaluation is still to come" if run_state.ended_t is None else "no evaluation was completed"
+
+
+def trend(losses: HeldOutLoss) -> str:
+    """Return `fell`, `rose` or `stayed`, by the printed digits; empty if there are no two finite losses to compare."""
+    first, last = round(losses.first.loss, 4), round(losses.last.loss, 4)
+    if losses.first is losses.last or math.isnan(first) or math.isnan(last):
+        return ""
+    return "fell" if last < first else "rose" if last > first else "stayed"
+
+
+def course(losses: HeldOutLoss) -> str:
+    """Return, for example, `fell from 7.6820 at the start to 5.1234 at step 70`."""
+    first, last = losses.first, losses.last
+    match trend(losses):
+        case "stayed":
+            return f"stayed at {last.loss:.4f} from {when(first)} to {when(last)}"
+        case "":
+            return f"is {_at(last)}" + ("" if first is last else f", and was {_at(first)}")
+        case verb:
+            return f"{verb} from {_at(first)} to {_at(last)}"
+
+
+def remarks(losses: HeldOutLoss) -> list[str]:
+    """Return what a reader of `course` must know too."""
+    said = []
+    if not losses.is_comparable:
+        said.append("the two were measured on different held-out data")
+    if losses.lowest is not losses.first and not round(losses.lowest.loss, 4) >= round(losses.last.loss, 4):
+        said.append(f"the lowest was {_at(losses.lowest)}")
+    if losses.first.outer_step:
+        said.append("that of the starting weights is not known")
+    return said
+
+
+def when(point: LossPoint) -> str:
+    return f"step {point.inner_step}" if point.outer_step else "the start"
+
+
+def _at(point: LossPoint) -> str:
+    return f"{'not finite' if math.isnan(point.loss) else f'{point.loss:.4f}'} at {when(point)}"
+
+
+def held_out_fields(run_state: RunState) -> dict[str, Any] | None:
+    """Return the held-out loss for programs; None if there is none."""
+    if (losses := run_state.learning.held_out) is None:
+        return None
+    return {
+        "loss": losses.last.loss,
+        "step": losses.last.inner_step,
+        "first_loss": losses.first.loss,
+        "first_step": losses.first.inner_step,
+        "lowest_loss": losses.lowest.loss,
+        "lowest_step": losses.lowest.inner_step,
+        "trend": trend(losses),
+        "is_comparable": losses.is_comparable,
+    }
+
+
+def subject(run_state: RunState) -> str:
+    """Name the model with its size, the starting weights and the data, as far as they are known."""
+    known = run_state.learning.subject
+    parts = [known.model]
+    if known.parameters:
+        parts.append(f"{known.parameters:,} parameters")
+    if known.weights:
+        parts.append(
+            "from random weights" if known.weights == RANDOM_WEIGHTS else f"from the weights in {known.weights}"
+        )
+    data = [f"{role}: {name}" for role, name in (("data", known.data), ("held out", known.held_out_data)) if name]
+    return printable("; ".join(filter(None, [", ".join(filter(None, parts)), *data])))

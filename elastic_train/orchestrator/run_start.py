@@ -1,0 +1,101 @@
+"""The first events of a run: what it trains, on how many tokens, and what led to the checkpoint that it resumes."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from elastic_train import lineage
+from elastic_train.config import RunConfig, digest
+from elastic_train.config.derived import tokens_of_step
+from elastic_train.learning import Earlier, Subject
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.data.run_data import RunData
+from elastic_train.run_state import RunState
+
+
+@dataclass(frozen=True, kw_only=True)
+class Beginning:
+    """What a run begins with. Tokens are None where unknown."""
+
+    tokens: int | None
+    """That all replicas train from step 0 to the last, if none fails."""
+    tokens_before: int | None = None
+    """In the model of the checkpoint."""
+    subject: Subject
+    earlier: Earlier | None = None
+
+
+async def log_start(run: RunContext, name: str) -> None:
+    """Write run_started, and run_resumed if the run goes on from a checkpoint."""
+    config, checkpoint = run.config, run.run_attempt.checkpoint
+    begins = await asyncio.to_thread(beginning, config, checkpoint)
+    subject = replace(begins.subject, held_out_key=_held_out_key(config, run.data))
+    run.log.emit(
+        "run_started",
+        replicas=config.orchestrator.replicas,
+        procs_per_replica=config.orchestrator.procs_per_replica,
+        steps=config.training.steps,
+        tokens=begins.tokens,
+        tokens_before=begins.tokens_before,
+        step_tokens=_step_tokens(config),
+        config_digest=digest(config),
+        name=name,
+        run_dir=str(run.folder.path),
+        **{field: value for field, value in asdict(subject).items() if value},
+    )
+    if checkpoint is not None and begins.earlier is not None:
+        run.log.emit(
+            "run_resumed",
+            outer_step=checkpoint.facts.outer_step,
+            inner_step=checkpoint.facts.step,
+            path=str(checkpoint.path),
+            **begins.earlier.as_fields(),
+        )
+
+
+def beginning(config: RunConfig, checkpoint: Checkpoint | None) -> Beginning:
+    """Return what a run begins with. A checkpoint has neither a plan nor losses, so read the log beside it."""
+    subject = Subject.of_config(config)
+    if checkpoint is None:
+        return Beginning(tokens=_step_tokens(config) * config.training.steps, subject=subject)
+    facts, before = checkpoint.facts, lineage.state_beside(checkpoint.path)
+    earlier, weights = lineage.led_to(before, facts.outer_step)
+    trained, planned = facts.tokens, 0
+    if before is not None and before.outer_step >= facts.outer_step and before.tokens_before is not None:
+        trained = before.tokens_before + before.tokens_until(facts.outer_step)
+        planned = _planned_until(before, facts.step)
+    to_come = _step_tokens(config) * (config.training.steps - facts.step)
+    return Beginning(
+        tokens=None if trained is None else max(trained, planned) + to_come,
+        tokens_before=trained,
+        subject=replace(subject, weights=weights),
+        earlier=earlier,
+    )
+
+
+def _step_tokens(config: RunConfig) -> int:
+    return tokens_of_step(config) * config.orchestrator.replicas
+
+
+def _planned_until(before: RunState, step: int) -> int:
+    """Return the tokens that the earlier runs had planned up to a step, with their own batches and replicas."""
+    if (planned := before.tokens_planned_until(step)) is not None:
+        return planned
+    # The log is of an older release.
+    config = lineage.config_in(Path(before.found_in))
+    if config is None:
+        return 0
+    whole = before.tokens_planned or _step_tokens(config) * config.training.steps
+    return whole - _step_tokens(config) * ((before.steps or config.training.steps) - step)
+
+
+def _held_out_key(config: RunConfig, data: RunData | None) -> str:
+    """Identify the held-out data by its content, so that it may be moved or copied."""
+    if data is None or data.validation is None:
+        # A resumed run has the same training data.
+        return f"holdout {config.validation.holdout:g}" if config.validation.holdout else ""
+    source = data.validation
+    return source.key.partition("-")[0] if source.is_local else f"{source.name} {source.selection.split}".strip()

@@ -1,0 +1,186 @@
+"""Every view leads with the held-out loss, and none hides what harmed the model."""
+
+import io
+import json
+import math
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from rich.console import Console
+
+from elastic_train.cli.run_list import show_runs
+from elastic_train.events import Record
+from elastic_train.learning import CURVE_CELLS, LossPoint, thin
+from elastic_train.observe import headline
+from elastic_train.observe.live import LiveView
+from elastic_train.observe.report import pictures
+from elastic_train.observe.report.reported_run import Run
+from elastic_train.observe.summary import summary_lines
+from elastic_train.run_state import RunState
+from tests.support.consoles import written_to
+from tests.support.scraped_run import scrape
+from tests.support.walkthrough import event, metrics, resumed_events
+from tests.unit.observe.test_same_everywhere import CLOCK, folder_of, on_console, on_dashboard, on_report, served
+
+FELL = "fell from 8.0000 at the start to 5.0000 at step 60"
+FINISHED = event(11.0, "run_finished", status="succeeded")
+
+
+def evaluated(outer_step: int, loss: float | None, **fields: Any) -> Record:
+    return event(1.0, "validated", 0, outer_step=outer_step, inner_step=10 * outer_step, loss=loss, **fields)
+
+
+def on_live_view(log: list[Record]) -> tuple[str, str]:
+    """What a pipe gets, and what a terminal shows in the end."""
+    view, screen = LiveView(console=Console(file=io.StringIO())), Console(file=io.StringIO(), width=300)
+    for each in log:
+        view.on_event(each)
+    view.on_metrics(metrics(10.5, 0, 70, 5.2))
+    screen.print(view.render())
+    return written_to(view.console), written_to(screen)
+
+
+@pytest.mark.parametrize(
+    ("log", "told"),
+    [
+        ([evaluated(0, 8.0)], "is 8.0000 at the start"),
+        ([evaluated(0, 8.0), evaluated(2, 6.0)], "fell from 8.0000 at the start to 6.0000 at step 20"),
+        ([evaluated(2, 6.0), evaluated(0, 8.0)], "fell from 8.0000 at the start to 6.0000 at step 20"),
+        ([evaluated(0, 3.5), evaluated(2, 3.6)], "rose from 3.5000 at the start to 3.6000 at step 20"),
+        ([evaluated(0, 3.5), evaluated(2, 3.49999)], "stayed at 3.5000 from the start to step 20"),
+        ([evaluated(0, 3.5), evaluated(2, None)], "is not finite at step 20, and was 3.5000 at the start"),
+        (
+            [evaluated(0, 8.0), evaluated(1, 5.0), evaluated(2, 6.0)],
+            "fell from 8.0000 at the start to 6.0000 at step 20; the lowest was 5.0000 at step 10",
+        ),
+        (
+            [evaluated(1, 8.0), evaluated(2, 6.0)],
+            "fell from 8.0000 at step 10 to 6.0000 at step 20; that of the starting weights is not known",
+        ),
+        (
+            [evaluated(0, 8.0, tokens=64), evaluated(2, 6.0, tokens=128)],
+            "fell from 8.0000 at the start to 6.0000 at step 20; the two were measured on different held-out data",
+        ),
+        (
+            [evaluated(0, 8.0), evaluated(1, 7.0), evaluated(2, 6.0), event(2.0, "run_restored", outer_step=1)],
+            "fell from 8.0000 at the start to 7.0000 at step 10",
+        ),
+    ],
+)
+def test_the_held_out_loss_in_words(log: list[Record], told: str) -> None:
+    assert summary_lines(RunState.of(log))[1] == f"held-out loss {told}"
+
+
+def test_other_held_out_data_after_a_resume_is_named() -> None:
+    point = {"outer_step": 0, "inner_step": 0, "loss": 8.0, "held_out_key": "old"}
+    log = [event(0.0, "run_started", replicas=1, held_out_key="new")]
+    log += [event(0.0, "run_resumed", outer_step=1, evaluations=[point]), evaluated(2, 6.0)]
+    assert "different held-out data" in headline.held_out(RunState.of(log))
+
+
+def test_only_a_run_that_does_not_evaluate_is_told_how_to() -> None:
+    started = event(0.0, "run_started", replicas=1)
+    assert "validation.holdout" in headline.held_out(RunState.of([started]))
+    started |= {"held_out_data": "texts"}
+    assert headline.held_out(RunState.of([started])).endswith("the first evaluation is still to come")
+    assert headline.held_out(RunState.of([started, FINISHED])).endswith("no evaluation was completed")
+
+
+def test_a_finished_run_ends_by_saying_what_it_learned() -> None:
+    started, *log = resumed_events()
+    saved = event(10.5, "checkpoint_saved", outer_step=3, path="a b/last")
+    assert summary_lines(RunState.of([started | {"run_dir": "a b"}, *log, saved, FINISHED]))[-2:] == [
+        "to use the model: elastic-train export 'a b' --out DIR",
+        f"in all, the held-out loss {FELL}",
+    ]
+
+
+def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = folder_of(tmp_path / "run", resumed_events())
+    pipe, terminal = on_live_view(resumed_events())
+    history = json.loads(served(folder, "/api/history")[0])
+
+    for text in (pipe, terminal.splitlines()[1], on_console(folder), on_report(folder), str(history["sentences"])):
+        assert FELL in text
+    for text in (pipe, on_console(folder), on_report(folder), str(history["sentences"])):
+        assert "Llama 3 tiny, 1,234 parameters, from the weights in " in text
+        assert "data: texts" in text
+    assert "<b>" not in on_report(folder)
+    assert "step 70/80  held-out loss: 5.0000" in pipe
+    wanted = {"loss": 5.0, "step": 60, "first_loss": 8.0, "first_step": 0}
+    assert wanted.items() <= on_dashboard(folder)["held_out"].items()
+    assert {name: scrape(folder)[f"held_out_{name}"] for name in wanted} == wanted
+    assert history["learning"]["held_out"] == [[0, 0, 8.0], [20, 100, 7.0], [40, 200, 6.0], [60, 300, 5.0]]
+    show_runs(tmp_path, as_json=False)
+    assert "8.0000 -> 5.0000" in capsys.readouterr().out
+    drawn = pictures.learning([Run.read(folder, CLOCK)])
+    assert drawn is not None
+    assert all(word in drawn.svg for word in ("tokens in the model", "held-out loss", "resumed"))
+
+
+def test_people_see_evaluations_apart_and_programs_as_waits(tmp_path: Path) -> None:
+    folder = folder_of(tmp_path, [*resumed_events(), FINISHED])
+    status, scraped, run = on_dashboard(folder), scrape(folder), Run.read(folder, CLOCK)
+    (replica,) = status["replicas"]
+    lane = json.loads(served(folder, "/api/history")[0])["lanes"]["0"]
+
+    assert "(evaluating 20.0%, syncing 1.0%)" in on_console(folder)
+    assert (replica["seconds"]["wait"], replica["evaluating_s"], len(replica["seconds"])) == (2, 2, 5)
+    assert (status["shares"]["wait"], status["evaluating_share"]) == (0.2, 0.2)
+    assert (scraped["replica_seconds,wait,0"], scraped["replica_evaluating_seconds,0"]) == (2, 2)
+    assert (run.figures.buckets["wait"], run.figures.shares["wait"]) == (2, 0.2)
+    assert [lane["pieces"][place] for place in lane["evaluating"]] == [[1, 10.0]]
+
+
+SPIKE = event(10.2, "loss_spiked", 0, outer_step=3, inner_step=60, loss=7.25, usual_loss=3.25, checkpoint="a b/step-40")
+FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usual_norm=2.0)
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+@pytest.mark.parametrize(
+    ("incident", "metric", "told"),
+    [
+        (FENCE, "fences_total,outlier", "0 was excluded from the average after outer step 3: its update was 250 times"),
+        (
+            SPIKE,
+            "loss_spikes_total",
+            "spiked at step 60, from 3.2500 to 7.2500; to go back to the last good checkpoint",
+        ),
+    ],
+)
+def test_fences_and_spikes_are_shown_everywhere(
+    tmp_path: Path, incident: Record, metric: str, told: str, is_over: bool
+) -> None:
+    log = [event(0.0, "run_started", replicas=1), incident, *[FINISHED] * is_over]
+    folder = folder_of(tmp_path, log)
+    for text in (*on_live_view(log), on_console(folder), on_report(folder), *served(folder, "/api/history")):
+        assert told in text
+        assert "nothing failed" not in text
+    assert scrape(folder)[metric] == 1
+    assert len(on_dashboard(folder)["fences"] + on_dashboard(folder)["spikes"]) == 1
+
+
+def test_the_way_back_from_a_spike() -> None:
+    def told(*log: Record) -> str:
+        (line,) = [line for line in summary_lines(RunState.of(log)) if "spiked" in line]
+        return line
+
+    command = told(SPIKE, SPIKE | {"replica": 1}).rpartition(": ")[2]
+    assert shlex.split(command) == ["elastic-train", "run", "--resume", "a b/step-40"]
+    assert told(SPIKE | {"checkpoint": ""}).endswith("there is no checkpoint from before it")
+    assert told(SPIKE, event(11.0, "run_restored", outer_step=2)).endswith("gone back to a checkpoint before it")
+
+
+@given(st.integers(1, 3000), st.integers(1, 500), st.data())
+def test_a_thinned_curve_keeps_its_ends_and_extremes(count: int, interval: int, data: st.DataObject) -> None:
+    low, high = (data.draw(st.integers(0, count - 1)) for _ in range(2))
+    special = {low: 1.0, high: math.inf}
+    points = [LossPoint(k, k * interval, special.get(k, 5.0 + math.sin(k))) for k in range(count)]
+    kept = thin(points)
+    assert len(kept) <= CURVE_CELLS + 3
+    assert kept == sorted(kept)
+    assert {points[0], points[-1], points[low], points[high]} <= set(kept)
