@@ -18,6 +18,7 @@ KINDS: tuple[str, ...] = (
     "hang",
     "stop",
     "nan",
+    "garbage",
     "bitflip",
     "slow",
     "replica_actor",

@@ -26,7 +26,14 @@ from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
-from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, averaging_weights, classify
+from elastic_train.diloco.votes_and_weights import (
+    Excess,
+    MemberReport,
+    MemberStatus,
+    averaging_weights,
+    classify,
+    excess,
+)
 from elastic_train.peer_ckpt.shards import BLOCK_BYTES, combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
@@ -91,12 +98,26 @@ class AttemptResult:
     @property
     def counted(self) -> list[MemberReport]:
         """The reports of the participants: the members that count in the average."""
-        return [row for row, status in zip(self.rows, self.statuses, strict=True) if status is MemberStatus.OK]
+        return self._having(MemberStatus.OK)
+
+    @property
+    def compared(self) -> list[MemberReport]:
+        """The reports of participants and outliers: the members with the newest anchor and a finite update."""
+        return self._having(MemberStatus.OK, MemberStatus.OUTLIER)
+
+    @property
+    def excess(self) -> Excess:
+        """How this replica's update compares with the usual."""
+        assert self.formed is not None
+        return excess(self.rows[self.formed.rank], self.compared)
 
     @property
     def newest(self) -> int:
         """The participants' outer step."""
         return max(row.outer_step for row in self.rows)
+
+    def _having(self, *wanted: MemberStatus) -> list[MemberReport]:
+        return [row for row, status in zip(self.rows, self.statuses, strict=True) if status in wanted]
 
 
 class AttemptRunner:

@@ -22,6 +22,7 @@ from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peers import Peers
 from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.quorum import QuorumNumbering
+from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.reduce import PeerGroup
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import (
@@ -253,6 +254,7 @@ class CommittedState:
         """Hashes of the whole replica's state after the last outer steps."""
         self.retired: tuple[int, ...] = ()
         """Permanently retired slots that all participants of a commit had on their lists."""
+        self.recent = RecentSyncs(len(fragments))
         self._hashes = [fragment.committed.hash() for fragment in fragments]
         self._staged: list[int] = []
         self.state_hash = combine([row[0] for row in control.gather([self.rank_hash])])
@@ -310,6 +312,7 @@ class CommittedState:
         self.history = {int(step): state for step, state in header["history"].items()}
         self.members = [(slot, incarnation) for slot, incarnation in header["members"]]
         self.retired = tuple(header["retired"])
+        self.recent = RecentSyncs(len(self.fragments), header["recent"])
         self.count.follow(header["quorum_count"])
 
     def header(self, outer_step: int) -> Mapping[str, Any]:
@@ -321,6 +324,7 @@ class CommittedState:
             "history": {str(step): state for step, state in self.history.items()},
             "members": self.members,
             "retired": self.retired,
+            "recent": self.recent.to_list(),
             "quorum_count": self.count.to_list(),
         }
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from typing import NoReturn
 
 import torch
 
@@ -26,8 +27,10 @@ from elastic_train.diloco.engine import (
     NonFinite,
     NoPeerState,
     OuterSync,
+    Outlier,
     Sync,
     SyncFailed,
+    SyncKind,
     SyncListener,
     Trained,
     TrainerHooks,
@@ -42,6 +45,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.sync_phases import SyncPhases
 from elastic_train.diloco.votes_and_weights import (
+    Excess,
     MemberReport,
     MemberStatus,
 )
@@ -52,7 +56,9 @@ from elastic_train.peer_ckpt.shards import hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 _MAX_HEALS = 2
-"""Consecutive heals in place before the replica restarts."""
+"""Heals in place before the replica restarts."""
+_FORGIVEN_AFTER = 100
+"""Outer steps after which a fence no longer counts towards ``_MAX_HEALS``, if the replica has committed since."""
 
 
 class ElasticEngine(OuterSync):
@@ -139,7 +145,8 @@ class ElasticEngine(OuterSync):
         self._early = False
         """A quorum request is pending in mid-interval. The interval ends with the step in which the quorum arrives."""
         self._ahead: PeerState | None = None
-        self._heals = 0
+        self._fences: list[int] = []
+        """The outer steps of this incarnation's fences that still count."""
         self._mismatches = 0
 
     # -- the trainer's interface -----------------------------------------------------------------------------------
@@ -280,8 +287,11 @@ class ElasticEngine(OuterSync):
             match decided.commit_outcome:
                 case CommitOutcome.COMMITTED:
                     attempted.wait_s += guarded_s
-                    self._heals = self._mismatches = 0
+                    self._mismatches = 0
+                    self._fences = [step for step in self._fences if self.outer_step - step < _FORGIVEN_AFTER]
                     return self._phases.commit(attempted, decided)
+                case CommitOutcome.LEFT_OUT if attempted.status is MemberStatus.OUTLIER and not attempted.counted:
+                    return self._train_again(attempted.excess)
                 case CommitOutcome.LEFT_OUT:
                     sync = self._after_left_out(attempted, decided)
                 case CommitOutcome.MISMATCH:
@@ -290,7 +300,7 @@ class ElasticEngine(OuterSync):
                     sync = self._after_abort(attempted)
             if sync is not None:
                 return self._rejoin(sync)
-            self._phases.recheck_finite()
+            self._phases.recheck()
             guarded, cause = self._failure_reason(attempted, decided)
             if guarded:
                 if (sync := self._wait_for_absent(began, attempted.rows)) is not None:
@@ -350,24 +360,49 @@ class ElasticEngine(OuterSync):
 
     def _after_left_out(self, attempted: AttemptResult, decided: CommitResult) -> Sync | None:
         """Fetch the state of a participant after this replica was left out of the average."""
-        counted = [row.slot for row in attempted.counted]
+        # An outlier without participants returns to its last commit, which it still serves.
+        donors = [row.slot for row in attempted.counted or attempted.compared]
         match attempted.status:
             case MemberStatus.BEHIND:
                 # If the vote passed, the participants are about to replace their snapshots with the next outer step.
                 next_one = attempted.newest + int(decided.unbroken)
-                offer = self._healer.find_donors(next_one, counted) or self._healer.find_donors(
-                    attempted.newest, counted
-                )
+                offer = self._healer.find_donors(next_one, donors) or self._healer.find_donors(attempted.newest, donors)
                 return self._catch_up(offer) if offer is not None else None
+            case MemberStatus.NON_FINITE | MemberStatus.OUTLIER if donors and not self._is_sound():
+                # The pseudo-gradient was measured against a corrupt anchor.
+                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+            case MemberStatus.OUTLIER:
+                return self._heal_in_place("outlier", Outlier, attempted.newest, donors, attempted.excess)
             case MemberStatus.NON_FINITE:
-                if not counted:
+                if not donors:
                     raise NonFinite(
                         f"no replica's parameters are finite at step {self.next_step - 1}: the training has diverged; "
                         "lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
                     )
-                return self._heal_in_place("non_finite", NonFinite, attempted.newest, counted)
+                return self._heal_in_place("non_finite", NonFinite, attempted.newest, donors)
             case _:
-                return self._heal_in_place("diverged", Diverged, attempted.newest, counted)
+                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+
+    def _train_again(self, excess: Excess) -> Sync:
+        """Return to the last commit, as an outlier that has no participant to heal from."""
+        if not self._is_sound():
+            return self._rejoin(self._heal_in_place("diverged", Diverged, self.outer_step, None))
+        self._sync_events.fenced("outlier", self.outer_step, excess)
+        if self._phases.repeated == self.outer_step:
+            self._give_up(
+                "outlier",
+                Outlier,
+                f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
+                "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
+            )
+        self._phases.repeated = self.outer_step
+        self._peer_endpoint.at_sync = False
+        self.rewind()
+        return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
+
+    def _is_sound(self) -> bool:
+        """Return whether anchor and momentum still have the committed hashes, on all ranks."""
+        return self._control.all(self._committed_state.is_sound())
 
     def _wait_for_absent(self, began: float, rows: Sequence[MemberReport]) -> Sync | None:
         """Wait while a member that the quorum lacked still trains. The guard would stop any earlier attempt.
@@ -385,31 +420,41 @@ class ElasticEngine(OuterSync):
 
     def _after_abort(self, attempted: AttemptResult) -> Sync | None:
         """Heal if the mean was not finite and this replica's anchor is corrupt, which may be the cause."""
-        if not self._control.any(isinstance(attempted.error, NonFiniteMean)) or self._control.all(
-            self._committed_state.is_sound()
-        ):
+        if not self._control.any(isinstance(attempted.error, NonFiniteMean)) or self._is_sound():
             return None
         return self._heal_in_place("diverged", Diverged, self.outer_step, None)
 
     def _after_mismatch(self, decided: CommitResult) -> Sync | None:
         """Handle different candidates from the same data: one replica's outer state is corrupt."""
-        if not self._control.all(self._committed_state.is_sound()):
+        if not self._is_sound():
             return self._heal_in_place("diverged", Diverged, self.outer_step, None)
         self._mismatches += 1
         if self._mismatches > 1 and decided.in_minority:
             raise Diverged(f"the candidate for outer step {self.outer_step + 1} differs from that of most replicas")
         return None
 
-    def _heal_in_place(self, cause: str, error: type[Exception], at_least: int, among: Sequence[int] | None) -> Sync:
+    def _heal_in_place(
+        self,
+        cause: str,
+        error: type[Exception],
+        at_least: int,
+        among: Sequence[int] | None,
+        excess: Excess | None = None,
+    ) -> Sync:
         """Replace this replica's invalid state with a peer's, without a restart."""
-        self._sync_events.fenced(cause, self.outer_step)
-        self._heals += 1
-        healed = self._heal(at_least, among) if self._heals <= _MAX_HEALS else None
+        self._sync_events.fenced(cause, self.outer_step, excess)
+        self._fences.append(self.outer_step)
+        if len(self._fences) > _MAX_HEALS:
+            times = f"{len(self._fences)} times since outer step {self._fences[0]}"
+            self._give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
+        healed = self._heal(at_least, among)
         if healed is None:
-            text = f"this replica's state is {cause.replace('_', '-')} and no peer's state healed it"
-            self._sync_events.heal_failed(cause, text)
-            raise error(text)
+            self._give_up(cause, error, f"this replica is fenced ({cause}) and no peer's state healed it")
         return healed
+
+    def _give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
+        self._sync_events.heal_failed(cause, text)
+        raise error(text)
 
     def _heal(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
         """Load the full state of the newest peer. Return None if no donor delivered it in time."""

@@ -14,7 +14,9 @@ from typing import Any, Protocol
 
 import torch
 
+from elastic_train.diloco.recent_syncs import Spike
 from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
 FaultHook = Callable[[str], None]
@@ -40,6 +42,10 @@ class NonFinite(RuntimeError):
     """This replica's parameters are not finite, and it could not be healed in place."""
 
 
+class Outlier(RuntimeError):
+    """This replica's updates are far larger than is usual, and healing in place did not help."""
+
+
 class IncompatibleReplica(RuntimeError):
     """This replica's config, or the shapes of its parameters, differ from those of the majority."""
 
@@ -51,7 +57,7 @@ class SyncKind(Enum):
     CAUGHT_UP = "caught up"
     """This replica loaded the state of a peer that was ahead, and carried its local updates over."""
     HEALED = "healed"
-    """This replica replaced its invalid state with a peer's, and lost its local updates."""
+    """This replica replaced its invalid state with a peer's or its last commit, and lost its local updates."""
     FAILED = "failed"
     """Only with the torchft engine: the interval is lost."""
 
@@ -66,6 +72,8 @@ class Trained:
     loss: torch.Tensor | None = None
     """Mean over this rank's tokens, if available. An accelerator may still be computing it."""
     grad_norm: float | None = None
+    lr: float = 1.0
+    """The step's largest learning rate: about the most that it moves one number of the model."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -170,7 +178,7 @@ class OuterSync(ABC):
 
         Raises:
             SyncFailed: too many attempts failed in a row.
-            NonFinite, Diverged, IncompatibleReplica: this replica must not take part in its current state.
+            NonFinite, Outlier, Diverged, IncompatibleReplica: this replica must not take part in its current state.
         """
 
     @abstractmethod
@@ -253,6 +261,9 @@ class TrainerHooks(Protocol):
                 pending.
         """
 
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        """Return the path of the newest resumable checkpoint that is not later than ``outer_step``, if any."""
+
 
 class SyncListener(Protocol):
     """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log."""
@@ -272,8 +283,14 @@ class SyncListener(Protocol):
     def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
         """Report how the peers resolved an attempt that was in doubt."""
 
-    def fenced(self, cause: str, outer_step: int) -> None:
-        """Report that this replica is excluded from the average (cause: non_finite, diverged) and heals."""
+    def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
+        """Report that this replica is excluded from the average (cause: non_finite, outlier, diverged) and heals."""
+
+    def loss_spiked(self, outer_step: int, step: int, spike: Spike, checkpoint: str | None) -> None:
+        """Report that the loss of all participants has spiked. Only one of them does."""
+
+    def note(self, text: str) -> None:
+        """Report something that the user should know."""
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Report the start of a transfer from the slots ``donors``."""
@@ -326,6 +343,8 @@ class Interval:
         """Tokens that this replica has trained in this incarnation."""
         self._settled = 0
         self._settled_by_fragment = [0] * schedule.fragments
+        self.lr_sums = [0.0] * schedule.fragments
+        """For each fragment, the sum of the learning rates of the steps that its anchor does not include."""
         self._seconds = 0.0
         self._timed = 0
         self._losses: list[tuple[torch.Tensor, int]] = []
@@ -374,6 +393,7 @@ class Interval:
         """Record an inner step."""
         self.done += 1
         self.tokens += trained.tokens
+        self.lr_sums = [lr_sum + trained.lr for lr_sum in self.lr_sums]
         self._seconds += trained.seconds
         self._timed += 1
         if trained.loss is not None:
@@ -399,11 +419,13 @@ class Interval:
         self._losses.clear()
         self._grad_norm = None
 
-    def settle(self, fragment: int, tokens: int) -> None:
-        """Record that the fragment's anchor includes the first ``tokens`` tokens."""
+    def settle(self, fragment: int, tokens: int, lr_sum: float = 0.0) -> None:
+        """Record that the fragment's anchor includes the first ``tokens`` tokens, and so ``lr_sum`` more."""
+        self.lr_sums[fragment] -= lr_sum
         self._settled = self._settled_by_fragment[fragment] = tokens
 
     def settle_all(self) -> None:
         """Mark all tokens so far as settled: they are in the anchor, or lost."""
         self._settled = self.tokens
         self._settled_by_fragment = [self.tokens] * self.schedule.fragments
+        self.lr_sums = [0.0] * self.schedule.fragments

@@ -120,7 +120,7 @@ class Healer:
         self._hooks.follow(snapshot, included=included is not None)
         before = interval.unsettled
         if included is not None:
-            interval.settle(included.fragment, included.trained)
+            interval.settle(included.fragment, included.trained, included.row.lr_sum)
         if not to_come:
             interval.settle_all()
         interval.begin(offer.outer_step)

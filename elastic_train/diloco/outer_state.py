@@ -7,6 +7,7 @@ So a failed sync leaves the committed pair untouched, which the in-place step of
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,6 +19,10 @@ from torch import nn
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.peer_ckpt.client import Allocate
 from elastic_train.peer_ckpt.shards import BlockHash, StateMismatch, combine, device_blocks, host_blocks, local
+
+_HOST_PIECE = 1 << 17
+"""Numbers that stay in a core's cache while they are measured."""
+_DEVICE_PIECE = 1 << 22
 
 
 def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
@@ -111,6 +116,7 @@ class FlatFragment:
         pin_memory: bool,
         allocate: Allocate | None = None,
         blank: bool = False,
+        from_rounded: bool = False,
     ) -> None:
         """
         Args:
@@ -118,6 +124,8 @@ class FlatFragment:
             pin_memory: page-lock them, if they live on the host of an accelerator.
             allocate: allocates them, if they live on the host. None: use ordinary memory.
             blank: leave that memory unwritten, because it may hold the state of a joiner's previous incarnation.
+            from_rounded: measure updates from the anchor as the parameters' type holds it. Otherwise the error of that
+                rounding counts as an update, and takes back the anchor's small steps.
         """
         named = synced_tensors(module)
         self._views = [local(parameter.detach()) for _, parameter in named]
@@ -132,6 +140,7 @@ class FlatFragment:
         self.parameter_device = self._views[0].device if self._views else device
         self.pin_memory = pin_memory
         self._device = device
+        self._from_rounded = from_rounded
         self._allocate = allocate if device.type == "cpu" else None
         self.committed = self.new_state()
         self.candidate = self.new_state()
@@ -162,7 +171,7 @@ class FlatFragment:
         """Write anchor minus parameters into ``out``, float32 ``[n]``, for the range that begins at ``start``."""
         for view, at, piece in self._pieces(start, start + out.numel()):
             part, parameters = out[at : at + piece.stop - piece.start], view[piece]
-            anchor = self.committed.anchor[start + at : start + at + part.numel()]
+            anchor = self._origin(self.committed.anchor[start + at : start + at + part.numel()], view)
             # An operand of another device or type passes through ``out``, so that it needs no memory of its own.
             if anchor.device == part.device:
                 is_alike = (parameters.device, parameters.dtype) == (part.device, part.dtype)
@@ -173,12 +182,42 @@ class FlatFragment:
                 part.copy_(anchor - parameters)
 
     @torch.no_grad()
-    def is_finite(self) -> bool:
-        """Return whether all parameters and their sums are finite. Only extreme values overflow a sum."""
-        if not self._views:
-            return True
-        sums = torch.stack([view.sum(dtype=torch.float32).to(self._views[0].device) for view in self._views])
-        return bool(torch.isfinite(sums).all())
+    def update_size(self) -> tuple[float, float]:
+        """Return the pseudo-gradient's Euclidean norm and its largest magnitude; infinities if it is not finite.
+
+        One pass on the parameters' device computes it piece by piece, and waits for that device once.
+        """
+        size = _HOST_PIECE if self.parameter_device.type == "cpu" else _DEVICE_PIECE
+        scratch = torch.empty(min(size, self.numel), dtype=torch.float32, device=self.parameter_device)
+        pieces = [
+            (piece, start + number * size)
+            for view, start in zip(self._views, self._starts, strict=True)
+            if view.numel()
+            for number, piece in enumerate(view.view(-1).split(size))
+        ]
+
+        def update(piece: torch.Tensor, start: int) -> torch.Tensor:
+            self.pseudo_gradient(scratch[: piece.numel()], start)
+            return scratch[: piece.numel()]
+
+        def measure(piece: torch.Tensor, start: int) -> torch.Tensor:
+            values = update(piece, start)
+            squares = torch.dot(values, values)
+            values.abs_()
+            if piece.dtype != torch.float32:
+                # Rounding to a coarse type moves a large weight further than many steps do.
+                values.sub_(piece.abs(), alpha=torch.finfo(piece.dtype).eps)
+            return torch.stack([squares, values.amax()])
+
+        measured = torch.stack([measure(*piece) for piece in pieces]).tolist() if pieces else []
+        if not all(math.isfinite(largest) and not math.isnan(squares) for squares, largest in measured):
+            return math.inf, math.inf
+        # The square of a finite float32 may overflow.
+        norms = [
+            math.sqrt(squares) if math.isfinite(squares) else float(update(*piece).double().norm())
+            for piece, (squares, _) in zip(pieces, measured, strict=True)
+        ]
+        return math.hypot(*norms), max([0.0, *(largest for _, largest in measured)])
 
     @torch.no_grad()
     def write_parameters(self, keep: float = 0.0) -> None:
@@ -208,7 +247,9 @@ class FlatFragment:
         if carry:
             for view, at, piece in self._pieces(0, self.numel):
                 span = slice(at, at + piece.stop - piece.start)
-                moved = self.candidate.anchor[span] - self.committed.anchor[span]
+                moved = self._origin(self.candidate.anchor[span], view) - self._origin(
+                    self.committed.anchor[span], view
+                )
                 view[piece].add_(moved.to(view.device, view.dtype))
         self.swap()
         if not carry:
@@ -217,6 +258,10 @@ class FlatFragment:
     def swap(self) -> None:
         """Make the candidate the committed state."""
         self.committed, self.candidate = self.candidate, self.committed
+
+    def _origin(self, anchor: torch.Tensor, view: torch.Tensor) -> torch.Tensor:
+        """Return the values that a parameter's updates are measured from, for its range of an anchor."""
+        return anchor.to(view.dtype) if self._from_rounded else anchor
 
     def _pieces(self, start: int, stop: int) -> list[tuple[torch.Tensor, int, slice]]:
         """Return each flattened parameter that overlaps the range, with its offset in the range and its slice."""
@@ -238,9 +283,12 @@ def flatten(
     pin_memory: bool,
     allocate: Allocate | None = None,
     blank: bool = False,
+    from_rounded: bool = False,
 ) -> list[FlatFragment]:
     """Return a ``FlatFragment`` for each module, in the order in which they sync."""
     return [
-        FlatFragment(fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank)
+        FlatFragment(
+            fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank, from_rounded=from_rounded
+        )
         for fragment in fragments
     ]

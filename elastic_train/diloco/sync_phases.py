@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Sequence
@@ -39,7 +40,9 @@ from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import (
+    OUTLIER_RATIO,
     MemberReport,
+    excess,
     float_bits,
     float_of,
     steps_until_sync,
@@ -48,6 +51,8 @@ from elastic_train.diloco.votes_and_weights import (
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
+
+logger = logging.getLogger(__name__)
 
 _DEATH_DETECTION_S = 15.0
 """The longest time from the death of a process until its peers detect it."""
@@ -110,6 +115,8 @@ class SyncPhases:
         largest = max(fragment.numel for fragment in fragments)
         self.stored_gradient = StoredGradient(self._wire, largest if config.overlap_steps else 0, memory)
         self._join_is_due = False
+        self.repeated: int | None = None
+        """The outer step after which this replica, an outlier without peers, last trained an interval again."""
 
     @property
     def request(self) -> QuorumRequest:
@@ -156,12 +163,15 @@ class SyncPhases:
         interval = self._interval
         fragment = self._committed_state.fragments[interval.fragment]
         stored = self.stored_gradient.begin(fragment) if store else None
-        ranks = self._control.gather([int(fragment.is_finite()), _bits(interval.loss), _bits(interval.grad_norm)])
+        ranks = self._control.gather([fragment.numel, _bits(interval.loss), _bits(interval.grad_norm)])
+        norm, largest = self._update_size(fragment)
+        recent, lr_sum = self._committed_state.recent, interval.lr_sums[interval.fragment]
+        usual = recent.usual_size(interval.fragment, lr_sum=lr_sum, numel=sum(rank[0] for rank in ranks))
         row = MemberReport(
             outer_step=self._interval.outer_step,
             tokens=interval.unsettled,
             weight_tokens=interval.unsettled_of(interval.fragment),
-            finite=all(rank[0] for rank in ranks),
+            finite=math.isfinite(norm),
             state_hash=self._committed_state.state_hash,
             slot=self._identity.slot,
             incarnation=self._identity.incarnation,
@@ -173,6 +183,12 @@ class SyncPhases:
             grad_norm=_mean([rank[2] for rank in ranks]),
             inner_steps=interval.done,
             retired=len(self._peers.retired),
+            norm=norm,
+            largest=largest,
+            lr_sum=lr_sum,
+            usual_norm=usual[0],
+            usual_largest=usual[1],
+            lenient=self.repeated == interval.outer_step or not recent.knows(interval.fragment),
         )
         # Step times differ between ranks, so all use the report of rank 0.
         row = MemberReport.from_ints(self._control.broadcast(row.to_ints()).wait())
@@ -247,12 +263,13 @@ class SyncPhases:
             state_hash=decided.candidate,
             members=[(row.slot, row.incarnation) for row in counted],
         )
+        self._record(outer_step, attempted)
         retired = self._retire(min(row.retired for row in counted))
         kept = self._config.merge_alpha if mine.stored is not None else 0.0
         self._committed_state.fragments[mine.fragment].write_parameters(kept)
         if (feedback := self._feedback[mine.fragment]) is not None:
             feedback.commit()
-        interval.settle(mine.fragment, mine.trained)
+        interval.settle(mine.fragment, mine.trained, mine.row.lr_sum)
         interval.begin(outer_step, self._next_quota(counted))
         tokens = [row.tokens for row in counted]
         return Sync(
@@ -270,14 +287,18 @@ class SyncPhases:
             grad_norm=weighted_mean([row.grad_norm for row in counted], tokens),
         )
 
-    def recheck_finite(self) -> None:
-        """Check before a retry that the contribution is still finite."""
+    def recheck(self) -> None:
+        """Measure the contribution again before a retry. A stored one can only have stopped being finite."""
         mine = self._contribution
         if mine is None:
             return
-        fragment = self._committed_state.fragments[mine.fragment]
-        finite = fragment.is_finite() if mine.stored is None else bool(torch.isfinite(mine.stored.sum()))
-        self._contribution = replace(mine, row=replace(mine.row, finite=self._control.all(finite)))
+        if mine.stored is None:
+            norm, largest = self._update_size(self._committed_state.fragments[mine.fragment])
+            row = replace(mine.row, finite=math.isfinite(norm), norm=norm, largest=largest)
+        else:
+            finite = self._control.all(bool(torch.isfinite(mine.stored.sum())))
+            row = replace(mine.row, finite=mine.row.finite and finite)
+        self._contribution = replace(mine, row=row)
 
     def cancel(self) -> bool:
         """Cancel an attempt that still waits for its quorum, on all ranks or on none. The request stays pending."""
@@ -318,6 +339,31 @@ class SyncPhases:
         self.stored_gradient.finish()
         self._publisher.retire_candidate_of(self._committed_state.fragments[mine.fragment])
         return self._runner.run(mine, self._feedback[mine.fragment])
+
+    def _update_size(self, fragment: FlatFragment) -> tuple[float, float]:
+        """Return the norm and the largest magnitude of the replica's pseudo-gradient, the same on all ranks."""
+        ranks = self._control.gather([float_bits(value) for value in fragment.update_size()])
+        return math.hypot(*(float_of(rank[0]) for rank in ranks)), max(float_of(rank[1]) for rank in ranks)
+
+    def _record(self, outer_step: int, attempted: AttemptResult) -> None:
+        """Add a commit to the recent syncs. One participant reports what went wrong on all of them."""
+        counted, mine = attempted.counted, attempted.excess
+        logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, mine.ratio)
+        spike = self._committed_state.recent.add(outer_step, counted)
+        if min(row.slot for row in counted) != self._identity.slot:
+            return
+        step = self._interval.schedule.start(outer_step)
+        if spike is not None:
+            self._sync_events.loss_spiked(outer_step, step, spike, self._hooks.checkpoint_until(spike.good_outer_step))
+        # The loss shows this only in the next interval, if there is one.
+        least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
+        if least > OUTLIER_RATIO:
+            checkpoint = self._hooks.checkpoint_until(outer_step - 1)
+            remedy = f"go back with --resume {checkpoint}" if checkpoint else "there is no checkpoint to go back to"
+            self._sync_events.note(
+                f"all updates at step {step} were at least {least:.3g} times the usual size, and were averaged. "
+                f"If the loss rises, {remedy}"
+            )
 
     def _on_quorum(self, number: int, rows: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""

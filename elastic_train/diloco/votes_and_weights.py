@@ -6,6 +6,7 @@ Every member receives the same reports and votes in the same order. So each deci
 from __future__ import annotations
 
 import math
+import statistics
 import struct
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
@@ -16,6 +17,10 @@ from typing import Literal, Self, TypeVar, get_type_hints
 
 _Value = TypeVar("_Value", bound=Hashable)
 _field_types: Callable[[type], dict[str, type]] = cache(get_type_hints)
+
+OUTLIER_RATIO = 5.0
+"""An update is an outlier if it is more than this many times the usual size."""
+_LENIENT_RATIO = 100 * OUTLIER_RATIO
 
 
 def float_bits(value: float) -> int:
@@ -82,6 +87,18 @@ class MemberReport(IntRecord):
     """Inner steps trained in this interval."""
     retired: int
     """Length of its list of retired slots. All replicas receive that list in the same order."""
+    norm: float = 0.0
+    """Euclidean norm of its pseudo-gradient, over all ranks."""
+    largest: float = 0.0
+    """Largest magnitude in its pseudo-gradient. One ruined weight of billions hardly shows in the norm."""
+    lr_sum: float = 0.0
+    """Sum of the learning rates of the inner steps in its pseudo-gradient."""
+    usual_norm: float = 0.0
+    """What the last syncs suggest for ``norm``; 0 if unknown."""
+    usual_largest: float = 0.0
+    """The same for ``largest``."""
+    lenient: bool = False
+    """The last syncs prove little: there are none, or it has trained this interval twice."""
 
 
 class MemberStatus(Enum):
@@ -93,6 +110,8 @@ class MemberStatus(Enum):
     """Its anchor is older than the newest; it catches up."""
     NON_FINITE = "non_finite"
     """Its anchor is right, but its pseudo-gradient is not finite; it heals."""
+    OUTLIER = "outlier"
+    """Its anchor is right, but its pseudo-gradient is far larger than its peers' and the last ones; it heals."""
     DIVERGED = "diverged"
     """Its anchor differs from the majority's at the same outer step; it heals."""
     FOREIGN = "foreign"
@@ -102,8 +121,8 @@ class MemberStatus(Enum):
 def classify(rows: Sequence[MemberReport]) -> list[MemberStatus]:
     """Return each member's status, in the order of ``rows``. The first that applies wins:
 
-    FOREIGN by config and layout, BEHIND the newest of the rest, DIVERGED from most of the newest, NON_FINITE, OK.
-    The lowest slot breaks a tie.
+    FOREIGN by config and layout, BEHIND the newest of the rest, DIVERGED from most of the newest, NON_FINITE,
+    OUTLIER among the rest, OK. The lowest slot breaks a tie.
     """
     if not rows:
         return []
@@ -123,7 +142,61 @@ def classify(rows: Sequence[MemberReport]) -> list[MemberStatus]:
             return MemberStatus.DIVERGED
         return MemberStatus.OK if row.finite else MemberStatus.NON_FINITE
 
-    return [status(row) for row in rows]
+    statuses = [status(row) for row in rows]
+    outliers = _outliers([row for row, found in zip(rows, statuses, strict=True) if found is MemberStatus.OK])
+    return [MemberStatus.OUTLIER if row.slot in outliers else found for row, found in zip(rows, statuses, strict=True)]
+
+
+@dataclass(frozen=True)
+class Excess:
+    """An update's norm or its largest element, whichever is further above the usual."""
+
+    size: float
+    usual: float
+    """0 if unknown."""
+
+    @property
+    def ratio(self) -> float:
+        return self.size / self.usual if self.usual else 0.0
+
+
+def scaled_up(size: float, lr_sum: float, to_lr_sum: float) -> float:
+    """Return the size that an update could have had with more steps or higher learning rates.
+
+    It is never scaled down: rounding, and what a merge keeps, do not shrink with the steps.
+    """
+    return size * max(1.0, to_lr_sum / lr_sum) if lr_sum else size
+
+
+def excess(row: MemberReport, members: Sequence[MemberReport]) -> Excess:
+    """Compare an update with the last syncs and with the median of the other ``members``, whichever is larger."""
+    peers = _peers_of(row, members)
+    norms = [scaled_up(peer.norm, peer.lr_sum, row.lr_sum) for peer in peers]
+    elements = [scaled_up(peer.largest, peer.lr_sum, row.lr_sum) for peer in peers]
+    # The lower median: of two peers, a sick one must not cover for this one.
+    return max(
+        Excess(row.norm, max(row.usual_norm, statistics.median_low(norms or [0.0]))),
+        Excess(row.largest, max(row.usual_largest, statistics.median_low(elements or [0.0]))),
+        key=lambda found: found.ratio,
+    )
+
+
+def _peers_of(row: MemberReport, members: Sequence[MemberReport]) -> list[MemberReport]:
+    """Return the other members that have trained."""
+    return [peer for peer in members if peer.slot != row.slot and peer.lr_sum]
+
+
+def _outliers(members: Sequence[MemberReport]) -> set[int]:
+    """Return the slots whose updates are outliers. Of several members, at least one is none."""
+    ratios = {row.slot: excess(row, members).ratio for row in members}
+    found = {
+        row.slot
+        for row in members
+        if ratios[row.slot] > (_LENIENT_RATIO if row.lenient and not _peers_of(row, members) else OUTLIER_RATIO)
+    }
+    if len(found) == len(members) > 1:
+        found.remove(min(found, key=lambda slot: (ratios[slot], slot)))
+    return found
 
 
 def majority(values: Sequence[_Value], slots: Sequence[int]) -> _Value:

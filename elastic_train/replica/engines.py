@@ -11,15 +11,17 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 import xxhash
+from torch import nn
 from torchft.manager import MANAGER_ADDR_KEY
 
 from elastic_train.config import digest
+from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
@@ -36,6 +38,7 @@ from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, into_flat
+from elastic_train.replica.checkpoint.storage import is_resumable, step_folders, step_in_name
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan import fixes
@@ -91,6 +94,18 @@ def make_store(trainer: RankTrainer) -> dist.TCPStore:
     return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
 
 
+def largest_lr(trainer: RankTrainer) -> float:
+    """Return the largest learning rate of the next inner step. The step of the experts' bias counts as one."""
+    rates = [float(group["lr"]) for optimizer in trainer.optimizers for group in optimizer.param_groups]
+    return max(*rates, _bias_step(*trainer.model_parts))
+
+
+@cache
+def _bias_step(*model_parts: nn.Module) -> float:
+    modules = (module for part in model_parts for module in part.modules())
+    return max(getattr(module, "load_balance_coeff", None) or 0.0 for module in modules)
+
+
 class ElasticAdapter:
     """Implements ``diloco.engine.TrainerHooks`` for a rank's trainer."""
 
@@ -129,6 +144,14 @@ class ElasticAdapter:
         self._trainer.dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
         self._trainer.dataloader.retire(snapshot.header["retired"])
 
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        trainer = self._trainer
+        incarnation, step = trainer.incarnation, trainer.schedule.start(outer_step)
+        paths = step_folders(incarnation.run_dir / trainer.run_config.checkpoint.folder)
+        if incarnation.resume is not None:
+            paths.append(incarnation.resume.path)
+        return next((str(path) for path in paths if (step_in_name(path) or 0) <= step and is_resumable(path)), None)
+
 
 def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:
     """Build the elastic engine. The replica becomes a member later, in ``open_membership``."""
@@ -143,6 +166,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         pin_memory=fixes.DEVICE.pins_memory,
         allocate=memory.allocate if memory is not None else None,
         blank=incarnation.joining,
+        from_rounded=rounds_stochastically(config),
     )
     if trainer.restored is not None:
         _fill(fragments, trainer, trainer.restored)

@@ -11,12 +11,16 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from elastic_train.config.fault_spec import FaultSpec
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
+
+GARBAGE = 1e4
+"""Far beyond any trained weight, yet it overflows nothing in the inner steps until the sync."""
 
 
 class InjectedError(RuntimeError):
@@ -48,6 +52,8 @@ class FaultPlan:
         """Aborts every process group of this rank, as a failing collective library does."""
         self.poison = _too_early("a NaN", "poison")
         """Makes this rank's contribution to the next average non-finite."""
+        self.corrupt = _too_early("garbage", "corrupt")
+        """Makes one of this rank's parameters huge, but leaves it finite."""
         self.flip_bit = _too_early("a bit flip", "flip a bit of")
         """Flips one bit of this rank's anchor, as failing memory does."""
         self.slow_down = _too_early("a slow rank", "slow down")
@@ -74,9 +80,9 @@ class FaultPlan:
                 abort()
             torch.distributed.distributed_c10d._abort_process_group()
 
-        def poison() -> None:
+        def set_first_weight(value: float) -> None:
             shards = (local(p.detach()) for part in model_parts for p in part.parameters())
-            next(shard for shard in shards if shard.numel()).view(-1)[0] = torch.nan
+            next(shard for shard in shards if shard.numel()).view(-1)[0] = value
 
         def flip_bit() -> None:
             first = next(tensor for tensor in anchor().values() if tensor.numel())
@@ -85,7 +91,8 @@ class FaultPlan:
         def slow_down() -> None:
             self.slowness = 1.0
 
-        self.abort_groups, self.poison, self.flip_bit, self.slow_down = abort_groups, poison, flip_bit, slow_down
+        self.abort_groups, self.flip_bit, self.slow_down = abort_groups, flip_bit, slow_down
+        self.poison, self.corrupt = partial(set_first_weight, torch.nan), partial(set_first_weight, GARBAGE)
 
     def arm(self, spec: FaultSpec) -> None:
         """Add a fault at run time. Called from another thread."""
@@ -121,6 +128,8 @@ class FaultPlan:
                 _hold_the_gil()
             case "nan":
                 self.poison()
+            case "garbage":
+                self.corrupt()
             case "bitflip":
                 self.flip_bit()
             case "slow":

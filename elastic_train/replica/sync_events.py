@@ -11,7 +11,9 @@ from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.diloco.engine import StateSource, Sync
+from elastic_train.diloco.recent_syncs import Spike
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
 from elastic_train.replica.health.wait_log import WaitLog
@@ -88,9 +90,21 @@ class SyncEvents:
         """Log how peers resolved an attempt in doubt: this replica voted yes but missed the result."""
         self.emit("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=round(duration_s, 4))
 
-    def fenced(self, cause: str, outer_step: int) -> None:
+    def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         """Log that this replica is excluded from the average and loads a donor's state."""
-        self.emit("fenced", cause=cause, outer_step=outer_step)
+        sizes = {} if excess is None else {"norm": excess.size, "usual_norm": excess.usual}
+        self.emit("fenced", cause=cause, outer_step=outer_step, **sizes)
+
+    def loss_spiked(self, outer_step: int, step: int, spike: Spike, checkpoint: str | None) -> None:
+        """Log that the loss of all replicas has spiked. ``checkpoint`` is the last good one."""
+        self.emit(
+            "loss_spiked",
+            outer_step=outer_step,
+            inner_step=step,
+            loss=spike.loss,
+            usual_loss=spike.usual_loss,
+            **({} if checkpoint is None else {"checkpoint": checkpoint}),
+        )
 
     def caught_up(self, outer_step: int, tokens: int, donor: int) -> None:
         """Log that it loaded a newer outer state, which already includes ``tokens`` of its own."""

@@ -26,7 +26,7 @@ CAUSE_OF_KIND: Mapping[str, str] = {
 }
 """The cause that a failure must be reported with, by the kind of the fault."""
 
-BORNE_AS: Mapping[str, str] = {"nan": "non_finite", "bitflip": "diverged"}
+BORNE_AS: Mapping[str, str] = {"nan": "non_finite", "garbage": "outlier", "bitflip": "diverged"}
 """Why a replica must be kept out of the average, by the kind of a fault that it gets over without a restart."""
 
 HARMLESS = frozenset({"slow", "lighthouse"})

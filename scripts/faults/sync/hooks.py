@@ -12,11 +12,13 @@ from elastic_train.config import FaultSpec
 from elastic_train.diloco.engine import StateSource
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.publisher import INNER
+from elastic_train.diloco.recent_syncs import Spike
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import LineFile
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.fault_injection import GARBAGE, FaultPlan
 from scripts.faults.sync.board import Board
 from scripts.faults.sync.model import Model, move, parameters, shard
 from scripts.faults.sync.positions import Positions
@@ -110,6 +112,9 @@ class WorldHooks:
     def poison(self) -> None:
         next(iter(self._parameters.values())).view(-1)[0] = float("nan")
 
+    def corrupt(self) -> None:
+        next(iter(self._parameters.values())).view(-1)[0] = GARBAGE
+
     def flip_bit_of(self, fragment: FlatFragment) -> None:
         fragment.committed.anchor.view(torch.int32)[0].bitwise_xor_(_FLIPPED_BIT)
 
@@ -146,6 +151,9 @@ class WorldHooks:
         self.included = included
         self.positions.follow(snapshot.header["extra"]["positions"])
 
+    def checkpoint_until(self, outer_step: int) -> str | None:
+        return None
+
 
 class WorldListener:
     """``SyncListener`` of a world."""
@@ -171,8 +179,11 @@ class WorldListener:
     def doubt(self, outer_step: int, outcome: str, duration_s: float) -> None:
         self._replica_log.tell("doubt_settled", outer_step=outer_step, outcome=outcome, duration_s=duration_s)
 
-    def fenced(self, cause: str, outer_step: int) -> None:
+    def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         self._replica_log.tell("fenced", cause=cause, outer_step=outer_step)
+
+    def loss_spiked(self, outer_step: int, step: int, spike: Spike, checkpoint: str | None) -> None:
+        """Do nothing: a world has no loss."""
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self._replica_log.tell("heal_started", donors=list(donors), outer_step=outer_step)

@@ -98,7 +98,7 @@ class WorldRank:
         self._hooks = hooks = WorldHooks(spec, place, model, control, board, replica_log)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         hooks.faults.abort_groups = self._group.abort
-        hooks.faults.poison = hooks.poison
+        hooks.faults.poison, hooks.faults.corrupt = hooks.poison, hooks.corrupt
         hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
         self._engine = ElasticEngine(
             EngineSettings(

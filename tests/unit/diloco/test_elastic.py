@@ -19,12 +19,14 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import DilocoConfig
+from elastic_train.diloco import elastic
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import NonFinite, Sync, SyncFailed, SyncKind, Trained
+from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, SyncKind, Trained
 from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, Transfers
 from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
+from elastic_train.diloco.recent_syncs import Spike
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry import RegistryServer
@@ -193,6 +195,9 @@ class Replica:
 
     def follow(self, snapshot: Snapshot, *, included: bool) -> None:
         self.followed.append(included)
+
+    def checkpoint_until(self, outer_step: int) -> str:
+        return f"checkpoint of {outer_step}"
 
     # What a trainer does.
 
@@ -382,7 +387,7 @@ def test_the_optimizer_and_the_attempt_wait_for_the_stored_pseudo_gradient(monke
     compute, release = FlatFragment.pseudo_gradient, threading.Event()
 
     def compute_late(fragment: FlatFragment, out: torch.Tensor, start: int = 0) -> None:
-        assert release.wait(TIMEOUT_S)
+        assert threading.current_thread() is threading.main_thread() or release.wait(TIMEOUT_S)
         compute(fragment, out, start)
 
     monkeypatch.setattr(FlatFragment, "pseudo_gradient", compute_late)
@@ -542,7 +547,7 @@ def test_one_that_no_peer_mends_says_so(monkeypatch: pytest.MonkeyPatch) -> None
 
         assert "no peer's state healed it" in said
         assert broken.sync_events.of("fenced", "heal_failed") == [
-            ("fenced", "non_finite", 1),
+            ("fenced", "non_finite", 1, None),
             ("heal_failed", "non_finite", said),
         ]
 
@@ -559,7 +564,7 @@ def test_one_whose_parameters_are_no_numbers_is_mended_in_place() -> None:
 
         assert [sync.kind for sync in syncs] == [SyncKind.COMMITTED, SyncKind.HEALED, SyncKind.COMMITTED]
         assert [syncs[0].participants, syncs[2].participants] == [(0, 2)] * 2
-        assert broken.sync_events.of("fenced") == [("fenced", "non_finite", 1)]
+        assert broken.sync_events.of("fenced") == [("fenced", "non_finite", 1, None)]
         assert torch.equal(broken.parameters[0].detach(), broken.engine.anchor()["0"])
         assert bool(torch.isfinite(broken.parameters[0]).all())
         # It has the moments of its primary donor.
@@ -597,7 +602,7 @@ def test_one_whose_memory_changed_takes_a_peers_state(kind: str) -> None:
             [SyncKind.HEALED, SyncKind.COMMITTED],
         ]
         assert {of_one[-1].participants for of_one in syncs} == {(0, 1, 2)}
-        assert struck.sync_events.of("fenced") == [("fenced", "diverged", 1)]
+        assert struck.sync_events.of("fenced") == [("fenced", "diverged", 1, None)]
         assert struck.sync_events.of("joined") == [("joined", 1, 3)]
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         # No other replica takes a peer's state for it.
@@ -691,3 +696,116 @@ def test_replicas_of_different_speed_get_intervals_of_the_same_time() -> None:
             steps.append(done)
 
         assert steps == [8, 4]
+
+
+def train_sick(replica: Replica, steps: int = CONFIG.sync_every) -> None:
+    replica.parameters[0].data[2] = 1e30
+    replica.train(1.0, steps=steps)
+
+
+@pytest.mark.parametrize("intervals_before", [0, 1])
+@pytest.mark.parametrize(
+    "config",
+    [CONFIG, replace(CONFIG, compression="int8"), replace(CONFIG, overlap_steps=1, merge_alpha=0.5)],
+    ids=["plain", "int8", "overlap"],
+)
+def test_an_outlier_among_two_leaves_no_trace_and_heals(config: DilocoConfig, intervals_before: int) -> None:
+    with world(2, config) as run:
+        for _ in range(intervals_before):
+            run.interval()
+        sick, sound = run.replicas
+        train_sick(sick)
+        sound.train(1.0)
+
+        syncs = run.each(Replica.sync)
+
+        assert [(sync.kind, sync.participants) for sync in syncs] == [(SyncKind.HEALED, ()), (SyncKind.COMMITTED, (1,))]
+        ((_, cause, outer_step, excess),) = sick.sync_events.of("fenced")
+        assert (cause, outer_step, excess.size) == ("outlier", intervals_before, pytest.approx(1e30))
+        assert all(abs(value) < 100 for replica in run.replicas for value in replica.values()[0])
+        assert sick.moment[0] == 1.0
+        assert sound.sync_events.of("fenced", "retried") == []
+
+
+def test_a_corrupt_anchor_is_named_although_it_looks_like_an_outlier() -> None:
+    with world(2) as run:
+        run.interval()
+        run.replicas[1].engine.anchor()["0"][1] = 1e30
+
+        run.interval()
+
+        assert run.replicas[1].sync_events.of("fenced") == [("fenced", "diverged", 1, None)]
+
+
+def test_an_outlier_alone_trains_the_interval_again() -> None:
+    with world(1) as run, world(1) as undisturbed:
+        (replica,) = run.replicas
+        run.interval()
+        train_sick(replica)
+        replica.moment += 5
+
+        assert replica.sync().kind is SyncKind.HEALED
+        assert (replica.engine.steps_to_sync, replica.moment[0]) == (CONFIG.sync_every, 0.0)
+        run.interval()
+
+        undisturbed.interval()
+        undisturbed.interval()
+        assert replica.anchor_hash() == undisturbed.replicas[0].anchor_hash()
+
+
+def test_alone_a_large_update_that_repeats_is_averaged_and_garbage_is_not() -> None:
+    with world(1) as run:
+        (replica,) = run.replicas
+        run.interval()
+
+        assert [sync.kind for sync in replica.until_committed(20.0)] == [SyncKind.HEALED, SyncKind.COMMITTED]
+        ((_, note),) = replica.sync_events.of("note")
+        assert "step 4 were at least 20 times" in note
+        assert note.endswith("--resume checkpoint of 1")
+
+        with pytest.raises(Outlier, match="trained the interval twice"):
+            replica.until_committed(1e30)
+
+
+@pytest.mark.parametrize(("forgiven_after", "gives_up"), [(100, True), (1, False)])
+def test_one_that_is_sick_again_and_again_gives_up(
+    forgiven_after: int, gives_up: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(elastic, "_FORGIVEN_AFTER", forgiven_after)
+    with world(2) as run:
+        sick, sound = run.replicas
+
+        def fall_sick(replica: Replica) -> Sync | Outlier:
+            if replica is sick:
+                train_sick(sick)
+            else:
+                sound.train(1.0)
+            try:
+                return replica.sync()
+            except Outlier as error:
+                return error
+
+        def recover(replica: Replica) -> None:
+            while 0 not in replica.until_committed()[-1].participants:
+                pass
+
+        for _ in range(2):
+            run.each(fall_sick)
+            run.each(recover)
+        last, _ = run.each(fall_sick)
+
+        assert len(sick.sync_events.of("fenced")) == 3
+        assert isinstance(last, Outlier) == gives_up
+        assert ("was fenced 3 times" in str(last)) == gives_up
+
+
+def test_one_replica_says_that_all_have_spiked() -> None:
+    with world(2) as run:
+        for loss in (3.0, 3.0, 3.0, 3.0, 7.0, 7.0):
+            for replica in run.replicas:
+                replica.train(1.0, loss=loss)
+            run.each(Replica.sync)
+
+        spike = Spike(loss=7.0, usual_loss=3.0, good_outer_step=3)
+        told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
+        assert told == [[("loss_spiked", 5, 10, spike, "checkpoint of 3")], []]

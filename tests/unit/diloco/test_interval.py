@@ -34,7 +34,7 @@ def test_a_whole_run_walks_through_every_step() -> None:
 
 
 def test_a_run_that_goes_on_from_a_snapshot_begins_there() -> None:
-    interval = Interval(OuterSchedule(steps=20, sync_every=8, fragments=2, first=3))
+    interval = Interval(OuterSchedule(steps=20, sync_every=8, fragments=2, first=3, first_step=12))
 
     assert (interval.outer_step, interval.fragment, interval.next_step, interval.quota) == (3, 1, 13, 4)
 

@@ -7,10 +7,11 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify, majority
 
-OK, BEHIND, NON_FINITE, DIVERGED, FOREIGN = MemberStatus
+OK, BEHIND, NON_FINITE, OUTLIER, DIVERGED, FOREIGN = MemberStatus
 
 INT64 = st.integers(-(2**63), 2**63 - 1)
 COUNT = st.integers(0, 2**63 - 1)
+SIZE = st.floats(0, 1e45)
 ROWS = st.builds(
     MemberReport,
     outer_step=COUNT,
@@ -28,6 +29,12 @@ ROWS = st.builds(
     grad_norm=st.floats(),
     inner_steps=COUNT,
     retired=COUNT,
+    norm=SIZE,
+    largest=SIZE,
+    lr_sum=SIZE,
+    usual_norm=SIZE,
+    usual_largest=SIZE,
+    lenient=st.booleans(),
 )
 FEW = st.integers(0, 2)
 CROWDS = st.lists(
@@ -74,7 +81,7 @@ def same(a: float, b: float) -> bool:
 def test_a_row_survives_its_journey(row: MemberReport) -> None:
     ints = row.to_ints()
 
-    assert len(ints) == 15
+    assert len(ints) == 21
     assert all(type(value) is int and -(2**63) <= value < 2**63 for value in ints)
     back = MemberReport.from_ints(ints)
     for field in dataclasses.fields(MemberReport):
@@ -88,7 +95,7 @@ def test_a_whole_number_for_a_mean_travels_as_a_mean() -> None:
 
 
 def test_a_row_of_another_width() -> None:
-    with pytest.raises(ValueError, match="has 15 integers, not 3"):
+    with pytest.raises(ValueError, match="has 21 integers, not 3"):
         MemberReport.from_ints([1, 2, 3])
 
 
@@ -148,11 +155,18 @@ def test_every_member_judges_alike_in_whatever_order(rows: list[MemberReport], r
 def test_a_member_that_is_ok_agrees_and_one_has_the_state(rows: list[MemberReport]) -> None:
     statuses = classify(rows)
 
-    fit = [row for row, status in zip(rows, statuses, strict=True) if status in (OK, NON_FINITE)]
+    fit = [row for row, status in zip(rows, statuses, strict=True) if status in (OK, NON_FINITE, OUTLIER)]
     assert len({(r.outer_step, r.state_hash, r.config_digest, r.layout_digest) for r in fit}) == 1
     at_home = [row for row, status in zip(rows, statuses, strict=True) if status is not FOREIGN]
     assert fit[0].outer_step == max(row.outer_step for row in at_home)
     assert all(row.finite for row, status in zip(rows, statuses, strict=True) if status is OK)
+
+
+@given(CROWDS)
+def test_several_members_are_never_all_outliers(rows: list[MemberReport]) -> None:
+    statuses = classify(rows)
+
+    assert statuses.count(OUTLIER) <= 1 or OK in statuses
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Persistent buffers sync, rewind and travel as parameters do. Their outer step is the plain mean."""
 
 import dataclasses
+import math
 import threading
 from collections.abc import Sequence
 from typing import Literal
@@ -68,7 +69,7 @@ def test_a_buffer_is_hashed_rewound_and_taken_from_a_peer() -> None:
 
     own.bias += torch.nan
     own.counts += 1
-    assert not fragment.is_finite()
+    assert fragment.update_size() == (math.inf, math.inf)
     fragment.write_parameters()
     assert (own.bias.tolist(), own.counts.tolist()) == ([2.0] * 3, [1.0] * 3)
 

@@ -9,6 +9,7 @@ from torch import nn
 
 from elastic_train.diloco.outer_state import FlatFragment, OuterState, flatten
 from elastic_train.peer_ckpt.shards import StateMismatch, combine
+from tests.support.allocations import Allocations
 
 CPU = torch.device("cpu")
 Shape = tuple[int, ...]
@@ -189,11 +190,11 @@ def test_a_combined_hash_depends_on_all_and_their_order(hashes: list[int]) -> No
 def test_one_value_that_is_not_finite_is_found(value: float, parameter: int, place: int) -> None:
     parameters = module([(2,), (), (2, 2)])
     fragment = fragment_of(parameters)
-    assert fragment.is_finite()
+    assert math.isfinite(fragment.update_size()[0])
 
     parameters[parameter].data.view(-1)[place] = value
 
-    assert not fragment.is_finite()
+    assert fragment.update_size() == (math.inf, math.inf)
 
 
 def test_infinities_that_cancel_are_not_finite() -> None:
@@ -202,7 +203,7 @@ def test_infinities_that_cancel_are_not_finite() -> None:
 
     parameters[0].data.copy_(torch.tensor([math.inf, -math.inf]))
 
-    assert not fragment.is_finite()
+    assert fragment.update_size() == (math.inf, math.inf)
 
 
 def test_low_precision_parameters_have_an_anchor_in_float32() -> None:
@@ -248,7 +249,7 @@ def test_a_fragment_may_be_empty() -> None:
     fragment.swap()
 
     assert fragment.numel == 0
-    assert fragment.is_finite()
+    assert math.isfinite(fragment.update_size()[0])
     assert fragment.committed.hash() == fragment.candidate.hash()
     assert fragment.layout == ()
 
@@ -265,3 +266,36 @@ def test_a_parameter_that_two_modules_share_is_there_once() -> None:
     second.weight = first.weight
 
     assert fragment_of(nn.ModuleList([first, second])).numel == 4
+
+
+@given(shapes=SHAPES, scale=st.sampled_from([1e-3, 1.0, 1e30]))
+def test_an_update_has_the_size_that_float64_finds(shapes: list[Shape], scale: float) -> None:
+    parameters = module(shapes)
+    fragment, before = fragment_of(parameters), flat(parameters).double()
+    for parameter in parameters:
+        parameter.data += scale * torch.randn(parameter.shape, generator=torch.Generator().manual_seed(0))
+    update = torch.cat([flat(parameters).double() - before, torch.zeros(1)])
+
+    assert fragment.update_size() == pytest.approx((update.norm().item(), update.abs().max().item()), rel=1e-5)
+
+
+def test_an_update_is_measured_whole_in_little_memory() -> None:
+    parameters = nn.ParameterList([nn.Parameter(torch.zeros(size)) for size in (7, 2_000_001)])
+    fragment = fragment_of(parameters)
+    parameters[0].data[0], parameters[1].data[-1] = 3.0, -4.0
+
+    with Allocations() as allocations:
+        assert fragment.update_size() == (5.0, 4.0)
+
+    assert allocations.largest <= 1 << 19
+
+
+def test_a_step_of_rounding_is_not_the_largest_element() -> None:
+    parameters = module([(2,)], torch.bfloat16, first=128.0)
+    fragment = fragment_of(parameters)
+
+    parameters[0].data[0] += 1
+    assert fragment.update_size() == (1.0, 0.0)
+
+    parameters[0].data[0] = 0
+    assert fragment.update_size() == (128.0, 128.0)

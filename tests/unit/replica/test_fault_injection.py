@@ -82,7 +82,7 @@ def test_the_exception_names_its_fault() -> None:
         Passages("1.2@5/vote:exception").plan.passing("vote", 5)
 
 
-ACTS = {"comms": "abort_groups", "nan": "poison", "bitflip": "flip_bit", "slow": "slow_down"}
+ACTS = {"comms": "abort_groups", "nan": "poison", "garbage": "corrupt", "bitflip": "flip_bit", "slow": "slow_down"}
 
 
 @pytest.mark.parametrize("kind", ACTS)
@@ -103,6 +103,7 @@ def test_what_the_trainer_provides_acts_once_after_it_was_announced(kind: str) -
     [
         ("comms", "a communication fault before there was anything to communicate over"),
         ("nan", "a NaN before there was anything to poison"),
+        ("garbage", "garbage before there was anything to corrupt"),
         ("bitflip", "a bit flip before there was anything to flip a bit of"),
         ("slow", "a slow rank before there was anything to slow down"),
     ],

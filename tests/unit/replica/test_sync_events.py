@@ -8,6 +8,8 @@ import torch
 
 from elastic_train.clock import ManualClock
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
+from elastic_train.diloco.recent_syncs import Spike
+from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.event_types import EVENTS
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
@@ -102,6 +104,14 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
     "fenced": (
         lambda sync_events: sync_events.fenced("non_finite", 5),
         [{"event": "fenced", "cause": "non_finite", "outer_step": 5}],
+    ),
+    "fenced as an outlier": (
+        lambda sync_events: sync_events.fenced("outlier", 5, Excess(3e40, 0.5)),
+        [{"event": "fenced", "cause": "outlier", "outer_step": 5, "norm": 3e40, "usual_norm": 0.5}],
+    ),
+    "loss spiked": (
+        lambda sync_events: sync_events.loss_spiked(5, 100, Spike(loss=7.0, usual_loss=3.0, good_outer_step=3), None),
+        [{"event": "loss_spiked", "outer_step": 5, "inner_step": 100, "loss": 7.0, "usual_loss": 3.0}],
     ),
     "caught up": (
         lambda sync_events: sync_events.caught_up(5, 320, 1),

@@ -1,0 +1,105 @@
+"""What the last syncs were like: the usual size of an update, and the usual loss.
+
+The record belongs to the run, not to a replica. Every participant adds the same entry at a commit, and a joiner
+receives the record with the state. A checkpoint does not store it.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass
+from itertools import pairwise
+from typing import Any
+
+from elastic_train.diloco.votes_and_weights import MemberReport, scaled_up, weighted_mean
+
+WINDOW = 16
+"""Syncs of each fragment that are remembered."""
+_USUAL_RMS = 0.25
+"""The root mean square of Adam's step, in learning rates. It is 1 only if all gradients keep their sign."""
+_FEWEST_LOSSES = 4
+_SPIKE_SHARE = 0.2
+"""A spike lifts the loss by this share of the usual one, and by twice its largest recent rise on top."""
+
+
+@dataclass(frozen=True)
+class _Entry:
+    """One committed sync. Sizes and ``lr_sum`` are the largest among its participants."""
+
+    outer_step: int
+    norm: float
+    largest: float
+    lr_sum: float
+    loss: float | None
+    spiked: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Spike:
+    """The loss of all participants of a sync is far above that of the last syncs."""
+
+    loss: float
+    usual_loss: float
+    good_outer_step: int
+    """The last outer step from which an interval with a usual loss began."""
+
+
+class RecentSyncs:
+    """The last ``WINDOW`` syncs of each fragment."""
+
+    def __init__(self, fragments: int, entries: Sequence[Sequence[Any]] = ()) -> None:
+        """``entries`` come from ``to_list``."""
+        self._fragments = fragments
+        self._entries = [_Entry(*entry) for entry in entries]
+
+    def to_list(self) -> list[list[Any]]:
+        """Return the record as JSON values."""
+        return [list(astuple(entry)) for entry in self._entries]
+
+    def knows(self, fragment: int) -> bool:
+        """Return whether a sync of that fragment is on record."""
+        return bool(self._of(fragment))
+
+    def usual_size(self, fragment: int, *, lr_sum: float, numel: int) -> tuple[float, float]:
+        """Return the norm and the largest element that are usual for an update of ``numel`` numbers.
+
+        Neither is below what Adam does with these learning rates. So updates that are too small set no standard.
+        """
+        entries = self._of(fragment)
+        norms = [scaled_up(entry.norm, entry.lr_sum, lr_sum) for entry in entries]
+        elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
+        return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([lr_sum, *elements])
+
+    def add(self, outer_step: int, participants: Sequence[MemberReport]) -> Spike | None:
+        """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""
+        loss = weighted_mean([row.loss for row in participants], [row.tokens for row in participants])
+        spike = None if loss is None else self._spike(loss, participants)
+        is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
+        entry = _Entry(
+            outer_step,
+            max(row.norm for row in participants),
+            max(row.largest for row in participants),
+            max(row.lr_sum for row in participants),
+            loss,
+            spike is not None,
+        )
+        self._entries = [*self._entries, entry][-WINDOW * self._fragments :]
+        return None if is_known else spike
+
+    def _of(self, fragment: int) -> list[_Entry]:
+        return [entry for entry in self._entries if (entry.outer_step - 1) % self._fragments == fragment]
+
+    def _spike(self, loss: float, participants: Sequence[MemberReport]) -> Spike | None:
+        losses = {entry.outer_step: entry.loss for entry in self._entries[-WINDOW:] if entry.loss is not None}
+        if len(losses) < _FEWEST_LOSSES:
+            return None
+        usual = statistics.median(losses.values())
+        noise = max(0.0, *(after - before for before, after in pairwise(losses.values())))
+        lowest = min(row.loss for row in participants if row.tokens and math.isfinite(row.loss))
+        if lowest <= usual * (1 + _SPIKE_SHARE) + 2 * noise:
+            return None
+        # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.
+        calm = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
+        return Spike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)

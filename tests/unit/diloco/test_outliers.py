@@ -1,0 +1,165 @@
+"""Which updates are outliers, and which losses are spikes: the decisions, without a group."""
+
+import json
+import math
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+
+from elastic_train.diloco.outer_state import FlatFragment
+from elastic_train.diloco.recent_syncs import WINDOW, RecentSyncs, Spike
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+from tests.support.reports import ROW
+
+NUMEL = 10**9
+LR_SUM = 0.01
+NORM, LARGEST = 50.0, 0.008
+SOUND = {}
+FLIPPED = {"norm": math.hypot(NORM, 1.3), "largest": 1.3}
+HUGE = {"norm": 7e36, "largest": 7e36}
+FROZEN = {"norm": 1e-9, "largest": 1e-12}
+
+
+def reports(recent, *changes, fragment=0):
+    rows = []
+    for slot, change in enumerate(changes):
+        row = replace(ROW, **{"slot": slot, "norm": NORM, "largest": LARGEST, "lr_sum": LR_SUM, **change})
+        norm, largest = recent.usual_size(fragment, lr_sum=row.lr_sum, numel=NUMEL)
+        rows.append(replace(row, usual_norm=norm, usual_largest=largest, lenient=not recent.knows(fragment)))
+    return rows
+
+
+def after(*syncs, fragments=1):
+    recent = RecentSyncs(fragments)
+    for outer_step, change in enumerate(syncs, 1):
+        recent.add(outer_step, reports(recent, change))
+    return recent
+
+
+def outliers(recent, *changes, fragment=0):
+    statuses = classify(reports(recent, *changes, fragment=fragment))
+    return [slot for slot, status in enumerate(statuses) if status is MemberStatus.OUTLIER]
+
+
+def times(factor):
+    return {"norm": factor * NORM, "largest": factor * LARGEST}
+
+
+@pytest.mark.parametrize("syncs_before", [0, 3])
+@pytest.mark.parametrize("sick", [FLIPPED, HUGE, {"norm": 10 * NORM}], ids=["one weight", "huge", "everywhere"])
+def test_a_sick_update_is_found_among_two_and_more(sick, syncs_before):
+    recent = after(*[SOUND] * syncs_before)
+
+    assert outliers(recent, sick, SOUND) == [0]
+    assert outliers(recent, SOUND, sick) == [1]
+    assert outliers(recent, sick, SOUND, sick) == [0, 2]
+    assert outliers(recent, SOUND, SOUND, SOUND) == []
+
+
+@pytest.mark.parametrize("before", [(), (SOUND,), (FROZEN,) * WINDOW])
+def test_an_update_that_is_too_small_gets_no_other_fenced(before):
+    assert outliers(after(*before), FROZEN, SOUND) == []
+    assert outliers(after(*before), FROZEN, SOUND, FROZEN) == []
+
+
+def test_an_update_must_be_far_from_both_the_peers_and_the_last_syncs():
+    assert outliers(after(SOUND), times(20), times(30)) == []
+    assert outliers(after(times(20)), times(30), SOUND) == []
+    assert outliers(after(SOUND), times(30), SOUND) == [0]
+
+
+def test_a_large_update_is_forgotten_and_counts_for_its_fragment_only():
+    assert outliers(after(times(20), *[SOUND] * WINDOW), times(30), SOUND) == [0]
+    recent = after(times(20), SOUND, fragments=2)
+    assert [outliers(recent, times(30), SOUND, fragment=fragment) for fragment in (0, 1)] == [[], [0]]
+
+
+def test_more_steps_or_a_higher_rate_explain_a_larger_update():
+    # Ten times Adam's size, so that only the comparison can clear it.
+    joiner = {**times(0.1), "lr_sum": LR_SUM / 100}
+
+    assert outliers(after(), joiner, times(10)) == []
+    assert outliers(after(joiner), times(10)) == []
+    assert outliers(after(), joiner, HUGE) == [1]
+
+
+def test_what_a_merge_kept_is_no_outlier_when_the_rate_has_decayed():
+    assert outliers(after(SOUND), {"lr_sum": 1e-9}, FROZEN | {"lr_sum": 1e-9}) == []
+
+
+def test_one_alone_is_judged_by_the_last_syncs_and_leniently_without_any():
+    assert outliers(after(SOUND), FLIPPED) == [0]
+    assert outliers(after(), times(20)) == []
+    assert outliers(after(), HUGE) == [0]
+
+
+def test_a_member_that_does_not_count_covers_for_none():
+    assert outliers(after(SOUND), HUGE, HUGE | {"outer_step": ROW.outer_step - 1}) == [0]
+
+
+def test_of_two_that_are_each_far_out_in_one_way_the_nearer_counts():
+    assert outliers(after(SOUND), {"norm": 20 * NORM}, FLIPPED) == [1]
+
+
+@pytest.mark.parametrize(("damage", "found"), [("none", []), ("bit", [1]), ("noise", [1])])
+def test_damage_to_a_model_that_adam_trains(damage, found):
+    rows: list[MemberReport] = []
+    for slot in range(2):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(8)))
+        fragment = FlatFragment(model, device=torch.device("cpu"), pin_memory=False)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+        torch.manual_seed(slot)
+        for _ in range(20):
+            inputs = torch.randn(8, 64)
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(inputs), inputs).backward()
+            optimizer.step()
+        if (slot, damage) == (1, "bit"):
+            model[3].weight.data.view(torch.int32)[0, 5] ^= 1 << 30
+        if (slot, damage) == (1, "noise"):
+            for layer in model[:3]:
+                layer.reset_parameters()
+        norm, largest = fragment.update_size()
+        usual = RecentSyncs(1).usual_size(0, lr_sum=0.02, numel=fragment.numel)
+        sizes = {"norm": norm, "largest": largest, "usual_norm": usual[0], "usual_largest": usual[1]}
+        rows.append(replace(ROW, slot=slot, lr_sum=0.02, **sizes))
+
+    assert [slot for slot, status in enumerate(classify(rows)) if status is MemberStatus.OUTLIER] == found
+
+
+def spikes(*syncs):
+    """Return the spikes by outer step. A sync is a loss, or one for each replica."""
+    recent, found = RecentSyncs(1), {}
+    for outer_step, losses in enumerate(syncs, 1):
+        changes = [{"loss": loss} for loss in (losses if isinstance(losses, tuple) else (losses, losses))]
+        # As a joiner gets it.
+        recent = RecentSyncs(1, json.loads(json.dumps(recent.to_list(), allow_nan=False)))
+        if spike := recent.add(outer_step, reports(recent, *changes)):
+            found[outer_step] = spike
+    return found
+
+
+def test_a_spike_is_reported_once_and_the_next_one_again():
+    found = spikes(*[3.0] * 5, 7.0, 20.0, 90.0, *[3.0] * 2 * WINDOW, 7.0)
+
+    assert list(found) == [6, 9 + 2 * WINDOW]
+    assert found[6] == Spike(loss=7.0, usual_loss=3.0, good_outer_step=4)
+
+
+def test_the_good_outer_step_is_before_the_loss_began_to_rise():
+    assert spikes(*[3.0] * 5, 3.3, 3.5, 9.0)[8].good_outer_step == 4
+
+
+def test_one_replica_with_harder_data_is_no_spike():
+    assert spikes(*[3.0] * 5, (3.0, 9.0)) == {}
+
+
+def test_a_noisy_loss_and_an_unknown_one_are_no_spikes():
+    chance = random.Random(0)
+
+    assert spikes(*(chance.gauss(2.0, 0.3) for _ in range(500))) == {}
+    assert spikes(*[3.0] * 5, math.nan, (math.nan, 3.0)) == {}
