@@ -64,6 +64,8 @@ def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str
     if folder is None:
         problem = "belongs to no run with a config.toml: name CONFIG as well" if resume.exists() else "does not exist"
         raise EnvironmentProblem(f"--resume {resume} {problem}")
+    # An earlier release stored a step that it ignored.
+    flags = {**flags, "checkpoint__load_step": flags["checkpoint__load_step"] or "-1"}
     return load(folder / "config.toml", flags), start_of(folder).name or folder.name
 
 

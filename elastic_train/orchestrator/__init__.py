@@ -13,8 +13,12 @@
 - ``run_attempt``: the common start of all replicas, and its barrier
 - ``restore``: restarts all replicas from a checkpoint
 - ``last_state``: writes the last state, with retries
+- ``checkpoint_history``: what ``--resume`` names, and the checkpoints that led there
 - ``resume``: finds a checkpoint that matches the config
-- ``run_end``: result, shutdown signals and planned tokens
+- ``resume_notes``: what a resumed run tells its user
+- ``run_start``: the first events of a run, with its tokens and the runs before it
+- ``evaluations``: asks for the first, the last and lost evaluations
+- ``run_end``: result and shutdown signals
 - ``lighthouse_supervisor``: restarts the Lighthouse and the registry
 - ``fork_supervisor``: restarts the fork server
 - ``control_socket``: carries ``inject`` and ``drain`` to a live run

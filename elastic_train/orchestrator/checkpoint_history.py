@@ -77,7 +77,14 @@ def history(resume: Path, folder_name: str) -> Iterator[Path]:
         yield from step_folders(resume.parent)
     else:
         yield from step_folders(resume) or step_folders(checkpoint_folder(run or resume, folder_name))
-    start, seen = start_of(run), set[Path]()
+    # An earlier run's folder may be closed to this user.
+    with contextlib.suppress(OSError):
+        yield from _before(run)
+
+
+def _before(run_dir: Path | None) -> Iterator[Path]:
+    """Yield the checkpoint that a run began from, and those that led to it."""
+    start, seen = start_of(run_dir), set[Path]()
     while start.checkpoint is not None and start.checkpoint not in seen:
         seen.add(start.checkpoint)
         earlier = start_of(resumed_run(start.checkpoint))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from elastic_train.config import RunConfig
+from elastic_train.config.learning_rate import learning_rate
 from elastic_train.lineage import config_in
 from elastic_train.orchestrator.checkpoint_history import history, listed, resumed_run
 from elastic_train.replica.checkpoint.disk_space import megabytes
@@ -26,21 +26,6 @@ def resume_notes(config: RunConfig, resume: Path, checkpoint: Checkpoint, pruned
         *_schedule_notes(config, checkpoint),
         *_staying_notes([folder for folder in folders if folder.resolve() not in own and step_folders(folder)]),
     ]
-
-
-def learning_rate(config: RunConfig, step: int) -> float:
-    """Return the rate of an inner step, counted from 1, as torchtitan's schedule has it. This needs no torch."""
-    schedule, peak = config.lr_scheduler, config.optimizer.lr
-    length = schedule.total_steps or config.training.steps
-    warmup = min(schedule.warmup_steps, length)
-    if step <= warmup:
-        return peak * step / warmup
-    decay = length - warmup
-    if schedule.decay_ratio is not None:
-        decay = min(decay, round(length * schedule.decay_ratio))
-    progress = min(1.0, max(0.0, (step - 1 - length + decay) / decay)) if decay else 0.0
-    shapes = {"linear": progress, "sqrt": math.sqrt(progress), "cosine": (1 - math.cos(math.pi * progress)) / 2}
-    return peak * (1 - (1 - schedule.min_lr_factor) * shapes[schedule.decay_type])
 
 
 def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:

@@ -1,3 +1,4 @@
+import dataclasses
 import itertools
 
 import pytest
@@ -23,6 +24,20 @@ def test_quotas_add_up_to_the_run(schedule: OuterSchedule) -> None:
     assert schedule.start(0) == 0
     assert schedule.start(schedule.outer_steps) == schedule.steps
     assert schedule.quota(schedule.outer_steps) == 0
+
+
+@given(schedules(), st.integers(1, 100))
+def test_a_finished_run_goes_on_like_a_new_one(before: OuterSchedule, more: int) -> None:
+    new = dataclasses.replace(before, steps=more)
+    resumed = dataclasses.replace(before, steps=before.steps + more, first=before.outer_steps, first_step=before.steps)
+
+    starts = [resumed.start(k) for k in range(resumed.first, resumed.outer_steps + 1)]
+    assert starts == [before.steps + new.start(k) for k in range(new.outer_steps + 1)]
+    # A restore within that run keeps its syncs where they are.
+    for k in range(resumed.first, resumed.outer_steps):
+        if resumed.start(k) < resumed.steps:
+            restored = dataclasses.replace(resumed, first=k, first_step=resumed.start(k))
+            assert (restored.outer_steps, restored.start(k + 1)) == (resumed.outer_steps, resumed.start(k + 1))
 
 
 @given(schedules())

@@ -1,0 +1,245 @@
+"""``--resume`` with any checkpoint: what it finds, refuses and says, in every command that has it."""
+
+import json
+import shlex
+import shutil
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+
+from elastic_train import cli
+from elastic_train.config import ConfigError, EnvironmentProblem, load_config, to_toml
+from elastic_train.orchestrator.checkpoint_history import listed, resumed_run
+from elastic_train.orchestrator.restore import last_checkpoint
+from elastic_train.orchestrator.resume import find_checkpoint, resumption, with_own_checkpoints
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, training_identity
+
+TEXT = """
+[model]
+flavor = "tiny"
+[optimizer]
+lr = 0.01
+[lr_scheduler]
+warmup_steps = 0
+[training]
+steps = 100
+[diloco]
+sync_every = 10
+[checkpoint]
+enable = true
+"""
+KUBERNETES = ("--scheduler.kind", "kubernetes", "--scheduler.kubernetes.image", "registry.example/elastic:1")
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "mine.toml").write_text(TEXT)
+    return tmp_path / "mine.toml"
+
+
+@pytest.fixture
+def config(file):
+    return load_config(file, {}, {}).config
+
+
+@pytest.fixture
+def ran(tmp_path, config):
+    """Leaves the folder of a run with checkpoints of 1 MB at these steps."""
+
+    def ran(name, steps, began=None, t=1.0, config=config):
+        run = tmp_path / name
+        run.mkdir()
+        (run / "config.toml").write_text(to_toml(config))
+        events = [{"event": "run_started", "replicas": 2, "name": "story"}]
+        if began is not None:
+            step = int(began.name.removeprefix("step-"))
+            events.append({"event": "run_restored", "path": str(began), "outer_step": step // 10, "inner_step": step})
+        lines = (json.dumps({"t": t, "seq": seq} | event) + "\n" for seq, event in enumerate(events, 1))
+        (run / "events.jsonl").write_text("".join(lines))
+        for step in steps:
+            staging = run / config.checkpoint.folder / "staging"
+            staging.mkdir(parents=True)
+            (staging / "tensors").write_bytes(bytes(10**6))
+            shutil.copy(run / "config.toml", staging)
+            origin = training_identity(config)
+            finish(
+                staging,
+                CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=True, origin=origin),
+                keep=0,
+            )
+        return run
+
+    return ran
+
+
+@pytest.fixture
+def call(capsys):
+    def call(*words):
+        with pytest.raises(SystemExit) as ended:
+            cli.main([str(word) for word in words])
+        return ended.value.code, "".join(capsys.readouterr())
+
+    return call
+
+
+def at(run: Path, step: int) -> Path:
+    return run / "checkpoint" / f"step-{step}"
+
+
+def changed(config, section, **values):
+    return replace(config, **{section: replace(getattr(config, section), **values)})
+
+
+def found(config, resume, step=-1) -> Path:
+    return find_checkpoint(changed(config, "checkpoint", load_step=step), resume)[0].path
+
+
+def damage(checkpoint: Path) -> None:
+    (checkpoint / "tensors").write_bytes(b"\1" * 10**6)
+
+
+def test_every_way_to_name_a_checkpoint(ran, config, tmp_path):
+    run = ran("run", [10, 20, 30])
+    (tmp_path / "latest").symlink_to("run")
+    for resume in (run, run / "checkpoint", tmp_path, tmp_path / "latest"):
+        assert (found(config, resume), found(config, resume, 20), resumed_run(resume)) == (
+            at(run, 30),
+            at(run, 20),
+            run,
+        )
+    assert found(config, at(tmp_path / "latest", 10)) == found(config, at(run, 10), 10) == at(run, 10)
+    assert resumed_run(at(run, 10)) == run
+    with pytest.raises(ConfigError, match=r"of step 10, and checkpoint\.load_step is 20"):
+        found(config, at(run, 10), 20)
+
+    copy = shutil.copytree(at(run, 20), tmp_path / "kept" / "before the spike")
+    assert found(config, copy) == resumed_run(copy) == copy
+
+
+@pytest.mark.parametrize(("step", "problem"), [(15, "no checkpoint"), (0, "no checkpoint"), (20, "wrong checksum")])
+def test_a_named_checkpoint_is_never_replaced(ran, config, step, problem):
+    run = ran("run", [10, 20, 30])
+    damage(at(run, 20))
+    others = "10, 30" if step == 20 else "10, 20, 30"
+    for named in ((run, step), (at(run, step),)):
+        with pytest.raises(EnvironmentProblem, match=f"{problem}.*; steps to resume from: {others}$"):
+            found(config, *named)
+
+
+def test_a_long_list_keeps_its_first_and_its_newest_steps():
+    assert listed(Path(f"step-{step}") for step in range(100)) == f"0, ..., {', '.join(map(str, range(81, 100)))}"
+
+
+def test_the_abandoned_future_is_no_part_of_a_runs_history(ran, config):
+    first = ran("first", [10, 20, 30, 40])
+    second = ran("second", [], began=at(first, 20), t=2.0)
+    third = ran("third", [30], began=at(first, 20), t=3.0)
+    fourth = ran("fourth", [50], began=at(third, 30), t=4.0)
+
+    assert found(config, second) == at(first, 20)
+    assert [found(config, fourth, step) for step in (30, 10)] == [at(third, 30), at(first, 10)]
+    with pytest.raises(EnvironmentProblem, match=r"no checkpoint of step 40; steps to resume from: 10, 20, 30, 50$"):
+        found(config, fourth, 40)
+    damage(at(fourth, 50))
+    damage(at(third, 30))
+    assert found(config, fourth) == at(first, 20)
+    began = find_checkpoint(config, at(first, 20))[0]
+    assert last_checkpoint(config, second, began) == (began, "")
+
+
+def test_a_newer_run_in_the_place_of_an_earlier_one_is_no_part_of_it(ran, config):
+    second = ran("second", [], began=at(ran("first", [10], t=3.0), 10), t=2.0)
+    with pytest.raises(EnvironmentProblem, match="holds no checkpoint"):
+        found(config, second)
+
+
+def test_notes_name_what_stays_but_not_what_the_job_prunes(ran, config):
+    first = ran("first", [10, 20, 30])
+    second = ran("second", [30], began=at(first, 20), t=2.0)
+
+    notes = resumption(config, second)[2]
+
+    assert notes[0] == f"the run goes on from {at(second, 30)} (step 30 of 100)"
+    assert [note.partition(":")[0] for note in notes[1:]] == [
+        f"{second / 'checkpoint'} keeps its checkpoints (step 30; 1.01 MB)",
+        f"{first / 'checkpoint'} keeps its checkpoints (step 10, 20, 30; 3.02 MB)",
+    ]
+    assert resumption(config, second, [second / "checkpoint"])[2] == [notes[0], notes[2]]
+
+
+def test_a_longer_run_is_told_its_learning_rate(ran, config):
+    note = resumption(changed(config, "training", steps=200), ran("run", [100]))[2][1]
+    assert "was 0.0001 at step 100. It follows this run's schedule: 0.005 at step 101, 5e-05 at step 200" in note
+    assert "may rise" in note
+
+
+def test_runs_with_one_absolute_folder_get_their_own_below_it(ran, config, tmp_path):
+    shared = changed(config, "checkpoint", folder=str(tmp_path / "scratch"))
+    assert with_own_checkpoints(shared, tmp_path / "first", None) == (shared, [])
+    first = ran("first", [10, 20], config=shared)
+
+    own, (note,) = with_own_checkpoints(shared, tmp_path / "second", first)
+    second = ran("second", [20], began=tmp_path / "scratch" / "step-10", t=2.0, config=own)
+
+    assert f"writes its own to {tmp_path / 'scratch' / 'second'}" in note
+    assert found(shared, second) == tmp_path / "scratch" / "second" / "step-20"
+    assert with_own_checkpoints(own, tmp_path / "third", second)[0].checkpoint.folder == str(
+        tmp_path / "scratch" / "third"
+    )
+
+
+def test_the_dry_run_refuses_what_the_run_would(ran, call, file):
+    run = ran("run", [10, 20])
+    for words, refusal in [
+        (("--resume", run, "--training.steps", 20), "raise training.steps"),
+        (("--resume", run, "--training.seq_len", 32), "training.seq_len was"),
+        (("--resume", run, "--checkpoint.load_step", 15), "steps to resume from: 10, 20"),
+        (("--resume", run, "--run_dir", run), "holds a run already"),
+        ((file, "--checkpoint.load_step", 10), "add --resume RUN_DIR"),
+    ]:
+        code, said = call("run", "--dry_run", *words)
+        assert (code, refusal in said) == (2, True), said
+    code, said = call("run", "--dry_run", "--resume", at(run, 10))
+    assert (code, f"note: the run goes on from {at(run, 10)} (step 10 of 100)" in said) == (0, True), said
+
+
+def test_a_step_in_a_stored_config_does_not_hold(ran, call, config):
+    run = ran("run", [10, 20], config=changed(config, "checkpoint", enable=False, load_step=10))
+    assert f"goes on from {at(run, 20)}" in call("run", "--dry_run", "--resume", run)[1]
+
+
+def test_submit_names_the_checkpoint_by_its_folder(ran, call):
+    run = ran("run", [10, 20])
+    words = ("submit", "--print", "--scheduler.kind", "slurm", "--resume", run, "--checkpoint.load_step")
+
+    code, script = call(*words, 10)
+
+    assert code == 0, script
+    *_, config_file, _, _, flag, resume = shlex.split(script.splitlines()[-1])
+    assert (Path(config_file).name, flag, resume) == ("story.toml", "--resume", str(at(run, 10)))
+    assert call(*words, 15)[0] == 2
+
+
+def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, call, file, config, tmp_path):
+    def diloco_of(*words):
+        volume = ("--scheduler.kubernetes.volumes", f'["runs:{tmp_path}"]', "--job.dump_folder", tmp_path)
+        code, text = call("manifests", *words, *KUBERNETES, *volume)
+        assert code == 0, text
+        (config_map,) = (each for each in yaml.safe_load_all(text) if each["kind"] == "ConfigMap")
+        return tomllib.loads(config_map["data"]["run.toml"])["diloco"]
+
+    unseen = diloco_of(file, "--resume", at(tmp_path / "elsewhere", 10), "--diloco.outer_momentum", 0.25)
+    assert (unseen["outer_momentum"], "outer_lr" in unseen, unseen["sync_every"]) == (0.25, False, 10)
+    run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
+    assert diloco_of("--resume", at(run, 10))["outer_lr"] == 0.321
+
+
+def test_another_config_inherits_the_outer_settings_also_from_a_copied_checkpoint(ran, call, file, config, tmp_path):
+    run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
+    for resume in (run, shutil.copytree(at(run, 10), tmp_path / "kept")):
+        assert "diloco.outer_lr = 0.321" in call("run", file, "--dry_run", "--resume", resume)[1]
+    (tmp_path / "kept" / "config.toml").unlink()
+    assert "name CONFIG as well" in call("run", "--dry_run", "--resume", tmp_path / "kept")[1]
