@@ -39,6 +39,7 @@ This package does not import torch, so that config errors appear at once.
 - ``fault_spec``: parses an injected fault
 - ``flavors``: the shapes of the models' flavors
 - ``parameter_count``: a model's parameters, counted from its shape
+- ``learning_rate``: the inner learning rate of any step, without torch
 - ``hf_config``: between Hugging Face's ``config.json`` and a shape
 - ``derived``: the digest of a config, and its tokens per step
 - ``reference``: generates the reference of keys and events

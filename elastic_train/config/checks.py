@@ -197,7 +197,7 @@ def _first_weights(config: RunConfig) -> Iterator[Problem]:
         yield Problem(
             ("checkpoint.initial_load_model_only", "checkpoint.initial_load_path"),
             f"{setting('checkpoint.initial_load_model_only')} is not supported: leave both keys out, and go "
-            "on from all of a run's state with --resume RUN_DIR",
+            "on from all of a run's state with --resume and that folder",
         )
     if checkpoint.initial_load_in_hf and not (checkpoint.initial_load_path or config.model.hf_assets_path):
         yield Problem(

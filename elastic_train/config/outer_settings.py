@@ -10,6 +10,9 @@ from elastic_train.config.keys import keys, value_text
 from elastic_train.config.schema import RunConfig
 
 _LR, _MOMENTUM, _WARMUP, _NESTEROV = (f"diloco.outer_{name}" for name in ("lr", "momentum", "warmup", "nesterov"))
+_BETA2 = "optimizer.beta2"
+OPEN_KEYS = (_LR, _MOMENTUM, _WARMUP, _BETA2)
+"""The keys that are chosen for a config that names neither the outer learning rate nor the outer momentum."""
 
 
 class OuterSettings(NamedTuple):
@@ -39,12 +42,12 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
 
 def _fitting(replicas: int, interval: int, syncs: int) -> dict[str, Any]:
     gain = 1.5 * math.sqrt(min(replicas, 16))
-    return {_LR: 1.0, _MOMENTUM: round(1 - 1 / gain, 2), _WARMUP: 10}
+    return {_LR: 1.0, _MOMENTUM: round(1 - 1 / gain, 2), _WARMUP: 10, _BETA2: round(min(0.99, 0.95 ** (1 / replicas)), 3)}
 
 
 def _inherited(chosen: Collection[str], resumed: Mapping[str, Any]) -> OuterSettings:
     """A resumed run keeps its settings, whatever its length and its replicas are now."""
-    open_keys = [key for key in (_LR, _MOMENTUM, _WARMUP) if key not in chosen]
+    open_keys = [key for key in OPEN_KEYS if key not in chosen]
     # Whether Nesterov's form applies depends on the momentum.
     open_keys += [_NESTEROV] if _MOMENTUM in open_keys and _NESTEROV not in chosen else []
     values = {key: resumed[key] for key in open_keys if key in resumed}

@@ -8,6 +8,7 @@
 - ``quorum``: requests a quorum and waits for it
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
 - ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
+- ``recent_syncs``: the usual size of an update and the usual loss, from the last syncs
 - ``reduce``: collectives between replicas, the weighted mean, error feedback
 - ``compress``: codecs for pseudo-gradients
 - ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, SyncFailed
+from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, Outlier, SyncFailed
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.lighthouse.registry_client import RegistryUnreachable
 from elastic_train.peer_ckpt.shards import StateMismatch
@@ -41,6 +41,8 @@ def of_exception(error: BaseException, *, proven: bool = False) -> str:
         return "diverged"
     if isinstance(error, NonFinite):
         return "non_finite"
+    if isinstance(error, Outlier):
+        return "outlier"
     text = f"{type(error).__name__}: {error}"
     if isinstance(error, torch.AcceleratorError | AcceleratorMissing) or _DEVICE_WORDS.search(text):
         return "device_error"

@@ -5,11 +5,10 @@ All of them are built and checked before the first one starts.
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
@@ -22,8 +21,8 @@ _SEED_IF_NONE = 0
 # A trial's length, seed, folder and faults do not carry over to the recommended config.
 _OF_THE_TRIAL = ("training.steps", SEED, "job.", "faults.")
 _EVALUATE = "validation.enable"
-_BATCHES = 64
-"""Default validation batches per rank: few, but always the same ones."""
+_HOLDOUT = "validation.holdout"
+_SHARE = 0.01
 _WITHOUT_FAULTS: dict[str, str] = {"faults.at": "[]", "faults.every_s": "0"}
 _CLOSING: Mapping[str, str] = {"[": "]", "{": "}"}
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.+-]+")
@@ -91,7 +90,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
         except ConfigError as error:
             problems |= dict.fromkeys(str(error).split("\n"))
             continue
-        notes |= dict.fromkeys(loaded.notes)
+        notes |= dict.fromkeys(filter(None, [*loaded.notes, loaded.outer_note]))
         ours = {key: chosen[key] for key in swept}
         name = _folder_name(len(points) + 1, ours)
         points.append(Point(name=name, values=ours, config=_with_seed(loaded.config), to_use=to_use))
@@ -135,30 +134,27 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
     two intervals of which only one learns.
     """
     loaded = load_config(path, chosen, environ)
-    if loaded.config.validation.enable or _EVALUATE in chosen:
+    if loaded.config.validation.enable or chosen.keys() & {_EVALUATE, _HOLDOUT}:
         return loaded
-    training = loaded.config.training
-    keys = ("dataset", "dataset_path", "dataset_column", "dataset_split", "dataset_subset", "dataset_files")
-    data = {key: getattr(training, key) for key in keys}
-    given = {"enable": True, **data, "steps": _BATCHES, "freq": training.steps}
-    evaluated = load_config(path, {**chosen, **{f"validation.{k}": value_text(v) for k, v in given.items()}}, environ)
+    given = {_EVALUATE: "true", _HOLDOUT: str(_SHARE), "validation.freq": str(loaded.config.training.steps)}
+    evaluated = load_config(path, {**given, **chosen}, environ)
     note = (
-        f"the models are compared on {_BATCHES} batches of training.dataset, since {_EVALUATE} is not set; "
-        "validation.dataset names held-out data"
+        f"the models are compared with {_HOLDOUT} = {_SHARE}, since the config has no held-out data; "
+        f"--{_EVALUATE} false compares their training loss"
     )
-    return Loaded(evaluated.config, (*loaded.notes, note))
+    return replace(evaluated, notes=(*evaluated.notes, note))
 
 
 def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> RunConfig:
     lasting = {key: text for key, text in chosen.items() if not key.startswith(_OF_THE_TRIAL)}
     config = load_config(path, lasting | _WITHOUT_FAULTS, environ).config
-    return dataclasses.replace(config, faults=FaultsConfig())
+    return replace(config, faults=FaultsConfig())
 
 
 def _with_seed(config: RunConfig) -> RunConfig:
     if config.debug.seed is not None:
         return config
-    return dataclasses.replace(config, debug=dataclasses.replace(config.debug, seed=_SEED_IF_NONE))
+    return replace(config, debug=replace(config.debug, seed=_SEED_IF_NONE))
 
 
 def _parts(text: str) -> Iterator[str]:

@@ -22,7 +22,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_train.config import RunConfig
-from elastic_train.config.keys import changed, sections, value_text
+from elastic_train.config.keys import changed, sections, value_of, value_text
+from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.events import plain
 from elastic_train.observe import messages
 from elastic_train.tools.sweep.grid import SEED, Grid, Point, label, short_names
@@ -248,13 +249,14 @@ def as_dict(settings: Sequence[SweepSetting], recommendation: Recommendation | N
 
 
 def config_text(config: RunConfig, reason: str) -> str:
-    """Return the non-default keys as TOML, with the reason as a leading comment."""
+    """Return the non-default keys and the outer optimizer's as TOML, with the reason as a leading comment."""
     comment = textwrap.wrap(reason, _WIDTH, break_on_hyphens=False)
     return "\n".join([*(f"# {line}" for line in comment), *_toml_lines(config)]) + "\n"
 
 
 def _toml_lines(config: RunConfig) -> Iterator[str]:
-    values = changed(config)
+    # Left out, these would be chosen anew.
+    values = changed(config) | {key: value_of(config, key) for key in OPEN_KEYS}
     for section in sections().values():
         told = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
         if told:

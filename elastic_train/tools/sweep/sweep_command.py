@@ -88,7 +88,10 @@ def _which_loss(grid: Grid, trials: Mapping[str, Trial]) -> str:
     if any(trial.validation_loss is None for trial in trials.values()):
         return "of training, mean over the last intervals"
     data = [(point.config.training, point.config.validation) for point in grid.points]
-    is_same = any((one.dataset, one.dataset_path) == (other.dataset, other.dataset_path) for one, other in data)
+    is_same = any(
+        (one.dataset, one.dataset_path) == (other.dataset, other.dataset_path) and not other.holdout
+        for one, other in data
+    )
     return "of the final model on training data" if is_same else "on held-out data"
 
 

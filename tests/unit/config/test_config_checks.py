@@ -641,7 +641,7 @@ def test_hosts_are_shared_out_evenly(load):
 
 def test_shipped_kinds_are_accepted(load):
     kinds = ["kill", "exit", "segfault", "exception", "comms", "hang", "stop"]
-    kinds += ["nan", "bitflip", "slow", "replica_actor", "lighthouse", "host"]
+    kinds += ["nan", "bitflip", "garbage", "slow", "replica_actor", "lighthouse", "host"]
     faults = [f"0.0@5:{kind}" for kind in kinds]
     hosts = {"scheduler.kind": "ssh", "scheduler.hosts": '["a"]'}
     config = load(hosts | {"faults.at": value_text(faults), "faults.kinds": value_text(kinds)}).config

@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.config import ConfigError, EnvironmentProblem
-from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, SyncFailed
+from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, Outlier, SyncFailed
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.event_types import CAUSES
 from elastic_train.lighthouse.registry_client import RegistryUnreachable
@@ -30,6 +30,7 @@ CONNECTION_CLOSED = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer 
         (Diverged("this replica's state is diverged"), "diverged"),
         (IncompatibleReplica("replica 1 has another config; socket closed"), "diverged"),
         (NonFinite("no replica's parameters are finite at step 7"), "non_finite"),
+        (Outlier("its update is 40 times the usual size"), "outlier"),
         (dist.DistBackendError("watchdog"), "comm_error"),
         (dist.DistNetworkError("no route"), "comm_error"),
         (RuntimeError(CONNECTION_CLOSED), "comm_error"),

@@ -66,9 +66,9 @@ def test_the_model_is_evaluated_at_the_end_unless_told_otherwise(config):
 
     found, notes = point()
     validation = found.config.validation
-    assert (validation.enable, validation.dataset, validation.freq) == (True, "stdlib", 900)
-    assert not found.to_use.validation.enable
-    assert any("validation.dataset names held-out data" in note for note in notes)
+    assert (validation.enable, validation.holdout, validation.freq) == (True, 0.01, 900)
+    assert (found.to_use.validation.enable, found.to_use.validation.holdout) == (False, 0)
+    assert any("compared with validation.holdout = 0.01" in note for note in notes)
     assert not point(**{"validation.enable": "false"})[0].config.validation.enable
     found, _ = point(**{"validation.enable": "true", "validation.dataset": "c4_validation", "validation.freq": "50"})
     assert (found.config.validation.dataset, found.config.validation.freq) == ("c4_validation", 50)
