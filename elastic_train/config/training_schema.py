@@ -96,17 +96,18 @@ class TrainingConfig:
 
 @section
 class ValidationConfig:
-    """Evaluation of the averaged model on held-out data during training. One replica evaluates for all."""
+    """The held-out loss of the shared model. One replica evaluates for all."""
 
     enable: bool = False
     """Evaluate during training."""
 
     holdout: Decay = 0.0
-    """Share of the training documents that are kept out of training and evaluated on, in place of validation.dataset.
-    Above 0 it turns validation.enable on."""
+    """Share of the training documents to keep out of training and to evaluate on, such as 0.01. Above 0 it turns
+    validation.enable on. A resumed run must keep it."""
 
     dataset: Name = "c4_validation"
-    """Held-out data, in the same forms as training.dataset."""
+    """Separate held-out data, in the same forms as training.dataset. With validation.holdout it is read only if this
+    key or one of the next five differs from its default."""
 
     dataset_path: str = ""
     """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""
@@ -132,12 +133,13 @@ class ValidationConfig:
     """Tokens in a sequence; torchtitan evaluates with training.seq_len, so it is that or not set."""
 
     freq: PositiveInt = 10
-    """Inner steps between evaluations. Each runs right after the first outer sync at which it is due, and the last at
-    the end of the run."""
+    """Inner steps between evaluations. Each runs right after the first outer sync at which it is due. The starting
+    weights and the last state are always evaluated."""
 
     steps: int = -1
-    """Batches per rank in one evaluation, always the same ones; -1: all. If they take longer than an interval, the
-    other replicas wait. The evaluation is aborted at 0.8 of recovery.evaluate_hang_timeout_s."""
+    """Batches per rank in one evaluation, always the same ones; -1: all of validation.dataset, or up to 32 of what
+    validation.holdout holds out. If they take longer than an interval, the other replicas wait. The evaluation is
+    aborted at 0.8 of recovery.evaluate_hang_timeout_s."""
 
     dataloader: DataLoaderConfig = DataLoaderConfig()
     """How that data is read."""

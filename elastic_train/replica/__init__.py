@@ -12,7 +12,8 @@
 - ``sync_events``: logs quorums, syncs and heals
 - ``segments``: carries events and metrics to the controller, also on a full disk
 - ``resource_use``: measures the memory, load and disk of a host
-- ``evaluation``: the loss on held-out data
+- ``evaluation``: the held-out loss
+- ``evaluation_turns``: which replica evaluates a commit
 - ``drain_request``: a request to leave the run, with its deadline
 - ``fault_injection``: injects faults into a rank
 - ``health``: detects failures and finds their causes

@@ -1,43 +1,32 @@
-"""The loss of the global model on held-out data: after a commit, one replica evaluates the anchor for all.
+"""The held-out loss of the shared model: one replica evaluates the anchor for all.
 
-torchtitan's validator runs the passes. The commit alone determines when and on which replica, without a message. That
-replica's next interval is shortened by the time spent, so that its peers need not wait.
+torchtitan's validator runs the passes. A replica evaluates after a commit if it is its turn (``evaluation_turns``), and
+shortens its next interval by the time spent, so that its peers need not wait. The controller asks for the first and the
+last evaluation, and for those that were lost (``orchestrator.evaluations``). These cost no inner step.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 from torch.distributed.fsdp import FSDPModule
 
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.model_tensors import synced_tensors
-from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.data.held_out import GivenUp, HeldOutData
+from elastic_train.replica.data.holdout import HOLDOUT_STEPS
+from elastic_train.replica.evaluation_turns import evaluator, is_due
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer_state import RankTrainer
 
 _TIMEOUT_FRACTION = 0.8
 """An evaluation aborts after this fraction of recovery.evaluate_hang_timeout_s, before it counts as a hang."""
-
-
-def evaluator(schedule: OuterSchedule, outer_step: int, freq: int, participants: Collection[int]) -> int | None:
-    """Return the slot that evaluates the model of ``outer_step``; None if no evaluation is due.
-
-    One is due at the first commit after every ``freq`` inner steps, and at the run's last commit. The participants of
-    the commit take turns.
-    """
-    on_the_way = schedule.start(outer_step) < schedule.steps and schedule.passes(outer_step, freq)
-    if not on_the_way and outer_step < schedule.outer_steps:
-        return None
-    # Count the evaluations due so far: at most one per interval.
-    number = min(outer_step, schedule.start(outer_step) // freq)
-    return sorted(participants)[number % len(participants)]
+_LEAVES = "the replica is draining"
 
 
 class Evaluation:
@@ -46,8 +35,13 @@ class Evaluation:
     def __init__(self, trainer: RankTrainer) -> None:
         self._trainer = trainer
         self._give_up_at = 0.0
+        self._made_up = 0
+        self._trains = False
+        """Whether the running evaluation interrupts training."""
         validator = trainer.validator
         microbatch_size = validator.parallelism.pipeline_parallel_microbatch_size
+        if validator.dl_config.held_out and validator.config.steps == -1:
+            validator.config.steps = HOLDOUT_STEPS
         self._data = HeldOutData(
             validator.dl_config,
             trainer.control,
@@ -63,27 +57,73 @@ class Evaluation:
         turn = evaluator(trainer.schedule, sync.outer_step, config.validation.freq, sync.participants)
         if turn != trainer.incarnation.slot:
             return
-        began = time.monotonic()
-        self._give_up_at = began + _TIMEOUT_FRACTION * config.recovery.evaluate_hang_timeout_s
-        try:
-            with trainer.heartbeat.during(Phase.EVALUATE):
-                loss, tokens = self._evaluate()
-        except GivenUp as reason:
-            trainer.sync_events.note(f"outer step {sync.outer_step} was not evaluated: {reason}")
-        else:
-            trainer.sync_events.validated(sync.outer_step, trainer.step, loss, tokens, time.monotonic() - began)
+        seconds = self._on_the_way(sync.outer_step, trained=False)
         if len(sync.participants) > 1 and trainer.step_s:
-            missed = round((time.monotonic() - began) / trainer.step_s)
-            trainer.engine.leave_out(trainer.control.broadcast([missed]).wait()[0])
+            trainer.engine.leave_out(trainer.control.broadcast([round(seconds / trainer.step_s)]).wait()[0])
+
+    def make_up(self, lost: int, *, trained: bool) -> float:
+        """Between two inner steps, make an evaluation that another replica has lost. Return the seconds it took.
+
+        If the anchor of that outer step is gone, the present one stands in for it, unless that is evaluated anyway.
+
+        Args:
+            lost: the outer step that the controller asked for last; 0: none.
+            trained: whether this interval has had an inner step.
+        """
+        trainer = self._trainer
+        config, outer_step = trainer.run_config, trainer.engine.outer_step
+        # With overlap a sync may have begun, and peers would wait for this replica's vote.
+        if lost <= self._made_up or (trained and config.diloco.overlap_steps):
+            return 0.0
+        self._made_up = lost
+        if outer_step > lost and is_due(trainer.schedule, outer_step, config.validation.freq):
+            return 0.0
+        return self._on_the_way(outer_step, trained=True)
+
+    def at_rest(self) -> None:
+        """Evaluate the state that the replica begins or ends with. A drain's deadline ends the evaluation."""
+        trainer = self._trainer
+        outer_step = trainer.engine.outer_step
+        self._evaluate(outer_step, self._at_anchor() if outer_step else nullcontext())
+
+    def _on_the_way(self, outer_step: int, *, trained: bool) -> float:
+        """Evaluate, unless the replica is to leave: the controller then asks another. Return the seconds it took."""
+        began, diloco = time.monotonic(), self._trainer.run_config.diloco
+        # Right after a commit, the parameters equal the anchor.
+        is_apart = trained or diloco.fragments > 1 or diloco.overlap_steps > 0
+        self._trains = True
+        try:
+            self._evaluate(outer_step, self._at_anchor() if is_apart else nullcontext())
+        finally:
+            self._trains = False
+        return time.monotonic() - began
+
+    def _evaluate(self, outer_step: int, model: AbstractContextManager[None]) -> None:
+        """Log the held-out loss of the parameters that ``model`` puts in place, or why there is none."""
+        trainer = self._trainer
+        began, step = time.monotonic(), trainer.schedule.start(outer_step)
+        self._give_up_at = began + _TIMEOUT_FRACTION * trainer.run_config.recovery.evaluate_hang_timeout_s
+        try:
+            with trainer.heartbeat.during(Phase.EVALUATE), model:
+                trainer.faults.passing("evaluate", step)
+                loss, tokens = self._loss(step)
+        except GivenUp as reason:
+            if str(reason) != _LEAVES:
+                trainer.sync_events.note(f"outer step {outer_step} was not evaluated: {reason}")
+        else:
+            trainer.sync_events.validated(outer_step, step, loss, tokens, time.monotonic() - began)
 
     def _abort_reason(self) -> str:
-        if self._trainer.drain_request.given:
-            return "the replica is draining"
+        drain = self._trainer.drain_request
+        if drain.given and self._trains:
+            return _LEAVES
+        if drain.leaves_no_time_for(0.0):
+            return "the stop leaves no time for it; raise orchestrator.drain_timeout_s, or lower validation.steps"
         if time.monotonic() > self._give_up_at:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
 
-    def _evaluate(self) -> tuple[float, int]:
+    def _loss(self, step: int) -> tuple[float, int]:
         """Return the mean loss over the held-out tokens, and how many there were.
 
         Raises:
@@ -91,9 +131,9 @@ class Evaluation:
         """
         trainer = self._trainer
         metrics = trainer.metrics_processor
-        with self._at_anchor(), metrics.apart():
+        with metrics.apart():
             try:
-                trainer.validator.validate(trainer.model_parts, trainer.step)
+                trainer.validator.validate(trainer.model_parts, step)
             finally:
                 for part in trainer.model_parts:
                     part.train()
@@ -108,11 +148,8 @@ class Evaluation:
     def _at_anchor(self) -> Iterator[None]:
         """Set parameters and persistent buffers to the anchor for the block, then restore them."""
         trainer = self._trainer
-        diloco = trainer.run_config.diloco
-        if diloco.fragments == 1 and not diloco.overlap_steps:
-            # Right after a commit, the parameters equal the anchor.
-            yield
-            return
+        # The engine may still be reading the parameters.
+        trainer.engine.before_optimizer()
         shards = [local(tensor.detach()) for part in trainer.model_parts for _, tensor in synced_tensors(part)]
         own = [shard.to("cpu", copy=True) for shard in shards]
         trainer.engine.write_anchor()

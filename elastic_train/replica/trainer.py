@@ -29,12 +29,14 @@ from elastic_train.events import EventWriter, LineFile
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
+from elastic_train.replica.data.documents import held_out_of
 from elastic_train.replica.data.loader import DataError
 from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines import make_engine, make_peer_group, make_store
+from elastic_train.replica.engines import largest_lr, make_engine, make_peer_group, make_store
 from elastic_train.replica.evaluation import Evaluation
+from elastic_train.replica.evaluation_turns import MAKE_UP
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation_spec import Incarnation, TrainResult, rank_log_path
@@ -109,6 +111,7 @@ class ElasticTrainer(Trainer):
             sync_every=config.diloco.sync_every,
             fragments=config.diloco.fragments,
             first=incarnation.resume.facts.outer_step if incarnation.resume else 0,
+            first_step=incarnation.resume.facts.step if incarnation.resume else 0,
         )
         self.control = ReplicaGroup(config.comm.init_timeout_seconds)
         self.rank = self.control.rank
@@ -153,7 +156,11 @@ class ElasticTrainer(Trainer):
                 events.emit("note", text=_AUTO_IS_GLOO)
         if (incarnation.slot, incarnation.number) == (0, 0):
             warn_of_little_room(self)
+            if config.validation.holdout:
+                self.sync_events.note(held_out_of(self.dataloader.source).holdout.note(config))
         self._evaluation = Evaluation(self) if config.validation.enable else None
+        self._lost_evaluation = 0
+        """The controller's request (``MAKE_UP``), as all ranks know it."""
         self._writer = make_writer(self)
         self.restored: OuterContent | None = None
         """The outer state from a checkpoint, until the engine has loaded it."""
@@ -245,6 +252,11 @@ class ElasticTrainer(Trainer):
         """
         save_checkpoint(self, self._writer, whole=whole, wait=wait)
 
+    def evaluate(self) -> None:
+        """Evaluate the shared model, before or after ``run``. All ranks must call this."""
+        assert self._evaluation is not None, "only a run with evaluations asks for one"
+        self._evaluation.at_rest()
+
     def close(self) -> None:
         self._writer.close()
         super().close()
@@ -286,15 +298,17 @@ class ElasticTrainer(Trainer):
         """
         began, steps = time.monotonic(), 0
         while not self.engine.due:
+            if self._evaluation is not None:
+                began += self._evaluation.make_up(self._lost_evaluation, trained=steps > 0)
             # Start the broadcast before the step and read it after, so that it overlaps with compute.
-            drain_now = self.control.broadcast(
-                [int(self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s))]
-            )
+            no_time = self.drain_request.leaves_no_time_for(self.engine.steps_to_sync * self.step_s)
+            requests = self.control.broadcast([int(no_time), MAKE_UP.outer_step])
             self.inner_step(batches)
             steps += 1
             self.step_s = (time.monotonic() - began) / steps
             profiler.step()
-            if drain_now.wait()[0]:
+            drain_now, self._lost_evaluation = requests.wait()
+            if drain_now:
                 raise DrainNow
         sync = self.engine.sync()
         self.apply_sync(sync)
@@ -316,7 +330,7 @@ class ElasticTrainer(Trainer):
         self.heartbeat.record_progress(Phase.STEP if self._first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.passing("step", self.step)
         self.gc_handler.run(self.step)
-        seen = self.ntokens_seen
+        seen, lr = self.ntokens_seen, largest_lr(self)
         self._losses.clear()
         self._grad_norm = None
         try:
@@ -338,7 +352,7 @@ class ElasticTrainer(Trainer):
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(
-            Trained(tokens=tokens, seconds=time.monotonic() - began, loss=loss, grad_norm=self._grad_norm)
+            Trained(tokens=tokens, seconds=time.monotonic() - began, loss=loss, grad_norm=self._grad_norm, lr=lr)
         )
         self.heartbeat.record_progress(Phase.STEP)
 

@@ -29,6 +29,7 @@ from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.data import read_monitor
+from elastic_train.replica.evaluation_turns import MAKE_UP
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.health.stacks import register_stack_dump
@@ -108,6 +109,13 @@ class TrainerActor(Actor):
             except NotWritten as error:
                 return str(error)
             return None
+
+    @endpoint
+    def evaluate(self) -> None:
+        """Evaluate the shared model, before or after training."""
+        with self._reporting():
+            assert self._trainer is not None, "build comes first"
+            self._trainer.evaluate()
 
     @endpoint
     def close(self) -> None:
@@ -207,7 +215,7 @@ class ProcessActor(Actor):
 
 
 class DrainActor(Actor):
-    """Connects the ReplicaActor to this process's drain request.
+    """Passes the ReplicaActor's requests to the training loop: to drain, or to make a lost evaluation.
 
     It is separate from ``ProcessActor``, because Monarch does not mix async and sync endpoints.
     """
@@ -216,6 +224,11 @@ class DrainActor(Actor):
     async def leave(self, within_s: float) -> None:
         """Request a drain at the next commit, within ``within_s`` at the latest. Call it on rank 0."""
         drain_request.current_request().give(within_s)
+
+    @concurrent_endpoint
+    async def make_up(self, outer_step: int) -> None:
+        """Request the evaluation of ``outer_step`` between two inner steps. Call it on rank 0."""
+        MAKE_UP.outer_step = outer_step
 
     @concurrent_endpoint
     async def warned(self) -> None:

@@ -18,6 +18,9 @@
 - ``table_files``: reads Parquet and Arrow files
 - ``corpus``: the embedded corpus and its tokenizer
 - ``hub``: retries reads from data hubs
+- ``holdout``: decides which training documents are held out
+- ``holdout_files``: a host's record of them, with the documents to evaluate on
+- ``stream_search``: the program that finds them in a stream
 - ``held_out``: the batches of an evaluation
 - ``read_monitor``: reports reads to the failure detection
 - ``sample_log``: logs every drawn sample

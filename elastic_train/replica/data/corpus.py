@@ -129,7 +129,7 @@ def _build(folder: Path) -> None:
             "the embedded corpus is made of the standard library's sources, and this Python comes without "
             "them: set training.dataset and model.hf_assets_path"
         )
-    _write_documents(documents, folder / "documents.arrow")
+    write_documents(documents, folder / "documents.arrow")
     _write_tokenizer(documents, folder / "tokenizer")
     for file in folder.rglob("*"):
         flush(file)
@@ -157,7 +157,8 @@ def _modules(stdlib: Path) -> Iterator[tuple[str, Path]]:
                 yield path.relative_to(stdlib).as_posix(), path
 
 
-def _write_documents(documents: list[str], path: Path) -> None:
+def write_documents(documents: list[str], path: Path) -> None:
+    """Write an Arrow stream with one column, "text"."""
     import pyarrow as pa
 
     schema = pa.schema([(TEXT_COLUMN, pa.string())])

@@ -14,10 +14,11 @@ from torchtitan.hf_datasets.text_datasets import DATASETS
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.replica.data.corpus import ensure_corpus
+from elastic_train.replica.data.holdout_files import HeldOut
 from elastic_train.replica.data.hub import missing, patiently, reason_of, root_of
-from elastic_train.replica.data.preparation import ensure_prepared
+from elastic_train.replica.data.preparation import ensure_holdout, ensure_prepared
 from elastic_train.replica.data.run_data import settled
-from elastic_train.replica.data.selection import listed
+from elastic_train.replica.data.selection import EVERYTHING, listed
 from elastic_train.replica.data.sources import DataError, Source
 from elastic_train.replica.data.virtual_shards import AnyDataset, Documents, Record
 
@@ -44,11 +45,39 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         raise _explained(source, error) from error
     if isinstance(data, datasets.Dataset) and not len(data):
         raise EnvironmentProblem(f"{source.subject} holds no documents")
-    if source.kind != "hub":
-        return Documents(data, virtual_shards, text, files, name=source.name, patient=patient)
-    if data.column_names is not None and source.selection.column not in data.column_names:
-        raise EnvironmentProblem(f"{source.subject} has {source.selection.lacks_column('column', data.column_names)}")
-    return Documents(data, virtual_shards, name=source.name, patient=patient, selection=source.selection)
+    selection = source.selection if source.kind == "hub" else EVERYTHING
+    if source.kind == "hub" and data.column_names is not None and selection.column not in data.column_names:
+        raise EnvironmentProblem(f"{source.subject} has {selection.lacks_column('column', data.column_names)}")
+    holdout = held_out_of(source).holdout if source.holdout else None
+    if holdout is not None and holdout.rows and isinstance(data, datasets.Dataset):
+        # Of few documents, a shard might have only held-out ones, and its reader nothing to read.
+        data = data.select(sorted(set(range(len(data))).difference(holdout.rows)), keep_in_memory=True)
+    is_held_out = None if holdout is None else holdout.holds
+    return Documents(
+        data,
+        virtual_shards,
+        text,
+        files,
+        name=source.name,
+        selection=selection,
+        is_held_out=is_held_out,
+        patient=patient,
+    )
+
+
+def open_held_out(source: Source, virtual_shards: int) -> Documents:
+    """Open the held-out documents of a training dataset that evaluations read. Raises as ``held_out_of`` does."""
+    data = datasets.Dataset.from_file(str(held_out_of(source).documents))
+    return Documents(data, virtual_shards, name=f"the held-out documents of {source.name}")
+
+
+def held_out_of(source: Source) -> HeldOut:
+    """Return what is held out of a dataset. The host has searched it before (``preparation``); if not, it does now.
+
+    Raises:
+        EnvironmentProblem: it cannot be read, or nothing can be held out.
+    """
+    return ensure_holdout(source if source.key or source.is_streamed else settled(source), logger.info)
 
 
 def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record], str] | None, Sequence[str]]:

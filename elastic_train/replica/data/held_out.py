@@ -20,6 +20,10 @@ from elastic_train.replica.data.position import PositionTable, ShardPosition
 
 logger = logging.getLogger(__name__)
 
+_HOLDOUT_PARTS = 32
+"""A reader draws from its parts in turn, so even a few batches see many documents. The number is fixed, so that the
+sequences do not depend on the number of ranks."""
+
 
 class GivenUp(Exception):
     """An evaluation ends on all ranks without a result; the message says why."""
@@ -81,12 +85,12 @@ class HeldOutData:
             yield inputs, labels
 
     def _from_the_start(self, settings: dict[str, Any]) -> Iterator[Batch]:
-        """Read the data once, in a part for each reader."""
-        readers = settings["dp_world_size"]
+        """Read the data once, in at least one part for each reader."""
+        parts = max(settings["dp_world_size"], _HOLDOUT_PARTS if self._config.held_out else 1)
         if self._loader is None:
-            config = dataclasses.replace(self._config, virtual_shards=readers, infinite=False)
+            config = dataclasses.replace(self._config, virtual_shards=parts, infinite=False)
             self._loader = config.build(**settings)
         # The second epoch comes in a fixed order of its own, so that the first steps see all kinds of documents.
-        start = dict.fromkeys(range(readers), ShardPosition(epoch=1))
-        self._loader.restore(PositionTable.start(readers).replace(start))
+        start = dict.fromkeys(range(parts), ShardPosition(epoch=1))
+        self._loader.restore(PositionTable.start(parts).replace(start))
         return iter(self._loader)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
@@ -19,11 +19,11 @@ from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.replica.data.documents import open_documents
+from elastic_train.replica.data.documents import open_documents, open_held_out
 from elastic_train.replica.data.position import PositionTable, ShardPosition, owners
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sample_log import SampleLog
-from elastic_train.replica.data.selection import EVERYTHING, Selection
+from elastic_train.replica.data.selection import EVERYTHING, Selection, names_held_out_data
 from elastic_train.replica.data.sources import DataError, Source, find_source
 from elastic_train.replica.data.stream import Sample, ShardStream, empty_sample
 
@@ -45,6 +45,12 @@ class ElasticDataLoader(BaseDataLoader):
 
         source: Source | None = None
         """The dataset as the run found it; None: find it by its name."""
+
+        holdout: float = 0.0
+        """The share of its documents that is held out."""
+
+        held_out: bool = False
+        """Whether to read the held-out documents instead of the others."""
 
         infinite: bool = True
         """Whether to begin anew, in another order, when all documents were read."""
@@ -85,9 +91,13 @@ class ElasticDataLoader(BaseDataLoader):
                 f"training.dataloader.virtual_shards is {config.virtual_shards}, and {readers} readers "
                 f"(replicas x data-parallel ranks) need at least one each: set it to {readers} or more"
             )
-        self._source = config.source or find_source(config.dataset, config.dataset_path or "", config.selection)
-        # An evaluation can be skipped, so do not wait for its data.
-        self._documents = open_documents(self._source, config.virtual_shards, patient=config.infinite)
+        source = config.source or find_source(config.dataset, config.dataset_path or "", config.selection)
+        self._source = replace(source, holdout=config.holdout)
+        if config.held_out:
+            self._documents = open_held_out(self._source, config.virtual_shards)
+        else:
+            # An evaluation can be skipped, so do not wait for its data.
+            self._documents = open_documents(self._source, config.virtual_shards, patient=config.infinite)
         self._tokenizer = tokenizer
         self._seq_len = seq_len
         self._batch_size = local_batch_size
@@ -110,6 +120,11 @@ class ElasticDataLoader(BaseDataLoader):
     def reader(self) -> int:
         """The number of this reader among those of all replicas."""
         return self._reader
+
+    @property
+    def source(self) -> Source:
+        """The dataset that it reads."""
+        return self._source
 
     @property
     def committed(self) -> PositionTable:
@@ -254,6 +269,7 @@ class ElasticDataLoader(BaseDataLoader):
         return EnvironmentProblem(
             f'training.dataset "{self._source.name}" {held} in {shards} virtual shards leaves reader {self._reader} '
             f"of {self._replicas * self._ranks} with nothing to read: use more data, or fewer replicas"
+            + (", or set validation.holdout = 0" if self._source.holdout else "")
         )
 
 
@@ -265,6 +281,7 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
         dataset_path=training.dataset_path or None,
         selection=Selection.of(training),
         source=data.training.brief() if data is not None else None,
+        holdout=config.validation.holdout,
         virtual_shards=training.dataloader.virtual_shards,
         pin_memory=training.dataloader.pin_memory,
         replica=slot,
@@ -276,6 +293,9 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
 def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoader.Config:
     """Return the config for evaluations, in which one replica reads all of the data."""
     validation = config.validation
+    if validation.holdout and not names_held_out_data(config):
+        own = training_loader(config, data, slot=0)
+        return replace(own, held_out=True, pin_memory=validation.dataloader.pin_memory, replicas=1, infinite=False)
     return ElasticDataLoader.Config(
         dataset=validation.dataset,
         dataset_path=validation.dataset_path or None,

@@ -25,6 +25,7 @@ import filelock
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem
+from elastic_train.replica.data import holdout_files
 from elastic_train.replica.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus, flush, tokenizer_folder
 from elastic_train.replica.data.file_formats import is_plain
 from elastic_train.replica.data.folder_listing import sampled, size_text
@@ -80,6 +81,8 @@ def prepare(data: RunData, progress: Progress) -> None:
             _check_corpus(source)
         elif source.is_local:
             ensure_prepared(source, progress)
+        if source.holdout:
+            ensure_holdout(source, progress)
     if data.tokenizer is not None:
         ensure_tokenizer(data.tokenizer)
 
@@ -106,6 +109,24 @@ def ensure_prepared(source: Source, progress: Progress) -> Prepared:
     )
 
 
+def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
+    """Return what is held out of a settled dataset. Search it, if this host has not yet.
+
+    Raises:
+        EnvironmentProblem: as for ``prepare``; or nothing can be held out.
+    """
+
+    def search(folder: Path) -> None:
+        folder.mkdir()
+        if source.is_streamed:
+            holdout_files.write_streamed(folder, source, progress)
+        else:
+            parts = ensure_prepared(source, progress).parts if source.is_local else [ensure_corpus().documents]
+            holdout_files.write_stored(folder, source.holdout, parts)
+
+    return holdout_files.read(_made_once(holdout_files.home_of(source), search, progress))
+
+
 def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
     """Return this host's copy of a run's tokenizer, which names the tokens that begin and end a document.
 
@@ -119,15 +140,25 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
     if Tokenizer.read(folder).digest != tokenizer.digest:
         remedy = "put that one there" if tokenizer.folder else "use the same version of Python on all hosts"
         raise EnvironmentProblem(f"the tokenizer in {folder} is not the one that the run began with: {remedy}")
-    with _cache_problems(home.parent):
-        home.parent.mkdir(parents=True, exist_ok=True)
-        with _locked(home, lambda _: None):
-            if not home.is_dir():
-                staging = home.with_name(f".{home.name}")
-                shutil.rmtree(staging, ignore_errors=True)
-                copy_tokenizer(folder, staging, chat_template=False)
-                ensure_single_file(staging)
-                staging.rename(home)
+
+    def copy(target: Path) -> None:
+        copy_tokenizer(folder, target, chat_template=False)
+        ensure_single_file(target)
+
+    return _made_once(home, copy, lambda _: None)
+
+
+def _made_once(home: Path, make: Callable[[Path], None], progress: Progress) -> Path:
+    """Return a folder of the cache. If it is missing, one caller lets ``make`` create it under another name."""
+    if not home.is_dir():
+        with _cache_problems(home.parent):
+            home.parent.mkdir(parents=True, exist_ok=True)
+            with _locked(home, progress):
+                if not home.is_dir():
+                    staging = home.with_name(f".{home.name}")
+                    shutil.rmtree(staging, ignore_errors=True)
+                    make(staging)
+                    staging.rename(home)
     return home
 
 

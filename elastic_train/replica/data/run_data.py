@@ -16,7 +16,7 @@ import xxhash
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.replica.data.corpus import corpus_name, tokenizer_folder
 from elastic_train.replica.data.folder_listing import DataFile, sampled, size_text
-from elastic_train.replica.data.selection import TEXT_COLUMN, Selection
+from elastic_train.replica.data.selection import TEXT_COLUMN, Selection, names_held_out_data
 from elastic_train.replica.data.sources import Source, find_source, source_of
 from elastic_train.replica.weights.tokenizer import Tokenizer
 
@@ -30,7 +30,7 @@ class RunData:
 
     training: Source
     validation: Source | None = None
-    """None: the run evaluates nothing."""
+    """None: the run evaluates nothing, or what is held out of ``training``."""
     tokenizer: Tokenizer | None = None
     """None: the one that the config names, unchecked."""
 
@@ -53,8 +53,8 @@ def settle(config: RunConfig) -> RunData:
     """
     tokenizer = Tokenizer.read(tokenizer_folder(config.model.hf_assets_path))
     return RunData(
-        training=settled(source_of(config.training)),
-        validation=settled(source_of(config.validation)) if config.validation.enable else None,
+        training=replace(settled(source_of(config.training)), holdout=config.validation.holdout),
+        validation=settled(source_of(config.validation)) if names_held_out_data(config) else None,
         tokenizer=tokenizer if config.model.hf_assets_path else replace(tokenizer, folder=""),
     )
 
@@ -103,7 +103,13 @@ def selection_changes(before: Source, now: Source) -> list[str]:
         split = f"{now.selection.key}_split"
         old[split], new[split] = old[split] or "train", new[split] or "train"
     keys = [f"{now.selection.key}_column"] if now.is_local else list(new)
-    return [f"{key} was {old[key]!r} and is {new[key]!r}" for key in keys if old[key] != new[key]]
+    changes = [f"{key} was {old[key]!r} and is {new[key]!r}" for key in keys if old[key] != new[key]]
+    if before.holdout != now.holdout:
+        changes.append(
+            f"validation.holdout was {before.holdout:g} and is {now.holdout:g} (with another share, held-out documents "
+            f"and trained ones would mix: pass --validation.holdout {before.holdout:g})"
+        )
+    return changes
 
 
 def as_first_release(data: RunData) -> RunData:
@@ -114,7 +120,7 @@ def as_first_release(data: RunData) -> RunData:
         EnvironmentProblem: a file cannot be read.
     """
     now = data.training
-    if changes := selection_changes(replace(now, selection=Selection()), now):
+    if changes := selection_changes(replace(now, selection=Selection(), holdout=0.0), now):
         raise ConfigError(f"the checkpoint is of a run with other data: {', '.join(changes)}; remove that setting")
     if not now.is_local:
         return data

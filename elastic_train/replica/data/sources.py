@@ -6,6 +6,7 @@ The command line runs these checks before it starts a process, so nothing heavy 
 from __future__ import annotations
 
 import difflib
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,7 +22,8 @@ from elastic_train.replica.data.file_formats import SUFFIXES, TABLES, FileKind, 
 from elastic_train.replica.data.folder_layout import choose_files
 from elastic_train.replica.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
 from elastic_train.replica.data.folder_listing import list_folder
-from elastic_train.replica.data.selection import EVERYTHING, Selection, listed
+from elastic_train.replica.data.holdout import Holdout, choose
+from elastic_train.replica.data.selection import EVERYTHING, Selection, listed, names_held_out_data
 from elastic_train.replica.data.text_files import Record, read_json, read_text
 from elastic_train.replica.weights.tokenizer import Tokenizer
 from elastic_train.replica.weights.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
@@ -39,6 +41,11 @@ _TRIAL_FILES = 4
 _TRIAL_RECORDS = 16
 _TRIAL_CHARS = 500
 """Of each record."""
+_PREVIEW_BYTES = 1 << 25
+_PREVIEW_CHARS = 1 << 28
+"""Compressed files hold more text than their size says."""
+_PREVIEW_ROWS = 256
+_NAMED_FILES = 3
 _ENGLISH = "The quick brown fox jumps over the lazy dog, and then it reads 3 books about the history of the world."
 
 
@@ -71,6 +78,14 @@ class Source:
     key: str = ""
     """Identifies the dataset's documents, once a run has settled on them; see ``run_data``."""
 
+    holdout: float = 0.0
+    """Of training data: the share of its documents that is held out."""
+
+    @property
+    def is_streamed(self) -> bool:
+        """Return whether the dataset is read while it is used, as a rule over the network."""
+        return self.kind in ("hub", "torchtitan")
+
     @property
     def is_local(self) -> bool:
         """Return whether the dataset is made of files of the user's."""
@@ -94,10 +109,79 @@ def check_inputs(config: RunConfig) -> list[str]:
     """
     training = source_of(config.training)
     check_source(training)
-    if config.validation.enable:
-        check_source(source_of(config.validation))
+    notes = list[str]()
+    if names_held_out_data(config):
+        check_source(validation := source_of(config.validation))
+        notes += validation_warnings(config, training, validation)
+    if config.validation.holdout:
+        preview_holdout(config, training)
     assets = config.model.hf_assets_path
-    return check_tokenizer(assets, config.model, trial_text(training)) if assets else []
+    return notes + (check_tokenizer(assets, config.model, trial_text(training)) if assets else [])
+
+
+def sections_read(config: RunConfig) -> list[TrainingConfig | ValidationConfig]:
+    """Return the sections of a config whose datasets are read."""
+    return [config.training, config.validation] if names_held_out_data(config) else [config.training]
+
+
+def preview_holdout(config: RunConfig, training: Source) -> Holdout:
+    """Return what will be held out, without converting anything. Only small local data is counted out here.
+
+    Raises:
+        EnvironmentProblem: it has too few documents, or a file cannot be read.
+    """
+    share = config.validation.holdout
+    if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
+        return Holdout(share=share)
+    paths = _spread(training, len(training.files))
+    with name_bad_encodings(training):
+        holdout = choose(
+            (text for path in paths for text in _texts(training, path, _PREVIEW_ROWS)), share, _PREVIEW_CHARS
+        )
+    holdout.check_readers(config.orchestrator.replicas * config.data_parallel_degree)
+    return holdout
+
+
+def validation_warnings(config: RunConfig, training: Source, validation: Source) -> list[str]:
+    """Return what is surprising about evaluating on the dataset ``validation``."""
+    notes, settings = list[str](), config.validation
+    if settings.holdout:
+        notes.append(
+            f"evaluations read {validation.subject}, not what validation.holdout keeps out of training: set that "
+            "to 0 to train on all documents"
+        )
+    remedy = "remove the validation.dataset keys" + ("" if settings.holdout else ", and set validation.holdout = 0.01")
+    if shared := _shared(training, validation):
+        notes.append(
+            f"validation.dataset and training.dataset both read {shared}, so the loss is not of held-out data: {remedy}"
+        )
+    if validation.is_streamed and settings.steps == -1:
+        notes.append(
+            f"each evaluation streams all of {validation.subject}, every {settings.freq} inner steps: limit it with "
+            "validation.steps"
+            + ("" if settings.holdout else ", or evaluate on training data with validation.holdout = 0.01")
+        )
+    return notes
+
+
+def _shared(training: Source, validation: Source) -> str:
+    """Name what both datasets read; empty: nothing, as far as names show."""
+    if training.is_local and validation.is_local:
+        # Links share size and time, and resolving every path of a large dataset would be slow.
+        stamps = {(file.size, file.modified_ns) for file in validation.files}
+        ours, theirs = (
+            {
+                os.path.realpath(file.place(source.path))
+                for file in source.files
+                if (file.size, file.modified_ns) in stamps
+            }
+            for source in (training, validation)
+        )
+        return listed(map(os.path.basename, sorted(ours & theirs)), _NAMED_FILES)
+    one, other = training.selection, validation.selection
+    splits = {one.split or "train", other.split or "train"}
+    same_part = (one.subset, one.files) == (other.subset, other.files) and (len(splits) == 1 or "all" in splits)
+    return training.name if same_part and (training.name, training.path) == (validation.name, validation.path) else ""
 
 
 def source_of(settings: TrainingConfig | ValidationConfig) -> Source:
@@ -218,14 +302,20 @@ def _spread(source: Source, count: int) -> list[Path]:
 
 
 def _first_texts(source: Source, path: Path, count: int) -> list[str]:
+    return list(islice(_texts(source, path, count), count))
+
+
+def _texts(source: Source, path: Path, rows: int) -> Iterator[str]:
+    """Yield the documents of a file. A table is read ``rows`` at a time."""
     try:
         if source.kind not in TABLES:
-            return [text for _, text in islice(read_records(path, source.kind, source.selection), count)]
+            yield from (text for _, text in read_records(path, source.kind, source.selection))
+            return
         # The import takes a quarter of a second, so do it only for tables.
         from elastic_train.replica.data.table_files import read_table
 
-        batches = islice(read_table(path, source.kind, source.selection, count), 1)
-        return [text for texts, _ in batches for text in texts.to_pylist()]
+        for texts, _ in read_table(path, source.kind, source.selection, rows):
+            yield from texts.to_pylist()
     except OSError as error:
         raise EnvironmentProblem(f"{path} cannot be read: {error.strerror or error}") from error
 

@@ -38,7 +38,7 @@ class Document(NamedTuple):
     name: str
     """``<file>, record <number>``, the same in every epoch and for every reader."""
     text: str | None
-    """None: the record is skipped (``ReadMonitor.skipped``)."""
+    """None: the record is held out, or skipped (``ReadMonitor.skipped``)."""
 
 
 _MakeDocument: TypeAlias = Callable[[ShardPosition, str, int, Record], Document]
@@ -166,6 +166,7 @@ class Documents:
         *,
         name: str = "dataset",
         selection: Selection = EVERYTHING,
+        is_held_out: Callable[[str], bool] | None = None,
         patient: bool = True,
         first_pause_s: float = FIRST_PAUSE_S,
     ) -> None:
@@ -174,6 +175,7 @@ class Documents:
             text: gives a record's text; by default the column of ``selection``. Null is an empty text.
             files: names that the records' "file" indexes, if they have this field and "record", the number in the file.
             name: of the dataset; stands for the files if there are none.
+            is_held_out: says of a text that its document is passed over.
             patient, first_pause_s: retry settings for a streamed dataset (``hub.patiently``).
         """
         self.virtual_shards = virtual_shards
@@ -182,6 +184,7 @@ class Documents:
         self._selection = selection
         self._files = files
         self._name = name
+        self._is_held_out = is_held_out
         self._retry = {"patient": patient, "first_pause_s": first_pause_s}
         if isinstance(data, datasets.IterableDataset) and data.num_shards < virtual_shards:
             logger.warning(
@@ -212,6 +215,12 @@ class Documents:
         files = range(self._data.num_shards)
         return _StreamedShard(data, files, self._document, index=index, step=self.virtual_shards)
 
+    def some_files(self, count: int) -> list[Shard]:
+        """Open up to ``count`` files of a streamed dataset, evenly spread, each as a shard."""
+        data, files = _StreamedData(self._data, self._name, self._retry), self._data.num_shards
+        chosen = sorted({files * (2 * number + 1) // (2 * count) for number in range(count)})
+        return [_StreamedShard(data, range(file, file + 1), self._document) for file in chosen]
+
     def _document(self, at: ShardPosition, place: str, row: int, record: Record) -> Document:
         """Report a record and take its text.
 
@@ -234,4 +243,5 @@ class Documents:
                 f'{name} has no text in its "{self._selection.column}" field: {str(record)[:200]}; '
                 f"set {self._selection.key}_column to a field with text"
             )
-        return Document(at, name, text or "")
+        text = text or ""
+        return Document(at, name, None if self._is_held_out is not None and self._is_held_out(text) else text)

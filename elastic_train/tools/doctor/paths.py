@@ -7,12 +7,22 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.observe import messages
 from elastic_train.orchestrator.certificates import tls_note
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.replica.data.run_data import extent
-from elastic_train.replica.data.sources import check_all_encodings, check_source, check_tokenizer, source_of, trial_text
+from elastic_train.replica.data.sources import (
+    Source,
+    check_all_encodings,
+    check_source,
+    check_tokenizer,
+    preview_holdout,
+    sections_read,
+    source_of,
+    trial_text,
+    validation_warnings,
+)
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
@@ -67,17 +77,18 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the data sets exist, without contacting a hub."""
     if config is None:
         return
-    sections: list[TrainingConfig | ValidationConfig] = [config.training]
-    if config.validation.enable:
-        sections.append(config.validation)
-    for settings in sections:
+    found: list[Source] = []
+    for settings in sections_read(config):
         try:
             source = source_of(settings)
             check_source(source)
             check_all_encodings(source)
+            holds_out = settings is config.training and config.validation.holdout
+            holdout = preview_holdout(config, source) if holds_out else None
         except EnvironmentProblem as refusal:
             yield problem(refusal)
             continue
+        found.append(source)
         section, dataset = source.selection.section, settings.dataset
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
             yield ok(
@@ -86,6 +97,12 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
         else:
             read = f" ({extent(source)})" if source.is_local else ""
             yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
+        if holdout is not None:
+            yield ok(holdout.note(config))
+    if len(found) > 1:
+        for note in validation_warnings(config, *found):
+            fact, _, remedy = note.rpartition(": ")
+            yield warning(fact, remedy)
 
 
 def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.replica.data.run_data import extent
-from elastic_train.replica.data.sources import check_source, check_tokenizer, source_of, trial_text
+from elastic_train.replica.data.sources import (
+    Source,
+    check_source,
+    check_tokenizer,
+    preview_holdout,
+    sections_read,
+    source_of,
+    trial_text,
+    validation_warnings,
+)
 
 
 def input_notes(config: RunConfig) -> list[str]:
@@ -16,20 +25,23 @@ def input_notes(config: RunConfig) -> list[str]:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
     """
     notes, text = list[str](), ""
-    sections: list[TrainingConfig | ValidationConfig] = [config.training]
-    if config.validation.enable:
-        sections.append(config.validation)
-    for settings in sections:
+    found: list[Source] = []
+    for settings in sections_read(config):
         try:
             source = source_of(settings)
         except EnvironmentProblem as problem:
             notes.append(_unless_present(settings.dataset, problem))
             continue
         check_source(source)
+        found.append(source)
         if source.is_local:
             notes.append(f"{source.selection.key} reads {extent(source)}")
         if settings is config.training:
             text = trial_text(source)
+            if config.validation.holdout:
+                notes.append(preview_holdout(config, source).note(config))
+    if len(found) > 1:
+        notes += validation_warnings(config, *found)
     try:
         notes += check_tokenizer(config.model.hf_assets_path, config.model, text)
     except EnvironmentProblem as problem:

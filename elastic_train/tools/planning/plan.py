@@ -9,9 +9,10 @@ from functools import partial
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model_schema import model_title, shape_of
+from elastic_train.config.parameter_count import active, total
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
-from elastic_train.tools.planning.memory import Item, Memory, Share, active, memory_of, share_of, total
+from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
     Traffic,

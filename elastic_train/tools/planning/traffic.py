@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model_schema import shape_of
-from elastic_train.tools.planning.memory import Share, active, share_of
+from elastic_train.config.parameter_count import active
+from elastic_train.tools.planning.memory import Share, share_of
 
 _ENCODED_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1 + 4 / 128, "int4": 1 / 2 + 4 / 128}
 """Bytes per element. ``diloco.compress`` adds a four-byte scale for every 128."""

@@ -36,7 +36,8 @@ from elastic_train.replica.data.documents import open_documents
 from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.sources import find_source
 from elastic_train.replica.drain_request import DrainRequest
-from elastic_train.replica.evaluation import Evaluation, evaluator
+from elastic_train.replica.evaluation import Evaluation
+from elastic_train.replica.evaluation_turns import evaluator
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.trainer_state import moments
 from tests.support.replica_groups import Alone
@@ -58,13 +59,12 @@ def turns(schedule: OuterSchedule, freq: int, members: list[set[int]] | None = N
     ("freq", "expected"),
     [
         # More often than there are commits: after each.
-        (5, {1: 1, 2: 2, 3: 0, 4: 1, 5: 2}),
-        (20, {1: 1, 2: 2, 3: 0, 4: 1, 5: 2}),
-        # At the first commit after steps 30, 60 and 90.
-        (30, {2: 1, 3: 2, 5: 0}),
-        (40, {2: 1, 4: 2, 5: 2}),
-        # At the end in any case.
-        (1000, {5: 0}),
+        (5, {1: 1, 2: 2, 3: 0, 4: 1}),
+        (20, {1: 1, 2: 2, 3: 0, 4: 1}),
+        # At the first commit after steps 30 and 60. The controller asks for the last state.
+        (30, {2: 1, 3: 2}),
+        (40, {2: 1, 4: 2}),
+        (1000, {}),
     ],
 )
 def test_they_take_turns_when_it_is_time(freq: int, expected: dict[int, int]) -> None:
@@ -74,8 +74,8 @@ def test_they_take_turns_when_it_is_time(freq: int, expected: dict[int, int]) ->
 def test_the_last_outer_steps_of_fragments_are_one_model() -> None:
     schedule = OuterSchedule(steps=40, sync_every=20, fragments=2)
 
-    # Outer steps 4 and 5 are both of step 40, and the last one has the whole model.
-    assert turns(schedule, 10) == {1: 1, 2: 2, 3: 0, 5: 1}
+    # Outer steps 4 and 5 are both of step 40, and only the last state has the whole model.
+    assert turns(schedule, 10) == {1: 1, 2: 2, 3: 0}
 
 
 @given(st.data(), st.integers(1, 60), st.integers(1, 4))
@@ -98,6 +98,10 @@ class Engine:
     def __init__(self, trainer: Trainer) -> None:
         self.fragments = flatten(split(trainer.model_parts, 2), device=CPU, pin_memory=False)
         self.left_out: list[int] = []
+        self.outer_step = 0
+
+    def before_optimizer(self) -> None:
+        pass
 
     def write_anchor(self) -> None:
         for fragment in self.fragments:
@@ -118,6 +122,7 @@ class Rank(Trainer):
         self.drain_request = DrainRequest()
         self.incarnation = SimpleNamespace(slot=1)
         self.heartbeat = SimpleNamespace(during=lambda phase: contextlib.nullcontext())
+        self.faults = SimpleNamespace(passing=lambda point, step: None)
         self.reads_data = True
         self.step_s = 1e-6
         self.engine = Engine(self)
@@ -176,7 +181,7 @@ def rank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rank]:
 
 def test_the_anchor_is_evaluated_and_the_training_does_not_notice(rank: Rank) -> None:
     outer_step, step, at_the_start, tokens, _ = rank.evaluate()
-    assert (outer_step, step, tokens) == (1, 0, 3 * 2 * 32)
+    assert (outer_step, step, tokens) == (1, 10, 3 * 2 * 32)
     assert 7 < at_the_start < 9
     rank.step = 1
     rank.train_step(rank.batches)
@@ -187,10 +192,15 @@ def test_the_anchor_is_evaluated_and_the_training_does_not_notice(rank: Rank) ->
     rank.run_config = replace(rank.run_config, diloco=DilocoConfig(fragments=2))
     assert rank.evaluate()[2] == at_the_start
 
+    rank.run_config = replace(rank.run_config, diloco=DilocoConfig())
+    rank.engine.outer_step = 1
+    rank.evaluation.make_up(1, trained=True)
+    rank.evaluation.at_rest()
+    assert [told[2] for told in rank.told] == [at_the_start] * 3
+
     after = rank.everything()
     assert [name for name, value in before.items() if not torch.equal(after[name], value)] == []
     # The next pass is one of the parameters that are in place, none that FSDP has kept.
-    rank.run_config = replace(rank.run_config, diloco=DilocoConfig())
     assert rank.evaluate()[2] == trained
 
 
@@ -232,9 +242,38 @@ def test_its_time_is_taken_off_the_interval_if_others_would_wait(rank: Rank) -> 
     assert rank.engine.left_out[0] > 1
 
 
-def test_one_that_is_to_leave_does_not_evaluate(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank, "drain_request", DrainRequest())
-    rank.drain_request.give(60.0)
+def test_a_lost_evaluation_is_made_once_and_costs_no_step(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+    def evaluated(lost: int, at: int, *, trained: bool = True) -> list[int]:
+        rank.told.clear()
+        rank.engine.outer_step = at
+        rank.evaluation.make_up(lost, trained=trained)
+        return [told[0] for told in rank.told]
 
-    assert rank.evaluate() == ("outer step 1 was not evaluated: the replica is draining",)
+    rank.engine.left_out.clear()
+    config = replace(rank.run_config, validation=replace(rank.run_config.validation, freq=20))
+    monkeypatch.setattr(rank, "run_config", config)
+    assert evaluated(2, at=2) == [2]
+    assert evaluated(2, at=2) == []
+    assert evaluated(4, at=5) == [5]
+    # That is another replica's turn.
+    assert evaluated(5, at=6) == []
+    monkeypatch.setattr(rank, "run_config", replace(config, diloco=DilocoConfig(overlap_steps=2)))
+    assert evaluated(6, at=6) == []
+    assert evaluated(6, at=7, trained=False) == [7]
+    assert rank.engine.left_out == []
+
+
+def test_one_that_is_to_leave_evaluates_only_afterwards_and_in_time(
+    rank: Rank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rank, "drain_request", DrainRequest())
+    monkeypatch.setattr(rank.engine, "outer_step", 1)
+    rank.drain_request.give(600.0)
+
+    assert rank.evaluate() is None
     assert all(part.training for part in rank.model_parts)
+    rank.evaluation.at_rest()
+    assert rank.told.pop()[:2] == (1, 10)
+    rank.drain_request.give(0.0)
+    rank.evaluation.at_rest()
+    assert rank.told.pop()[0].startswith("outer step 1 was not evaluated: the stop leaves no time for it")

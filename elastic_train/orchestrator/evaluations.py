@@ -1,0 +1,245 @@
+"""Sees to it that a run's evaluations are made: of its starting weights, of its last state, and those that were lost.
+
+On the way the replicas take turns by themselves (``replica.evaluation_turns``). Only the log shows which evaluations
+were made, so the controller asks for all others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import NamedTuple, Protocol
+
+from elastic_train.config import RunConfig
+from elastic_train.diloco.schedule import OuterSchedule
+from elastic_train.events import EventLog, Record
+from elastic_train.orchestrator.actor_handle import ReplicaActorLost
+from elastic_train.orchestrator.run_attempt import RunAttempt
+from elastic_train.replica.evaluation_turns import evaluator
+from elastic_train.replica.health.failure import ReplicaFailure
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.2
+_ATTEMPTS = 3
+"""Replicas that may die in one evaluation. It is probably the cause then, as when it needs too much memory."""
+
+_LOADED = frozenset({"heal_finished", "caught_up"})
+_GONE = frozenset({"failure_detected", "fenced", "replica_left", "replica_finished"})
+
+
+class EvaluatingReplica(Protocol):
+    """The part of ``ReplicaSlot`` that evaluations need."""
+
+    slot: int
+    outer_step: int
+
+    async def evaluate(self) -> ReplicaFailure | None: ...
+
+    async def make_up(self, outer_step: int) -> None: ...
+
+
+class _Holding(NamedTuple):
+    """The shared model that a training replica has."""
+
+    outer_step: int
+    committed: bool
+    """False: it got the model from a peer or began with it, and so has no turn to evaluate it."""
+
+
+class EvaluationLedger:
+    """Follows the log, and knows which evaluations on the way were lost and who can make them."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self._config = config
+        self._schedule = self._schedule_from(0, 0)
+        self._holding: dict[int, _Holding] = {}
+        self._begin(range(config.orchestrator.replicas), 0)
+        self._committed: set[int] = set()
+        self._turns: dict[int, int] = {}
+        """By outer step, the slot whose evaluation is awaited."""
+        self._lost: dict[int, int] = {}
+        """By outer step, the slot that has lost its evaluation."""
+        self._asked: int | None = None
+        self.evaluated: set[int] = set()
+
+    def apply(self, event: Record) -> None:
+        """Take in the next event. Those of one replica come in order, those of several in any."""
+        name = event["event"]
+        if name == "validated":
+            self.evaluated.add(event["outer_step"])
+            self._turns.pop(event["outer_step"], None)
+            self._lost.pop(event["outer_step"], None)
+        elif name == "sync_committed":
+            self._commit(event["replica"], event["outer_step"], event["participants"])
+        elif name in _LOADED:
+            self._holding[event["replica"]] = _Holding(event["outer_step"], committed=False)
+        elif name in _GONE:
+            self._holding.pop(event["replica"], None)
+        elif name == "run_restored":
+            self._restore(event["outer_step"], event["inner_step"], event["replicas"])
+        if name in _LOADED | _GONE and event["replica"] == self._asked:
+            self._asked = None
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether there is nothing to ask for or to report. Unmerged events may make an evaluation seem lost."""
+        is_in_hand = self._asked is not None and min(self._lost, default=0) >= max(self.evaluated, default=0)
+        return (not self._lost or is_in_hand) and not self._missed()
+
+    def next_request(self) -> tuple[int, int] | None:
+        """Return a slot to ask and the outer step that it should evaluate; None if there is nothing to ask now."""
+        self._take_missed()
+        if not self._lost or self._asked is not None:
+            return None
+        outer_step = max(self._lost)
+        # A joiner has asked for a quorum already: its peers would wait for it in the middle of a sync.
+        able = [slot for slot, held in self._holding.items() if held.committed and held.outer_step >= outer_step]
+        if not able:
+            return None
+        self._asked = min(able, key=lambda slot: (self._holding[slot].outer_step, slot))
+        return self._asked, outer_step
+
+    def superseded(self) -> dict[int, int]:
+        """Give up the lost evaluations that a later one has replaced. Return their slots by outer step."""
+        self._take_missed()
+        newest = max(self.evaluated, default=0)
+        return {outer_step: self._lost.pop(outer_step) for outer_step in sorted(self._lost) if outer_step < newest}
+
+    def _take_missed(self) -> None:
+        for outer_step in self._missed():
+            self._lost[outer_step] = self._turns.pop(outer_step)
+            self._asked = None
+
+    def _missed(self) -> list[int]:
+        """Return the outer steps whose evaluator is gone, or has got past them without their commit."""
+        return [
+            outer_step
+            for outer_step, slot in self._turns.items()
+            if (held := self._holding.get(slot)) is None
+            or (held.outer_step >= outer_step and held != _Holding(outer_step, committed=True))
+        ]
+
+    def _commit(self, slot: int, outer_step: int, participants: Sequence[int]) -> None:
+        before = self._holding.get(slot)
+        if before is not None and before.committed and self._turns.get(before.outer_step) == slot:
+            # It gave its evaluation up, and said why. Another replica would fare no better.
+            del self._turns[before.outer_step]
+        self._holding[slot] = _Holding(outer_step, committed=True)
+        if outer_step not in self._committed:
+            self._committed.add(outer_step)
+            if (turn := evaluator(self._schedule, outer_step, self._config.validation.freq, participants)) is not None:
+                self._turns[outer_step] = turn
+
+    def _restore(self, outer_step: int, step: int, slots: Iterable[int]) -> None:
+        """Forget what came after a checkpoint, as it is trained again."""
+        self._schedule = self._schedule_from(outer_step, step)
+        self._begin(slots, outer_step)
+        self._committed.clear()
+        self._lost = {each: slot for each, slot in (self._lost | self._turns).items() if each <= outer_step}
+        self._turns.clear()
+        self._asked = None
+        self.evaluated = {each for each in self.evaluated if each <= outer_step}
+
+    def _begin(self, slots: Iterable[int], outer_step: int) -> None:
+        self._holding = dict.fromkeys(slots, _Holding(outer_step, committed=False))
+
+    def _schedule_from(self, outer_step: int, step: int) -> OuterSchedule:
+        diloco = self._config.diloco
+        return OuterSchedule(
+            steps=self._config.training.steps,
+            sync_every=diloco.sync_every,
+            fragments=diloco.fragments,
+            first=outer_step,
+            first_step=step,
+        )
+
+
+class Evaluations:
+    """Asks replicas for the evaluations that are no one's turn. Does nothing in a run without evaluations."""
+
+    def __init__(self, config: RunConfig, log: EventLog) -> None:
+        self._log = log
+        self._enabled = config.validation.enable
+        self._ledger = EvaluationLedger(config)
+        self._one_at_a_time = asyncio.Lock()
+        self._attempts_at_start = _ATTEMPTS
+        if self._enabled:
+            log.subscribe(self._ledger.apply)
+
+    async def at_start(self, replica: EvaluatingReplica, run_attempt: RunAttempt) -> ReplicaFailure | None:
+        """Hold a ready replica until the starting weights are evaluated, by it or another. Return its failure, if any.
+
+        The first that is ready evaluates while the others are still being built. If it dies, the next one still has
+        these weights. The delay is no longer than a wait for it at the first sync would be.
+
+        Raises:
+            ReplicaActorLost: it was evaluating.
+        """
+        if not self._enabled or run_attempt.checkpoint is not None or run_attempt.barrier.released:
+            return None
+        run_attempt.barrier.hold_up(replica.slot)
+        try:
+            async with self._one_at_a_time:
+                return await self._evaluate_start(replica) if self._attempts_at_start else None
+        finally:
+            run_attempt.barrier.let_start(replica.slot)
+
+    async def _evaluate_start(self, replica: EvaluatingReplica) -> ReplicaFailure | None:
+        self._attempts_at_start -= 1
+        survived = False
+        try:
+            failure = await replica.evaluate()
+            survived = failure is None
+            return failure
+        finally:
+            if survived:
+                self._attempts_at_start = 0
+            elif not self._attempts_at_start:
+                self._report(0, f"replicas died in {_ATTEMPTS} attempts")
+
+    async def keep(self, replicas: Sequence[EvaluatingReplica], merge_all: Callable[[], Awaitable[None]]) -> None:
+        """Have another replica make each evaluation that is lost on the way. Runs until it is cancelled.
+
+        Args:
+            replicas: by slot.
+            merge_all: merges what all replicas have written into the log.
+        """
+        while self._enabled:
+            await asyncio.sleep(_POLL_S)
+            if self._ledger.is_settled:
+                continue
+            await merge_all()
+            self._report_superseded()
+            if (request := self._ledger.next_request()) is not None:
+                slot, outer_step = request
+                try:
+                    await replicas[slot].make_up(outer_step)
+                except (ReplicaActorLost, TimeoutError) as error:
+                    logger.warning("replica %d cannot be asked to evaluate: %s", slot, error)
+
+    async def at_end(self, holders: Sequence[EvaluatingReplica], began_at: int = 0) -> None:
+        """Have one of the replicas that have stopped training evaluate the newest state, unless that was done.
+
+        Args:
+            began_at: the outer step that the run began from.
+        """
+        newest = max((holder.outer_step for holder in holders), default=0)
+        if not self._enabled or newest <= began_at or newest in self._ledger.evaluated:
+            return
+        for holder in [holder for holder in holders if holder.outer_step == newest][:_ATTEMPTS]:
+            try:
+                if await holder.evaluate() is None:
+                    self._report_superseded()
+                    return
+            except ReplicaActorLost as error:
+                logger.warning("replica %d could not evaluate the last state: %s", holder.slot, error)
+        self._report(newest, "every replica that was asked has died")
+
+    def _report_superseded(self) -> None:
+        for outer_step, slot in self._ledger.superseded().items():
+            self._report(outer_step, f"replica {slot} was lost, and a later outer step stands in for it")
+
+    def _report(self, outer_step: int, why: str) -> None:
+        self._log.emit("note", text=f"outer step {outer_step} was not evaluated: {why}")

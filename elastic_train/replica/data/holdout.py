@@ -1,0 +1,152 @@
+"""Which training documents ``validation.holdout`` keeps out of training, and which of them are evaluated.
+
+A hash of its text decides about a document. So neither seed, readers nor order matter, identical copies stay together,
+and a stream needs no list. This module only decides: it reads nothing, and imports nothing heavy.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import xxhash
+
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.replica.data.selection import names_held_out_data
+
+KEY = "validation.holdout"
+HOLDOUT_STEPS = 32
+"""Most batches per rank in an evaluation of held-out documents, unless ``validation.steps`` is set. They take about as
+long as eleven training passes, whatever the sizes of data and model."""
+
+FEW = 10_000
+"""Up to this many documents, chance alone would hold out none or far too much. They are counted out instead."""
+STORED_BUDGET = 1 << 31
+STREAMED_BUDGET = 1 << 28
+"""Characters that a search reads of local data, and downloads of a stream."""
+_ENOUGH_CHARS = 8192
+"""Of few documents, more than the share are held out to reach this much text, up to ``_ENOUGH_SHARE`` of it."""
+_ENOUGH_SHARE = 0.05
+_LEAST_CHARS = 1000
+_MOST_SHARE = 0.45
+"""Of the text of few documents, unless the key asks for half of that or more."""
+_SAMPLE_CHARS = 1 << 24
+"""Most text that evaluations get: about four million tokens."""
+_RECORD_COST = 256
+"""Looking at a record takes at least as long as reading this many characters."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Holdout:
+    """The documents of a dataset that are held out. Stored positions rely on these rules: never change them."""
+
+    share: float
+    documents: int | None = None
+    """How many the dataset has, if they are few. The next three fields are of that case."""
+    hashes: frozenset[int] = frozenset()
+    rows: tuple[int, ...] = ()
+    """Places of the held-out documents in the dataset's order."""
+    text_share: float = 0.0
+
+    def holds(self, text: str) -> bool:
+        """Return whether a document is held out."""
+        if self.documents is not None:
+            return _hash(text) in self.hashes
+        return _hash(text) < self.share * 2**64
+
+    def note(self, config: RunConfig) -> str:
+        """Tell the user what is held out, and how it is evaluated."""
+        validation = config.validation
+        if not validation.enable or names_held_out_data(config):
+            return self._described()
+        steps = HOLDOUT_STEPS if validation.steps == -1 else validation.steps
+        every = max(validation.freq, config.diloco.sync_every // config.diloco.fragments)
+        on_the_way = f", every {every} inner steps" if every < config.training.steps else ""
+        return (
+            f"{self._described()}; the held-out loss is measured on them at the start{on_the_way} and at the end, in "
+            f"at most {steps} batch{'es' * (steps > 1)} per rank"
+        )
+
+    def _described(self) -> str:
+        if self.documents is None:
+            what = f"about {100 * self.share:g} % of the documents of training.dataset"
+        else:
+            what = f"{len(self.rows)} of the {self.documents} documents of training.dataset"
+            what += f" ({100 * self.text_share:.2g} % of its text)"
+        return f"{KEY} keeps {what} out of training"
+
+    def check_readers(self, readers: int) -> None:
+        """Raise ``EnvironmentProblem`` if the documents suffice for all readers only without the held-out ones."""
+        if self.documents is not None and (left := self.documents - len(self.rows)) < readers <= self.documents:
+            raise EnvironmentProblem(
+                f"{self._described()}, which leaves {left} for {readers} readers (replicas x data-parallel ranks): "
+                f"add documents, use fewer replicas, or set {KEY} = 0"
+            )
+
+
+def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
+    """Return what is held out of a dataset.
+
+    Args:
+        texts: all its documents, in order. They are read until there are more than ``FEW``, or ``budget`` characters.
+
+    Raises:
+        EnvironmentProblem: it has too few documents to spare any.
+    """
+    hashes, chars = list[int](), Counter[int]()
+    for text in texts:
+        hashes.append(_hash(text))
+        chars[hashes[-1]] += len(text.strip())
+        budget -= len(text)
+        if len(hashes) > FEW or budget < 0:
+            return Holdout(share=share)
+    total = chars.total()
+    candidates = sorted(+chars)
+    count, enough = max(1, round(share * len(candidates))), min(_ENOUGH_CHARS, _ENOUGH_SHARE * total)
+    most = min(max(_MOST_SHARE, 2 * share) * total, total - 1)
+    chosen, held = set[int](), 0
+    for candidate in candidates:
+        if (len(chosen) < count or held < enough) and held + chars[candidate] <= most:
+            chosen.add(candidate)
+            held += chars[candidate]
+    if not chosen or held < min(_LEAST_CHARS, enough):
+        raise EnvironmentProblem(
+            f"{KEY} = {share:g} needs documents that training can spare, and training.dataset has only "
+            f"{len(candidates)} different one{'s' * (len(candidates) != 1)}: divide the text into more files or "
+            f"records, or set {KEY} = 0"
+        )
+    rows = tuple(row for row, each in enumerate(hashes) if each in chosen)
+    return Holdout(share=share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held / total)
+
+
+def sample(places: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> list[str]:
+    """Return held-out documents to evaluate on, each once: all of a small dataset, else some from every place.
+
+    Args:
+        places: the dataset's texts from several places that are spread over it.
+        budget: about how many characters to read in all. Few documents are all read.
+
+    Raises:
+        EnvironmentProblem: there is none.
+    """
+    found: dict[int, str] = {}
+    for place in places:
+        read = kept = 0
+        for text in place:
+            if holdout.holds(text) and text.strip():
+                found[_hash(text)] = text
+                kept += len(text)
+            read += max(len(text), _RECORD_COST)
+            if holdout.documents is None and (read * len(places) > budget or kept * len(places) > _SAMPLE_CHARS):
+                break
+    if not found:
+        raise EnvironmentProblem(
+            f"{KEY} = {holdout.share:g} holds out none of the documents that were searched in training.dataset: raise "
+            f"it, or set it to 0 and name held-out data in validation.dataset"
+        )
+    return [found[each] for each in sorted(found)]
+
+
+def _hash(text: str) -> int:
+    return xxhash.xxh3_64_intdigest(text.strip().encode(errors="surrogatepass"))
