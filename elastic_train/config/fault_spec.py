@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from elastic_train.config.errors import ConfigError, nearest
 
 DEFAULT_POINT = "step"
-POINTS: tuple[str, ...] = (DEFAULT_POINT, "quorum", "reduce", "vote", "commit", "snapshot")
+POINTS: tuple[str, ...] = (DEFAULT_POINT, "quorum", "reduce", "vote", "commit", "snapshot", "evaluate")
 KINDS: tuple[str, ...] = (
     "kill",
     "exit",

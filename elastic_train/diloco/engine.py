@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import torch
 
-from elastic_train.diloco.recent_syncs import Spike
+from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -286,7 +286,7 @@ class SyncListener(Protocol):
     def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         """Report that this replica is excluded from the average (cause: non_finite, outlier, diverged) and heals."""
 
-    def loss_spiked(self, outer_step: int, step: int, spike: Spike, checkpoint: str | None) -> None:
+    def loss_spiked(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Report that the loss of all participants has spiked. Only one of them does."""
 
     def note(self, text: str) -> None:

@@ -37,7 +37,7 @@ class _Entry:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Spike:
+class LossSpike:
     """The loss of all participants of a sync is far above that of the last syncs."""
 
     loss: float
@@ -72,7 +72,7 @@ class RecentSyncs:
         elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
         return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([lr_sum, *elements])
 
-    def add(self, outer_step: int, participants: Sequence[MemberReport]) -> Spike | None:
+    def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""
         loss = weighted_mean([row.loss for row in participants], [row.tokens for row in participants])
         spike = None if loss is None else self._spike(loss, participants)
@@ -91,7 +91,7 @@ class RecentSyncs:
     def _of(self, fragment: int) -> list[_Entry]:
         return [entry for entry in self._entries if (entry.outer_step - 1) % self._fragments == fragment]
 
-    def _spike(self, loss: float, participants: Sequence[MemberReport]) -> Spike | None:
+    def _spike(self, loss: float, participants: Sequence[MemberReport]) -> LossSpike | None:
         losses = {entry.outer_step: entry.loss for entry in self._entries[-WINDOW:] if entry.loss is not None}
         if len(losses) < _FEWEST_LOSSES:
             return None
@@ -102,4 +102,4 @@ class RecentSyncs:
             return None
         # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.
         calm = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
-        return Spike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)
+        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)

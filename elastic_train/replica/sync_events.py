@@ -11,7 +11,7 @@ from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.diloco.engine import StateSource, Sync
-from elastic_train.diloco.recent_syncs import Spike
+from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import EventWriter
@@ -95,7 +95,7 @@ class SyncEvents:
         sizes = {} if excess is None else {"norm": excess.size, "usual_norm": excess.usual}
         self.emit("fenced", cause=cause, outer_step=outer_step, **sizes)
 
-    def loss_spiked(self, outer_step: int, step: int, spike: Spike, checkpoint: str | None) -> None:
+    def loss_spiked(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Log that the loss of all replicas has spiked. ``checkpoint`` is the last good one."""
         self.emit(
             "loss_spiked",
@@ -164,10 +164,6 @@ class SyncEvents:
     def joined(self, outer_step: int, step: int) -> None:
         """Log the replica's first quorum after a heal."""
         self.emit("joined", outer_step=outer_step, inner_step=step)
-
-    def saved(self, outer_step: int, path: str, duration_s: float) -> None:
-        """Log a complete checkpoint."""
-        self.emit("checkpoint_saved", outer_step=outer_step, path=path, duration_s=round(duration_s, 3))
 
     def validated(self, outer_step: int, step: int, loss: float, tokens: int, duration_s: float) -> None:
         """Log an evaluation of the global model on ``tokens`` held-out tokens."""

@@ -31,7 +31,7 @@ def draw(family: str, seed: int) -> WorldSpec:
         replica=chance.randrange(spec.replicas),
         rank=chance.randrange(spec.ranks),
         step=chance.randint(_FIRST_OUTER_STEP, _LAST_OUTER_STEP),
-        point=chance.choice(POINTS),
+        point=chance.choice([point for point in POINTS if point != "evaluate"]),
         kind=chance.choice(KINDS),
     )
     late = {}

@@ -12,7 +12,7 @@ from elastic_train.config import FaultSpec
 from elastic_train.diloco.engine import StateSource
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.publisher import INNER
-from elastic_train.diloco.recent_syncs import Spike
+from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import LineFile
@@ -182,7 +182,7 @@ class WorldListener:
     def fenced(self, cause: str, outer_step: int, excess: Excess | None = None) -> None:
         self._replica_log.tell("fenced", cause=cause, outer_step=outer_step)
 
-    def loss_spiked(self, outer_step: int, step: int, spike: Spike, checkpoint: str | None) -> None:
+    def loss_spiked(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
         """Do nothing: a world has no loss."""
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:

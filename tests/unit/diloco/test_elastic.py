@@ -26,7 +26,7 @@ from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, Transfers
 from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.quorum import Quorum, QuorumRequest
-from elastic_train.diloco.recent_syncs import Spike
+from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry import RegistryServer
@@ -806,6 +806,6 @@ def test_one_replica_says_that_all_have_spiked() -> None:
                 replica.train(1.0, loss=loss)
             run.each(Replica.sync)
 
-        spike = Spike(loss=7.0, usual_loss=3.0, good_outer_step=3)
+        spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
         told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
         assert told == [[("loss_spiked", 5, 10, spike, "checkpoint of 3")], []]

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.recent_syncs import WINDOW, RecentSyncs, Spike
+from elastic_train.diloco.recent_syncs import WINDOW, LossSpike, RecentSyncs
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
 from tests.support.reports import ROW
 
@@ -147,7 +147,7 @@ def test_a_spike_is_reported_once_and_the_next_one_again():
     found = spikes(*[3.0] * 5, 7.0, 20.0, 90.0, *[3.0] * 2 * WINDOW, 7.0)
 
     assert list(found) == [6, 9 + 2 * WINDOW]
-    assert found[6] == Spike(loss=7.0, usual_loss=3.0, good_outer_step=4)
+    assert found[6] == LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=4)
 
 
 def test_the_good_outer_step_is_before_the_loss_began_to_rise():

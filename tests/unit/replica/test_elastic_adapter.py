@@ -3,15 +3,19 @@
 import threading
 from collections.abc import Collection
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from torch import nn
 
+from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, finish
 from elastic_train.replica.data.position import PositionTable, ShardPosition
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
-from elastic_train.replica.engines import ElasticAdapter
+from elastic_train.replica.engines import ElasticAdapter, largest_lr
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.replica_groups import Alone
@@ -119,3 +123,33 @@ def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
     assert loader.committed == peers
     assert loader.retired == [3]
     assert loader.positions().delta(loader.committed).tolist() == [[0] * 7, read, [0] * 7]
+
+
+def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> None:
+    def write(run: str, step: int, whole: bool = True) -> Checkpoint:
+        staging = tmp_path / run / "checkpoint" / "staging"
+        staging.mkdir(parents=True)
+        facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=whole, origin={})
+        return finish(staging, facts, keep=0)
+
+    resumed, _abandoned = write("before", 20), write("before", 30)
+    good, _, _ = write("now", 40), write("now", 50, whole=False), write("now", 60)
+    trainer = Trainer(
+        incarnation=SimpleNamespace(run_dir=tmp_path / "now", resume=resumed),
+        schedule=OuterSchedule(steps=100, sync_every=10, first=2, first_step=20),
+        run_config=SimpleNamespace(checkpoint=SimpleNamespace(folder="checkpoint")),
+    )
+    hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
+
+    assert [hooks.checkpoint_until(step) for step in (3, 4, 5)] == [str(resumed.path), str(good.path), str(good.path)]
+    trainer.incarnation.resume = None
+    assert hooks.checkpoint_until(3) is None
+
+
+@pytest.mark.parametrize(("bias_step", "expected"), [(None, 3e-4), (1e-3, 1e-3)])
+def test_the_step_of_the_experts_bias_counts_as_a_learning_rate(bias_step: float | None, expected: float) -> None:
+    model = nn.Sequential(nn.Linear(1, 1))
+    model[0].load_balance_coeff = bias_step
+    optimizers = [SimpleNamespace(param_groups=[{"lr": 1e-4}, {"lr": 3e-4}])]
+
+    assert largest_lr(Trainer(model_parts=[model], optimizers=optimizers)) == expected  # type: ignore[arg-type]

@@ -8,7 +8,7 @@ import torch
 
 from elastic_train.clock import ManualClock
 from elastic_train.diloco.engine import StateSource, Sync, SyncKind
-from elastic_train.diloco.recent_syncs import Spike
+from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.event_types import EVENTS
 from elastic_train.events import EventWriter
@@ -110,7 +110,9 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         [{"event": "fenced", "cause": "outlier", "outer_step": 5, "norm": 3e40, "usual_norm": 0.5}],
     ),
     "loss spiked": (
-        lambda sync_events: sync_events.loss_spiked(5, 100, Spike(loss=7.0, usual_loss=3.0, good_outer_step=3), None),
+        lambda sync_events: sync_events.loss_spiked(
+            5, 100, LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3), None
+        ),
         [{"event": "loss_spiked", "outer_step": 5, "inner_step": 100, "loss": 7.0, "usual_loss": 3.0}],
     ),
     "caught up": (
@@ -128,10 +130,6 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
     "joined": (
         lambda sync_events: sync_events.joined(5, 41),
         [{"event": "joined", "outer_step": 5, "inner_step": 41}],
-    ),
-    "saved": (
-        lambda sync_events: sync_events.saved(5, "/runs/one/step-40", 2.34567),
-        [{"event": "checkpoint_saved", "outer_step": 5, "path": "/runs/one/step-40", "duration_s": 2.346}],
     ),
     "validated": (
         lambda sync_events: sync_events.validated(5, 40, 5.25, 256, 2.34567),
