@@ -20,7 +20,7 @@ from elastic_train.events import Record
 from elastic_train.observe.report.figures import spread
 from elastic_train.replica.health.process_watch import kill_process
 from scripts.testbed.command_line import PASSED, main
-from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
+from scripts.testbed.launched_run import ROOT, WITHOUT_HOLDOUT, LaunchedRun, process_of_rank
 
 _WAIT_S = 300.0
 _ENDLESS = ("--training.steps", "1000000", "--faults.at", "[]")
@@ -77,10 +77,12 @@ def bench_start(baseline: Path | None, starts: int, pairs: int) -> int:
 
 @contextmanager
 def _launch(checkout: Path, config: str, *flags: str) -> Iterator[LaunchedRun]:
+    # An earlier release may lack the key.
+    flags = (*WITHOUT_HOLDOUT, *flags) if checkout == ROOT else flags
     prefix = ("env", "-C", str(checkout), f"PYTHONPATH={checkout}")
     with (
         tempfile.TemporaryDirectory() as folder,
-        LaunchedRun(config, Path(folder) / "run", flags, prefix=prefix) as run,
+        LaunchedRun(str(checkout.resolve() / "configs" / config), Path(folder) / "run", flags, prefix=prefix) as run,
     ):
         yield run
 

@@ -13,7 +13,7 @@ from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.events import read_all
 from scripts.faults.check_run import Strike, judge
 from scripts.faults.fault_plan import FaultPlan
-from scripts.testbed.launched_run import LaunchedRun, config_path
+from scripts.testbed.launched_run import WITHOUT_HOLDOUT, LaunchedRun, config_path
 
 # Timeout for a stuck run, far above the normal duration.
 _START_S = 180.0
@@ -75,10 +75,11 @@ def make_target(config: str, flags: Sequence[str]) -> Target:
     names, values = flags[::2], flags[1::2]
     if len(names) != len(values) or not all(name.startswith("--") for name in names):
         raise ConfigError(f"write further flags as --section.key VALUE, not as {' '.join(flags)}")
-    overrides = {name[2:].replace("-", "_"): value for name, value in zip(names, values, strict=True)}
+    pairs = [WITHOUT_HOLDOUT, *zip(names, values, strict=True)]
+    overrides = {name[2:].replace("-", "_"): value for name, value in pairs}
     return Target(
         config=config,
-        flags=tuple(flags),
+        flags=(*WITHOUT_HOLDOUT, *flags),
         resolved=load_config(config_path(config), overrides, os.environ).config,
     )
 

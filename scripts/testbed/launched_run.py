@@ -12,6 +12,9 @@ from scripts.testbed.process_tree import MarkedProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 
+WITHOUT_HOLDOUT = ("--validation.holdout", "0")
+"""A replica that evaluates skips steps, which would blur the counts and times of tests and benchmarks."""
+
 
 def config_path(config: str) -> Path:
     """A path to a config file, or the name of one in ``configs/``."""
@@ -25,7 +28,7 @@ class LaunchedRun(MarkedProcess):
     def __init__(self, config: str, run_dir: Path, flags: Iterable[str] = (), *, prefix: Sequence[str] = ()) -> None:
         """
         Args:
-            config: file name in ``configs/``, or a path.
+            config: a path, or a file name in ``configs/``, which runs ``WITHOUT_HOLDOUT`` unless a flag sets one.
             flags: further command line arguments, as in ``["--training.steps", "40"]``.
             prefix: words of a command that runs another one.
         """
@@ -41,6 +44,7 @@ class LaunchedRun(MarkedProcess):
             str(config_path(config)),
             "--run_dir",
             str(run_dir),
+            *(() if Path(config).exists() else WITHOUT_HOLDOUT),
         ]
         super().__init__([*prefix, *command, *flags], run_dir.parent / f"{run_dir.name}.console")
 
