@@ -8,6 +8,7 @@ from typing import Any
 
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.keys import setting_text, value_of
+from elastic_train.config.learning_rate import learning_rate
 from elastic_train.config.schema import RunConfig
 
 _NAME, _ROUNDING = "optimizer.name", "optimizer.stochastic_rounding"
@@ -15,12 +16,9 @@ _NAME, _ROUNDING = "optimizer.name", "optimizer.stochastic_rounding"
 
 def optimizer_notes(config: RunConfig) -> Iterator[str]:
     """Yield notes on settings with which a run learns less than its user expects."""
-    schedule, steps = config.lr_scheduler, config.training.steps
-    length = schedule.total_steps or steps
-    if length < steps:
-        ratio = 1.0 if schedule.decay_ratio is None else schedule.decay_ratio
-        decays = min(length - schedule.warmup_steps, round(length * ratio)) > 0
-        final = config.optimizer.lr * (schedule.min_lr_factor if decays else 1)
+    length, steps = config.lr_scheduler.total_steps, config.training.steps
+    if length is not None and length < steps:
+        final = learning_rate(config, steps)
         yield (
             f"{setting_text(config, 'lr_scheduler.total_steps')} is below {setting_text(config, 'training.steps')}: "
             f"the learning rate stays at {final:g} after step {length}; leave it out for a schedule of the whole run"

@@ -270,10 +270,12 @@ class CheckpointConfig:
     """How torchtitan overlapped saving with training."""
 
     keep_latest_k: Count = 10
-    """How many checkpoints to keep; 0: all."""
+    """How many checkpoints to keep; 0: all. It counts over the requeues of one job, but never deletes from a run that
+    was named with --resume."""
 
     load_step: int = -1
-    """Step of the checkpoint to load; -1: the newest."""
+    """With --resume: the step of the checkpoint to go on from; -1: the newest. It holds for this start only, and the
+    run's config.toml has -1."""
 
     exclude_from_loading: Strings = ()
     """Parts of the state that loading leaves out."""

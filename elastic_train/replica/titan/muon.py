@@ -12,10 +12,12 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
 
 from elastic_train.peer_ckpt.shards import local
@@ -77,9 +79,12 @@ class Muon(torch.optim.Optimizer):
             for fusion, named in self._batches(group):
                 parameters = [parameter for _, parameter in named]
                 generators = [self._begin_step(name, parameter) for name, parameter in named]
-                directions = list(map(self._direction, parameters, generators))
-                updates = _orthogonalize_shards(directions, parameters[0], fusion)
-                rate = group["lr"] * _size(parameters[0].shape, fusion)
+                first = parameters[0]
+                stack = torch.stack(list(map(self._direction, parameters, generators)))
+                # With CPU offloading the parameters are on the host, and their mesh is that of the accelerators.
+                device = first.device_mesh.device_type if isinstance(first, DTensor) else first.device
+                updates = _orthogonalize_shards(stack.flatten(0, -3).to(device), first, fusion).reshape(stack.shape)
+                rate = group["lr"] * _size(first.shape, fusion)
                 for parameter, update, generator in zip(parameters, updates, generators, strict=True):
                     for weights, change in _changing(parameter, update.to(local(parameter).device), generator):
                         weights.mul_(kept).add_(change, alpha=-rate)
@@ -126,23 +131,57 @@ def _size(shape: Sequence[int], fusion: Fusion, part: int = 0) -> float:
     return _ADAMW_RMS * math.sqrt(max(shape[-2] // sum(fusion) * fusion[part], shape[-1]))
 
 
-def _orthogonalize_shards(shards: Sequence[torch.Tensor], like: torch.Tensor, fusion: Fusion) -> Sequence[torch.Tensor]:
-    """Orthogonalize matrices, or one stack of them, given and returned as this rank's shards."""
-    is_stack = like.dim() == 3
-    if not isinstance(like, DTensor) or like.device_mesh.size() == 1:
-        [shard] = shards
-        return [_orthogonalize_fused(shard if is_stack else shard[None], fusion).view_as(shard)]
-    mesh = like.device_mesh
-    spread = [DTensor.from_local(s, mesh, like.placements, shape=like.shape, stride=like.stride()) for s in shards]
-    stack = spread[0] if is_stack else torch.stack(spread)
-    assert isinstance(stack, DTensor)
-    # Expert parallelism has dealt out whole matrices already.
-    is_dealt = all(getattr(placement, "dim", None) == 0 for placement in stack.placements)
-    dealt = stack if is_dealt else stack.redistribute(placements=[Shard(0)] * mesh.ndim)
-    own = dealt.to_local()
-    own.copy_(_orthogonalize_fused(own, fusion))
-    updates = dealt.redistribute(placements=stack.placements).to_local()
-    return [updates] if is_stack else updates.unbind()
+def _orthogonalize_shards(stack: torch.Tensor, like: torch.Tensor, fusion: Fusion, axis: int = 0) -> torch.Tensor:
+    """Orthogonalize matrices that are given and returned as this rank's shards, ``[n, rows, columns]``.
+
+    Along one axis of the mesh after the other, the ranks trade shards of all matrices for larger parts of fewer.
+    ``DTensor.redistribute`` is not used: with two axes it gathers, which takes gigabytes for a model of 8B.
+
+    Args:
+        like: a parameter with their shape and sharding.
+    """
+    if not isinstance(like, DTensor) or axis == like.device_mesh.ndim:
+        return _orthogonalize_fused(stack, fusion)
+    mesh, dims = like.device_mesh, [_stacked_dim(like, placement) for placement in like.placements]
+    ranks, dim, count = mesh.size(axis), dims[axis], len(stack)
+    onward = partial(_orthogonalize_shards, like=like, fusion=fusion, axis=axis + 1)
+    # Ranks that split the experts among them have different matrices already.
+    if ranks == 1 or dim == 0 or count == 0:
+        return onward(stack)
+    group, each = mesh.get_group(axis), math.ceil(count / ranks)
+    if dim is None:
+        own = onward(_padded(stack, 0, each * ranks).chunk(ranks)[mesh.get_local_rank(axis)])
+        gathered = own.new_empty(each * ranks, *own.shape[1:])
+        dist.all_gather(list(gathered.chunk(ranks)), own.contiguous(), group)
+        return gathered[:count]
+    # FSDP, the earlier axis, has split the part that tensor parallelism left. Its last shards may be short.
+    length = like.size(dim - 3)
+    for later in range(axis + 1, mesh.ndim):
+        if dims[later] == dim:
+            length = Shard.local_shard_size_and_offset(length, mesh.size(later), mesh.get_local_rank(later))[0]
+    longest = math.ceil(length / ranks)
+    parts = torch.cat(_traded(_padded(_padded(stack, 0, each * ranks), dim, longest), group).chunk(ranks), dim)
+    parts = onward(parts.narrow(dim, 0, length))
+    shards = _traded(torch.cat(_padded(parts, dim, longest * ranks).chunk(ranks, dim)), group)
+    return shards[:count].narrow(dim, 0, stack.size(dim))
+
+
+def _stacked_dim(like: torch.Tensor, placement: Any) -> int | None:
+    """Return the dimension of a stack of matrices that a parameter's placement splits, if any."""
+    return None if placement.is_replicate() else int(placement.dim) + 3 - like.dim()
+
+
+def _padded(tensor: torch.Tensor, dim: int, length: int) -> torch.Tensor:
+    missing = list(tensor.shape)
+    missing[dim] = length - tensor.size(dim)
+    return torch.cat([tensor, tensor.new_zeros(missing)], dim) if missing[dim] else tensor
+
+
+def _traded(tensor: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
+    """Send an equal part of the first dimension to each rank, and return what they sent."""
+    received = tensor.new_empty(tensor.shape)
+    dist.all_to_all_single(received, tensor.contiguous(), group=group)
+    return received
 
 
 def _orthogonalize_fused(matrices: torch.Tensor, fusion: Fusion) -> torch.Tensor:

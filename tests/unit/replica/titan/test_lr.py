@@ -1,7 +1,10 @@
+from dataclasses import asdict
+from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -9,7 +12,10 @@ from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (mus
 
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
+from elastic_train.config import LRSchedulerConfig, OptimizerConfig, RunConfig, TrainingConfig
+from elastic_train.config.model_schema import ModelConfig
 from elastic_train.replica.titan.steps import lr_step, set_lr_step
+from elastic_train.replica.titan.translate import translate
 
 STEPS = 30
 
@@ -71,3 +77,55 @@ def test_warmup_and_decay_by_hand() -> None:
 
     assert [at(0), at(4), at(10), at(15)] == pytest.approx([0.1, 0.5, 1.0, 1.0])
     assert at(29) == pytest.approx(0.2 + 0.8 / 15)
+
+
+PEAK = 0.01
+ANY_SCHEDULE = st.builds(
+    LRSchedulerConfig,
+    warmup_steps=st.integers(0, 50),
+    total_steps=st.none() | st.integers(1, 50),
+    decay_ratio=st.none() | st.floats(0.0, 1.0),
+    decay_type=st.sampled_from(["linear", "sqrt", "cosine"]),
+    min_lr_factor=st.floats(0.0, 1.0),
+)
+
+
+def of_a_run(schedule: LRSchedulerConfig, steps: int) -> tuple[Any, Any]:
+    """The optimizers and the schedule as a trainer builds them, with Muon and both groups of AdamW."""
+    config = RunConfig(
+        model=ModelConfig(flavor="tiny", hf_assets_path="/assets"),
+        optimizer=OptimizerConfig(name="Muon", lr=PEAK, decay_norms_and_embeddings=False),
+        lr_scheduler=schedule,
+        training=TrainingConfig(steps=steps),
+    )
+    titan = translate(config, slot=0, run_dir=Path("/run"))
+    model = nn.ModuleDict({"layers": nn.Linear(2, 2), "lm_head": nn.Linear(2, 2)})
+    optimizers = titan.optimizer.build(model_parts=[model])
+    return optimizers, titan.lr_scheduler.build(optimizers=optimizers, training_steps=steps)
+
+
+@given(schedule=ANY_SCHEDULE, steps=st.integers(1, 40), order=st.randoms())
+@example(schedule=LRSchedulerConfig(warmup_steps=2, total_steps=10), steps=30, order=Random(0))
+@example(schedule=LRSchedulerConfig(warmup_steps=2, total_steps=10, decay_type="cosine"), steps=30, order=Random(0))
+@example(schedule=LRSchedulerConfig(warmup_steps=2, total_steps=10, decay_ratio=0.0), steps=30, order=Random(0))
+@example(schedule=LRSchedulerConfig(warmup_steps=200, total_steps=10), steps=30, order=Random(0))
+def test_any_schedule_stays_between_0_and_its_peak(schedule: LRSchedulerConfig, steps: int, order: Random) -> None:
+    optimizers, schedulers = of_a_run(schedule, steps)
+    walked = []
+    for _ in range(steps + 1):
+        [rate] = set(rates(optimizers))
+        walked.append(rate)
+        advance(optimizers, schedulers, 1)
+
+    assert all(0 <= rate <= PEAK for rate in walked)
+    length = schedule.total_steps or steps
+    assert len(set(walked[length:])) <= 1
+    # Within its length it is torchtitan's, so that earlier runs go on as they were.
+    theirs = LRSchedulersContainer.Config(**asdict(schedule)).build(optimizers=make()[0], training_steps=steps)
+    factor = next(iter(theirs)).lr_lambdas[0]
+    assert walked[:length] == [PEAK * factor(step) for step in range(min(length, steps + 1))]
+    # A sync moves the nominal step either way, and a resumed run begins at any.
+    for step in order.sample(range(steps + 1), steps + 1):
+        set_lr_step(schedulers, step)
+        assert set(rates(optimizers)) == {walked[step]}
+        assert schedulers.get_metrics() == {"lr/Muon": walked[step]}
