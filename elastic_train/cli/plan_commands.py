@@ -12,8 +12,8 @@ from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, settled
 from elastic_train.cli.train_commands import load_named
-from elastic_train.config.keys import keys
 from elastic_train.config.load import read_file
+from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
@@ -68,9 +68,10 @@ def _manifests(
     With --resume and without CONFIG, continue with that run's own config, which this machine must see.
     """
     loaded, name = load_named(config, None if resume is None else Path(resume), flags)
-    # Only the controller is sure to see the run from which it inherits these.
-    named = {*read_file(config).given, *given(flags)} if config is not None and resume is not None else set(keys())
-    left_open = [key for key in keys() if key.startswith("diloco.outer_") and key not in named]
+    left_open = set[str]()
+    if config is not None and resume is not None:
+        # Only the controller is sure to see the run from which it inherits these.
+        left_open = {*OPEN_KEYS, "diloco.outer_nesterov"} - {*read_file(config).given, *given(flags)}
 
     from elastic_train.orchestrator.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml

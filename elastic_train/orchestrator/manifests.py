@@ -61,7 +61,7 @@ def manifests(
     Args:
         name: of the run; the objects are named after it.
         resume: the run or checkpoint to resume, as the pods see it.
-        left_open: keys of [diloco] to leave out, so that the controller inherits them from the run that it resumes.
+        left_open: keys to leave out, so that the controller inherits them from the run that it resumes.
         monitoring_namespace: its pods may reach the dashboard's port.
         with_namespace: include the Namespace, which only an administrator of the cluster may apply.
 
@@ -86,8 +86,7 @@ def manifests(
         )
     called = _object_name(name)
     config = _in_cluster(config, called)
-    open_lines = tuple(f"{key.removeprefix('diloco.')} = " for key in left_open)
-    text = "\n".join(line for line in to_toml(config).split("\n") if not line.startswith(open_lines))
+    text = _without(to_toml(config), left_open)
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
     digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}"), digest_size=5).hexdigest()
@@ -121,6 +120,17 @@ def manifests(
         },
         _job(config, in_namespace, arguments, {"name": config_map, "items": [{"key": _FILE, "path": file}]}),
     ]
+
+
+def _without(text: str, keys: Collection[str]) -> str:
+    """Remove keys from the text of ``to_toml``, which has one line for each."""
+    section, kept = "", []
+    for line in text.split("\n"):
+        if line.startswith("["):
+            section = line.strip("[]")
+        if f"{section}.{line.partition(' = ')[0]}" not in keys:
+            kept.append(line)
+    return "\n".join(kept)
 
 
 def manifest_notes(config: RunConfig) -> list[str]:

@@ -224,17 +224,18 @@ def test_submit_names_the_checkpoint_by_its_folder(ran, call):
 
 
 def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, call, file, config, tmp_path):
-    def diloco_of(*words):
+    def config_of(*words):
         volume = ("--scheduler.kubernetes.volumes", f'["runs:{tmp_path}"]', "--job.dump_folder", tmp_path)
         code, text = call("manifests", *words, *KUBERNETES, *volume)
         assert code == 0, text
         (config_map,) = (each for each in yaml.safe_load_all(text) if each["kind"] == "ConfigMap")
-        return tomllib.loads(config_map["data"]["run.toml"])["diloco"]
+        return tomllib.loads(config_map["data"]["run.toml"])
 
-    unseen = diloco_of(file, "--resume", at(tmp_path / "elsewhere", 10), "--diloco.outer_momentum", 0.25)
-    assert (unseen["outer_momentum"], "outer_lr" in unseen, unseen["sync_every"]) == (0.25, False, 10)
+    unseen = config_of(file, "--resume", at(tmp_path / "elsewhere", 10), "--diloco.outer_momentum", 0.25)
+    assert (unseen["diloco"]["outer_momentum"], unseen["diloco"]["sync_every"]) == (0.25, 10)
+    assert not {"outer_lr", "beta2"} & {*unseen["diloco"], *unseen["optimizer"]}
     run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
-    assert diloco_of("--resume", at(run, 10))["outer_lr"] == 0.321
+    assert config_of("--resume", at(run, 10))["diloco"]["outer_lr"] == 0.321
 
 
 def test_another_config_inherits_the_outer_settings_also_from_a_copied_checkpoint(ran, call, file, config, tmp_path):
