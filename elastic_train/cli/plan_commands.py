@@ -11,9 +11,7 @@ import click
 from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, settled
-from elastic_train.cli.train_commands import load_named
-from elastic_train.config.load import read_file
-from elastic_train.config.outer_settings import OPEN_KEYS
+from elastic_train.cli.train_commands import inherited_keys, load_named
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
@@ -68,10 +66,6 @@ def _manifests(
     With --resume and without CONFIG, continue with that run's own config, which this machine must see.
     """
     loaded, name = load_named(config, None if resume is None else Path(resume), flags)
-    left_open = set[str]()
-    if config is not None and resume is not None:
-        # Only the controller is sure to see the run from which it inherits these.
-        left_open = {*OPEN_KEYS, "diloco.outer_nesterov"} - {*read_file(config).given, *given(flags)}
 
     from elastic_train.orchestrator.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
@@ -80,7 +74,7 @@ def _manifests(
         loaded.config,
         name,
         resume=resume,
-        left_open=left_open,
+        left_open=() if resume is None else inherited_keys(config, flags),
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
     )

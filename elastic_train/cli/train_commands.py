@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from elastic_train.cli.config_flags import ConfigCommand, load
+from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, examples
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
+from elastic_train.config.load import read_file
+from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.process_setup import stderr_to
 
 if TYPE_CHECKING:
@@ -69,6 +71,13 @@ def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str
     return load(folder / "config.toml", flags), start_of(folder).name or folder.name
 
 
+def inherited_keys(config: Path | None, flags: Mapping[str, str | None]) -> set[str]:
+    """Return the keys that a resuming job leaves to its controller. Only that is sure to see the resumed run."""
+    if config is None:
+        return set()
+    return {*OPEN_KEYS, "diloco.outer_nesterov"} - {*read_file(config).given, *given(flags)}
+
+
 def _inherited_from(resume: Path | None) -> Path | None:
     """Return the config from which a run inherits the outer optimizer's settings; None for a new run."""
     if resume is None:
@@ -99,7 +108,8 @@ def _submit(
         click.echo(submit.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
         return 0
     ignore_write_errors()
-    job, folder = submit.submit(loaded.config, name=name, run_dir=run_dir, resume=resume)
+    left_open = () if resume is None else inherited_keys(config, flags)
+    job, folder = submit.submit(loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open)
     for note in loaded.notes:
         click.echo(note)
     click.echo(f"job {job}: the run's folder is {folder}")

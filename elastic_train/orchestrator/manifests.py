@@ -15,11 +15,11 @@ from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from elastic_train.config import RunConfig, to_toml
+from elastic_train.config import RunConfig
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.kubernetes_forms import label, volume
 from elastic_train.config.kubernetes_template import with_template_inside
-from elastic_train.orchestrator.resume import refuse_step_without_run
+from elastic_train.orchestrator.resume import refuse_step_without_run, toml_without
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE
 from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
@@ -86,7 +86,7 @@ def manifests(
         )
     called = _object_name(name)
     config = _in_cluster(config, called)
-    text = _without(to_toml(config), left_open)
+    text = toml_without(config, left_open)
     # The digest is in the Job's pod template, which is immutable, so kubectl refuses another config. The ConfigMap and
     # the run's folder have it too: no controller reads another run's config, or continues its checkpoints.
     digest = hashlib.blake2b(os.fsencode(f"{text}\0{resume or ''}"), digest_size=5).hexdigest()
@@ -120,17 +120,6 @@ def manifests(
         },
         _job(config, in_namespace, arguments, {"name": config_map, "items": [{"key": _FILE, "path": file}]}),
     ]
-
-
-def _without(text: str, keys: Collection[str]) -> str:
-    """Remove keys from the text of ``to_toml``, which has one line for each."""
-    section, kept = "", []
-    for line in text.split("\n"):
-        if line.startswith("["):
-            section = line.strip("[]")
-        if f"{section}.{line.partition(' = ')[0]}" not in keys:
-            kept.append(line)
-    return "\n".join(kept)
 
 
 def manifest_notes(config: RunConfig) -> list[str]:

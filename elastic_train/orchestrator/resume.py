@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 from shlex import quote
 
-from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.optimizer_checks import resumed_optimizer
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
@@ -165,6 +165,17 @@ def refuse_step_without_run(config: RunConfig) -> None:
 def without_load_step(config: RunConfig) -> RunConfig:
     """Return the config for all that follows the start. The step must not take a later resume back again."""
     return replace(config, checkpoint=replace(config.checkpoint, load_step=_NEWEST))
+
+
+def toml_without(config: RunConfig, keys: Collection[str]) -> str:
+    """Return the config for a job, without the keys that its controller is to inherit from the resumed run."""
+    section, kept = "", []
+    for line in to_toml(config).split("\n"):
+        if line.startswith("["):
+            section = line.strip("[]")
+        if f"{section}.{line.partition(' = ')[0]}" not in keys:
+            kept.append(line)
+    return "\n".join(kept)
 
 
 def with_own_checkpoints(config: RunConfig, run_dir: Path, resume: Path | None) -> tuple[RunConfig, list[str]]:

@@ -13,16 +13,18 @@ import re
 import secrets
 import signal
 import sys
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.orchestrator import run_folder
 from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
 from elastic_train.orchestrator.resume import (
     names_checkpoint,
     refuse_step_without_run,
     resumption,
+    toml_without,
     without_load_step,
 )
 from elastic_train.orchestrator.scheduler import check_scheduler, slurm_commands
@@ -55,10 +57,12 @@ def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path
     return _script(config, name, run_folder.proposed(config, name, run_dir), resume)
 
 
-def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path | None) -> tuple[str, Path]:
+def submit(
+    config: RunConfig, *, name: str, run_dir: Path | None, resume: Path | None, left_open: Collection[str] = ()
+) -> tuple[str, Path]:
     """Submit the controller. Return its job id and its run folder.
 
-    The folder gets the config as it is now, and the script.
+    The folder gets the config as it is now, without the keys ``left_open``, and the script.
 
     Raises:
         ConfigError: the scheduler is not SLURM, or the named checkpoint does not match the config.
@@ -76,7 +80,7 @@ def submit(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path |
         raise EnvironmentProblem(
             f"{folder} is the folder of a run that was submitted already: choose another --run_dir"
         ) from error
-    _config_file(folder, name).write_text(to_toml(config), encoding="utf-8")
+    _config_file(folder, name).write_text(toml_without(config, left_open), encoding="utf-8")
     try:
         return slurm_commands.sbatch(script, without_gpus(job_environment(os.environ, {}))), folder
     except (JobRefused, slurm_commands.SubmitLimitReached) as refusal:

@@ -15,6 +15,7 @@ from elastic_train.config import ConfigError, EnvironmentProblem, load_config, t
 from elastic_train.orchestrator.checkpoint_history import listed, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import find_checkpoint, resumption, with_own_checkpoints
+from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, training_identity
 
 TEXT = """
@@ -221,6 +222,17 @@ def test_submit_names_the_checkpoint_by_its_folder(ran, call):
     *_, config_file, _, _, flag, resume = shlex.split(script.splitlines()[-1])
     assert (Path(config_file).name, flag, resume) == ("story.toml", "--resume", str(at(run, 10)))
     assert call(*words, 15)[0] == 2
+
+
+def test_submit_leaves_the_outer_settings_to_a_run_that_has_not_begun_yet(call, file, tmp_path, monkeypatch):
+    monkeypatch.setattr(slurm_commands, "check", lambda: None)
+    monkeypatch.setattr(slurm_commands, "sbatch", lambda script, environment: "5")
+    folders = ("--resume", tmp_path / "queued", "--run_dir", tmp_path / "job")
+
+    assert call("submit", file, "--scheduler.kind", "slurm", "--diloco.outer_warmup", 3, *folders)[0] == 0
+
+    diloco = tomllib.loads((tmp_path / "job" / "mine.toml").read_text())["diloco"]
+    assert (diloco["outer_warmup"], "outer_lr" in diloco) == (3, False)
 
 
 def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, call, file, config, tmp_path):

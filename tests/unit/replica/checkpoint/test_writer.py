@@ -308,6 +308,7 @@ class Saving(SimpleNamespace):
             step=7,
             outer_step=3,
             run_config=RunConfig(),
+            dataloader=SimpleNamespace(committed=PositionTable.start(SHARDS)),
             heartbeat=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
             engine=SimpleNamespace(anchor_hash=lambda gather: "00ff"),
             control=ReplicaGroup(END_S),
