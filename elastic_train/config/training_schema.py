@@ -137,9 +137,9 @@ class ValidationConfig:
     weights and the last state are always evaluated."""
 
     steps: int = -1
-    """Batches per rank in one evaluation, always the same ones; -1: all of validation.dataset, or up to 32 of what
-    validation.holdout holds out. If they take longer than an interval, the other replicas wait. The evaluation is
-    aborted at 0.8 of recovery.evaluate_hang_timeout_s."""
+    """Batches per rank in one evaluation, always the same ones; -1: all of validation.dataset, or about 128
+    sequences of what validation.holdout holds out. If they take longer than an interval, the other replicas wait. The
+    evaluation is aborted at 0.8 of recovery.evaluate_hang_timeout_s."""
 
     dataloader: DataLoaderConfig = DataLoaderConfig()
     """How that data is read."""

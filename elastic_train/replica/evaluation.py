@@ -19,7 +19,6 @@ from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.data.held_out import GivenUp, HeldOutData
-from elastic_train.replica.data.holdout import HOLDOUT_STEPS
 from elastic_train.replica.evaluation_turns import evaluator, is_due
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer_state import RankTrainer
@@ -40,8 +39,6 @@ class Evaluation:
         """Whether the running evaluation interrupts training."""
         validator = trainer.validator
         microbatch_size = validator.parallelism.pipeline_parallel_microbatch_size
-        if validator.dl_config.held_out and validator.config.steps == -1:
-            validator.config.steps = HOLDOUT_STEPS
         self._data = HeldOutData(
             validator.dl_config,
             trainer.control,

@@ -16,9 +16,9 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.replica.data.selection import names_held_out_data
 
 KEY = "validation.holdout"
-HOLDOUT_STEPS = 32
-"""Most batches per rank in an evaluation of held-out documents, unless ``validation.steps`` is set. They take about as
-long as eleven training passes, whatever the sizes of data and model."""
+SEQUENCES = 128
+"""About the most in an evaluation, unless ``validation.steps`` is set. A number of batches would change the evaluated
+text with the batch size and the ranks, so that the losses before and after a resume could not be compared."""
 
 FEW = 10_000
 """Up to this many documents, chance alone would hold out none or far too much. They are counted out instead."""
@@ -35,6 +35,10 @@ _SAMPLE_CHARS = 1 << 24
 """Most text that evaluations get: about four million tokens."""
 _RECORD_COST = 256
 """Looking at a record takes at least as long as reading this many characters."""
+
+
+class TooFewDocuments(EnvironmentProblem):
+    """The dataset can be trained on, but only as a whole."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,12 +64,13 @@ class Holdout:
         validation = config.validation
         if not validation.enable or names_held_out_data(config):
             return self._described()
-        steps = HOLDOUT_STEPS if validation.steps == -1 else validation.steps
+        steps = validation.steps
+        limit = f"about {SEQUENCES} sequences" if steps == -1 else f"{steps} batch{'es' * (steps > 1)} per rank"
         every = max(validation.freq, config.diloco.sync_every // config.diloco.fragments)
         on_the_way = f", every {every} inner steps" if every < config.training.steps else ""
         return (
             f"{self._described()}; the held-out loss is measured on them at the start{on_the_way} and at the end, in "
-            f"at most {steps} batch{'es' * (steps > 1)} per rank"
+            f"at most {limit}"
         )
 
     def _described(self) -> str:
@@ -77,9 +82,9 @@ class Holdout:
         return f"{KEY} keeps {what} out of training"
 
     def check_readers(self, readers: int) -> None:
-        """Raise ``EnvironmentProblem`` if the documents suffice for all readers only without the held-out ones."""
+        """Raise ``TooFewDocuments`` if the documents suffice for all readers only without the held-out ones."""
         if self.documents is not None and (left := self.documents - len(self.rows)) < readers <= self.documents:
-            raise EnvironmentProblem(
+            raise TooFewDocuments(
                 f"{self._described()}, which leaves {left} for {readers} readers (replicas x data-parallel ranks): "
                 f"add documents, use fewer replicas, or set {KEY} = 0"
             )
@@ -92,7 +97,7 @@ def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
         texts: all its documents, in order. They are read until there are more than ``FEW``, or ``budget`` characters.
 
     Raises:
-        EnvironmentProblem: it has too few documents to spare any.
+        TooFewDocuments: it cannot spare any.
     """
     hashes, chars = list[int](), Counter[int]()
     for text in texts:
@@ -111,7 +116,7 @@ def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
             chosen.add(candidate)
             held += chars[candidate]
     if not chosen or held < min(_LEAST_CHARS, enough):
-        raise EnvironmentProblem(
+        raise TooFewDocuments(
             f"{KEY} = {share:g} needs documents that training can spare, and training.dataset has only "
             f"{len(candidates)} different one{'s' * (len(candidates) != 1)}: divide the text into more files or "
             f"records, or set {KEY} = 0"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
 
+import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -20,6 +21,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.replica.data.documents import open_documents, open_held_out
+from elastic_train.replica.data.holdout import SEQUENCES
 from elastic_train.replica.data.position import PositionTable, ShardPosition, owners
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sample_log import SampleLog
@@ -51,6 +53,9 @@ class ElasticDataLoader(BaseDataLoader):
 
         held_out: bool = False
         """Whether to read the held-out documents instead of the others."""
+
+        samples: int | None = None
+        """Of finite data: how many to read, an equal number of each shard, rounded up; None: all."""
 
         infinite: bool = True
         """Whether to begin anew, in another order, when all documents were read."""
@@ -98,6 +103,8 @@ class ElasticDataLoader(BaseDataLoader):
         else:
             # An evaluation can be skipped, so do not wait for its data.
             self._documents = open_documents(self._source, config.virtual_shards, patient=config.infinite)
+        filled = sum(not self._documents.is_empty(shard) for shard in range(config.virtual_shards))
+        self._shard_samples = math.inf if config.samples is None else math.ceil(config.samples / filled)
         self._tokenizer = tokenizer
         self._seq_len = seq_len
         self._batch_size = local_batch_size
@@ -214,7 +221,7 @@ class ElasticDataLoader(BaseDataLoader):
         while self._unfinished:
             shard = min(self._unfinished, key=lambda shard: (self._own[shard].samples, shard))
             stream = self._stream(shard)
-            sample = stream.draw()
+            sample = stream.draw() if self._own[shard].samples < self._shard_samples else None
             if sample is not None:
                 if self._log is not None:
                     self._log.add(shard, self._own[shard].samples, sample)
@@ -294,8 +301,14 @@ def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoade
     """Return the config for evaluations, in which one replica reads all of the data."""
     validation = config.validation
     if validation.holdout and not names_held_out_data(config):
-        own = training_loader(config, data, slot=0)
-        return replace(own, held_out=True, pin_memory=validation.dataloader.pin_memory, replicas=1, infinite=False)
+        return replace(
+            training_loader(config, data, slot=0),
+            held_out=True,
+            samples=SEQUENCES if validation.steps == -1 else None,
+            pin_memory=validation.dataloader.pin_memory,
+            replicas=1,
+            infinite=False,
+        )
     return ElasticDataLoader.Config(
         dataset=validation.dataset,
         dataset_path=validation.dataset_path or None,

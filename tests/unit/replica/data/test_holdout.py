@@ -220,6 +220,7 @@ def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ra
 
     assert len({row[0] for row in sequences(1, 2, steps=8)}) == 16
     assert sequences(1, 2) == sequences(3, 5)
+    assert len(sequences(1, 2)) == 128
 
 
 def test_a_resume_keeps_the_share(tmp_path: Path) -> None:

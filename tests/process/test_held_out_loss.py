@@ -1,0 +1,101 @@
+"""A run knows its held-out loss from its start to its end, whichever replica dies, and trains as without it."""
+
+import json
+import signal
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from elastic_train.replica.data import holdout_files
+from elastic_train.replica.data.run_data import data_of
+from scripts.testbed.launched_run import LaunchedRun
+from tests.process.conftest import Launch
+from tests.process.logs import check_the_states, named
+
+END_S = 200
+SEQ_LEN = 64
+RUN = ("llama3_tiny.toml", "--orchestrator.replicas", "2", "--validation.holdout", "0.01", "--debug.seed", "7")
+
+pytestmark = pytest.mark.timeout(2 * END_S + 60)
+
+
+def evaluated(run: LaunchedRun, code: int = 0) -> dict[int, int]:
+    """By outer step, the replica that evaluated it."""
+    assert run.wait(END_S) == code, run.tail()
+    check_the_states(run)
+    return {event["outer_step"]: event["replica"] for event in named(run, "validated")}
+
+
+def loss_in_transformers(export: Path, texts: list[str]) -> tuple[float, int]:
+    model, tokenizer = AutoModelForCausalLM.from_pretrained(export), AutoTokenizer.from_pretrained(export)
+    total, count = 0.0, 0
+    for text in texts:
+        tokens = torch.tensor([*tokenizer(text)["input_ids"], tokenizer.eos_token_id])
+        for inputs, labels in zip(tokens[:-1].split(SEQ_LEN), tokens[1:].split(SEQ_LEN), strict=True):
+            with torch.no_grad():
+                total += torch.nn.functional.cross_entropy(
+                    model(inputs[None]).logits[0], labels, reduction="sum"
+                ).item()
+            count += len(labels)
+    return total / count, count
+
+
+def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: Launch, tmp_path: Path) -> None:
+    flags = (*RUN, "--training.steps", "10", "--diloco.sync_every", "5", "--debug.min_step_s", "0")
+    # Whichever is ready first dies in the evaluation of the starting weights.
+    faults = json.dumps([f"{replica}.0@0/evaluate:kill" for replica in range(2)])
+    run = launch(*flags, "--validation.steps", "1000", "--validation.freq", "1000", "--faults.at", faults)
+    assert list(evaluated(run)) == [0, 2]
+    assert named(run, "failure_detected", "validated")[0]["event"] == "failure_detected"
+    assert any("validation.holdout keeps" in event["text"] for event in named(run, "note"))
+
+    plain = launch(*flags, "--validation.enable", "false", name="plain")
+    assert evaluated(plain) == {}
+    ours, theirs = ({event["anchor_hash"] for event in named(each, "sync_committed")} for each in (run, plain))
+    assert ours == theirs
+
+    exported = run.command("export", "--out", str(tmp_path / "export"))
+    assert exported.returncode == 0, exported.stdout + exported.stderr
+    data = data_of(run.run_dir)
+    assert data is not None
+    documents = holdout_files.read(holdout_files.home_of(data.training)).documents
+    loss, tokens = loss_in_transformers(tmp_path / "export", pa.ipc.open_stream(documents).read_all()[0].to_pylist())
+    first, last = named(run, "validated")
+    assert (last["tokens"], last["loss"]) == (tokens, pytest.approx(loss, rel=1e-5))
+    assert first["loss"] > last["loss"]
+
+
+@pytest.mark.parametrize("engine", ["elastic", "torchft"])
+def test_another_replica_makes_an_evaluation_that_is_lost(launch: Launch, engine: str) -> None:
+    # The survivor waits for the other's return, so both have the last state.
+    run = launch(
+        *RUN, "--training.steps", "40", "--diloco.sync_every", "10", "--validation.freq", "20",
+        "--diloco.engine", engine, "--lighthouse.min_replicas", "2",
+        "--faults.at", '["1.0@20/evaluate:kill", "0.0@40/evaluate:kill"]',
+    )  # fmt: skip
+
+    by = evaluated(run)
+
+    assert len(named(run, "fault_injected")) == 2
+    del by[0]
+    # The next outer step stands in if the survivor has gone on already.
+    assert by in ({2: 0, 4: 1}, {3: 0, 4: 1})
+    (tokens,) = {event["tokens"] for event in named(run, "validated")}
+    assert tokens == pytest.approx(128 * SEQ_LEN, rel=0.3)
+
+
+def test_a_run_that_is_stopped_evaluates_its_last_state(launch: Launch) -> None:
+    flags = ("--training.steps", "100000", "--diloco.sync_every", "5", "--validation.freq", "100000")
+    run = launch(*RUN, *flags)
+    run.wait_for_event("sync_committed", END_S)
+    run.process.send_signal(signal.SIGINT)
+
+    assert list(evaluated(run, 130)) == [0, named(run, "checkpoint_saved")[-1]["outer_step"]]
+    assert named(run, "checkpoint_saved", "validated")[-1]["event"] == "validated"
+
+    other = launch(*RUN, *flags, "--validation.holdout", "0.02", "--resume", str(run.run_dir), name="other")
+    assert other.wait(END_S) == 2
+    assert "validation.holdout was 0.01 and is 0.02" in " ".join(other.tail().split())
