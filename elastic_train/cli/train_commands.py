@@ -73,7 +73,8 @@ def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str
 
 def inherited_keys(config: Path | None, flags: Mapping[str, str | None]) -> set[str]:
     """Return the keys that a resuming job leaves to its controller. Only that is sure to see the resumed run."""
-    if config is None:
+    # A pipe cannot be read again.
+    if config is None or not config.is_file():
         return set()
     return {*OPEN_KEYS, "diloco.outer_nesterov"} - {*read_file(config).given, *given(flags)}
 
