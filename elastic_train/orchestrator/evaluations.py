@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
@@ -62,6 +63,8 @@ class EvaluationLedger:
         self._lost: dict[int, int] = {}
         """By outer step, the slot that has lost its evaluation."""
         self._asked: int | None = None
+        self._requests: Counter[int] = Counter()
+        """By outer step, how many replicas were asked to make up for it."""
         self.evaluated: set[int] = set()
 
     def apply(self, event: Record) -> None:
@@ -85,21 +88,30 @@ class EvaluationLedger:
     @property
     def is_settled(self) -> bool:
         """Whether there is nothing to ask for or to report. Unmerged events may make an evaluation seem lost."""
-        is_in_hand = self._asked is not None and min(self._lost, default=0) >= max(self.evaluated, default=0)
-        return (not self._lost or is_in_hand) and not self._missed()
+        newest = max(self.evaluated, default=0)
+        return not self._missed() and all(each > newest for each in self._lost) and self._stand_in() is None
 
     def next_request(self) -> tuple[int, int] | None:
         """Return a slot to ask and the outer step that it should evaluate; None if there is nothing to ask now."""
         self._take_missed()
+        if (slot := self._stand_in()) is None:
+            return None
+        self._asked, outer_step = slot, max(self._lost)
+        self._requests[outer_step] += 1
+        return slot, outer_step
+
+    def _stand_in(self) -> int | None:
+        """Return the slot that should be asked for the newest lost evaluation now, if any."""
         if not self._lost or self._asked is not None:
             return None
         outer_step = max(self._lost)
-        # A joiner has asked for a quorum already: its peers would wait for it in the middle of a sync.
-        able = [slot for slot, held in self._holding.items() if held.committed and held.outer_step >= outer_step]
-        if not able:
+        holders = {slot: held for slot, held in self._holding.items() if held.outer_step >= outer_step}
+        # The evaluation may be what kills replicas. It must never take the run's state with it.
+        if len(holders) < 2 or self._requests[outer_step] + 1 >= _ATTEMPTS:
             return None
-        self._asked = min(able, key=lambda slot: (self._holding[slot].outer_step, slot))
-        return self._asked, outer_step
+        # A joiner has asked for a quorum already: its peers would wait for it in the middle of a sync.
+        able = [(held.outer_step, slot) for slot, held in holders.items() if held.committed]
+        return min(able)[1] if able else None
 
     def superseded(self) -> dict[int, int]:
         """Give up the lost evaluations that a later one has replaced. Return their slots by outer step."""
@@ -139,6 +151,7 @@ class EvaluationLedger:
         self._committed.clear()
         self._lost = {each: slot for each, slot in (self._lost | self._turns).items() if each <= outer_step}
         self._turns.clear()
+        self._requests.clear()
         self._asked = None
         self.evaluated = {each for each in self.evaluated if each <= outer_step}
 

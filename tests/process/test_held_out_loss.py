@@ -72,17 +72,17 @@ def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: 
 def test_another_replica_makes_an_evaluation_that_is_lost(launch: Launch, engine: str) -> None:
     # The survivor waits for the other's return, so both have the last state.
     run = launch(
-        *RUN, "--training.steps", "40", "--diloco.sync_every", "10", "--validation.freq", "20",
+        *RUN, "--training.steps", "70", "--diloco.sync_every", "10", "--validation.freq", "40",
         "--diloco.engine", engine, "--lighthouse.min_replicas", "2",
-        "--faults.at", '["1.0@20/evaluate:kill", "0.0@40/evaluate:kill"]',
+        "--faults.at", '["1.0@40/evaluate:kill", "0.0@70/evaluate:kill"]',
     )  # fmt: skip
 
     by = evaluated(run)
 
     assert len(named(run, "fault_injected")) == 2
-    del by[0]
-    # The next outer step stands in if the survivor has gone on already.
-    assert by in ({2: 0, 4: 1}, {3: 0, 4: 1})
+    # A later outer step stands in if the survivor has gone on already.
+    assert list(by) in ([0, 4, 7], [0, 5, 7], [0, 6, 7])
+    assert by[7] == 1
     (tokens,) = {event["tokens"] for event in named(run, "validated")}
     assert tokens == pytest.approx(128 * SEQ_LEN, rel=0.3)
 

@@ -41,8 +41,8 @@ def through_a_death(launch: Launch, *flags: str) -> LaunchedRun:
         "llama3_tiny.toml", *RUN, "--orchestrator.replicas", "2", "--lighthouse.min_replicas", "2",
         "--training.steps", str(STEPS), "--faults.at", '["1.0@10:kill"]', *flags,
     )  # fmt: skip
-    first, *_, last = losses(run)
-    assert last < first
+    start, first, *_, last = losses(run)
+    assert last < first < start
     assert [event["cause"] for event in named(run, "failure_detected")] == ["signal"]
     commits = named(run, "sync_committed")
     final = [commit for commit in commits if commit["outer_step"] == max(each["outer_step"] for each in commits)]

@@ -50,14 +50,15 @@ def check_states_were_taken_over(events: list[Record]) -> None:
 
 
 def check_one_evaluated_for_all(run: LaunchedRun) -> None:
-    """After every second of the ten syncs, and the global model learns."""
-    evaluated = sorted(named(run.events(), "validated"), key=lambda event: int(event["outer_step"]))
+    """At the start and after every second of the ten syncs, and the global model learns."""
+    start, *evaluated = sorted(named(run.events(), "validated"), key=lambda event: int(event["outer_step"]))
+    assert (start["outer_step"], start["inner_step"]) == (0, 0)
     assert [(event["outer_step"], event["inner_step"]) for event in evaluated] == [(k, 20 * k) for k in range(2, 11, 2)]
     assert len({event["replica"] for event in evaluated}) > 1
     assert {event["tokens"] for event in evaluated} == {2 * 2 * 64}
     # It has seen this data like all other, and each replica has learned from its own since the last sync.
     assert evaluated[-1]["loss"] == pytest.approx(final_loss(run, 4), rel=0.1)
-    assert evaluated[-1]["loss"] < evaluated[0]["loss"]
+    assert evaluated[-1]["loss"] < evaluated[0]["loss"] < start["loss"]
 
 
 @pytest.mark.timeout(2 * END_S + 60)

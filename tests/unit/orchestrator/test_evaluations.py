@@ -65,11 +65,11 @@ def test_nothing_is_asked_while_the_evaluator_can_make_it_or_has(story: str) -> 
         "0 commit 2, 1 commit 2, 1 left 2",
         "0 commit 2, 1 fenced 1",
         "0 commit 2, 1 caught_up 2, 1 commit 3",
-        "0 commit 2, 2 commit 2, 2 commit 3, 1 died",
+        "0 commit 2, 2 commit 3, 1 died",
     ],
 )
 def test_a_lost_evaluation_is_asked_of_one_replica_that_has_the_model(story: str) -> None:
-    ledger = told(EvaluationLedger(CONFIG), story)
+    ledger = told(EvaluationLedger(CONFIG), f"2 commit 2, {story}")
 
     assert not ledger.is_settled
     assert ledger.next_request() == (0, 2)
@@ -78,14 +78,24 @@ def test_a_lost_evaluation_is_asked_of_one_replica_that_has_the_model(story: str
 
 
 def test_a_third_is_asked_if_the_second_dies_too_and_a_later_step_may_stand_in() -> None:
-    ledger = told(EvaluationLedger(CONFIG), "0 commit 2, 1 died")
+    ledger = told(EvaluationLedger(CONFIG), "0 commit 2, 1 died, 1 healed 2")
     assert ledger.next_request() == (0, 2)
 
-    assert told(ledger, "0 died, 1 healed 2").next_request() is None
+    assert told(ledger, "0 died").next_request() is None
     assert told(ledger, "2 commit 2, 2 commit 3").next_request() == (2, 2)
     assert not told(ledger, "2 validated 3").is_settled
     assert ledger.superseded() == {2: 1}
     assert ledger.is_settled
+
+
+def test_an_evaluation_that_kills_is_not_asked_of_the_last_holder_nor_for_ever() -> None:
+    ledger = told(EvaluationLedger(CONFIG), "0 commit 2, 2 commit 2, 1 died")
+    assert ledger.next_request() == (0, 2)
+
+    assert told(ledger, "0 died").next_request() is None
+    assert ledger.is_settled
+    assert told(ledger, "1 healed 2").next_request() == (2, 2)
+    assert told(ledger, "2 died, 0 healed 2, 0 commit 3, 1 commit 3").next_request() is None
 
 
 def test_a_restore_forgets_what_is_trained_again() -> None:
@@ -95,7 +105,7 @@ def test_a_restore_forgets_what_is_trained_again() -> None:
 
     assert ledger.evaluated == set()
     assert told(ledger, "0 commit 3").next_request() == (0, 2)
-    assert told(ledger, "0 validated 3, 0 commit 4, 2 died").next_request() == (0, 4)
+    assert told(ledger, "0 validated 3, 0 commit 4, 1 commit 4, 2 died").next_request() == (0, 4)
 
 
 class Replica:
