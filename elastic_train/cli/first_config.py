@@ -19,8 +19,9 @@ from elastic_train.config.keys import value_text
 from elastic_train.config.model_schema import shape_of
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
+from elastic_train.replica.data.holdout import TooFewDocuments
 from elastic_train.replica.data.selection import Selection
-from elastic_train.replica.data.sources import check_dataset, check_inputs
+from elastic_train.replica.data.sources import check_dataset, check_inputs, preview_holdout, source_of
 from elastic_train.replica.weights.tokenizer import Tokenizer
 from elastic_train.tools.planning.memory import memory_of
 
@@ -123,9 +124,20 @@ def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
     if flavor not in flavors:
         raise ConfigError(f"--model {answers.family} has no --size {flavor}: choose {', '.join(flavors)}")
     entries = [*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]
-    config = _checked(entries)
-    is_here = not any(map(answers.is_elsewhere, (answers.data, answers.tokenizer)))
-    return _text(entries), [*(check_inputs(config) if is_here else ()), *_notes(answers, config)]
+    config, notes = _checked(entries), list[str]()
+    if not answers.is_elsewhere(answers.data):
+        try:
+            preview_holdout(config, source_of(config.training))
+        except TooFewDocuments:
+            entries = [entry for entry in entries if not entry.key.startswith("validation.")]
+            config = _checked(entries)
+            notes.append(
+                "the data has too few documents to hold any out, so the run cannot show whether its model gets "
+                "better: divide the text into more files or records"
+            )
+        if not answers.is_elsewhere(answers.tokenizer):
+            notes += check_inputs(config)
+    return _text(entries), [*notes, *_notes(answers, config)]
 
 
 def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
@@ -142,13 +154,20 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     yield _Entry("training.local_batch_size", 4, "Sequences of each rank in one step.")
     # The curve passes near Llama 3's rates for 8B, 70B and 405B, and near the examples' for the small models.
     yield _Entry("optimizer.lr", float(f"{min(2e-3, 2e-3 * (256 / shape.dim) ** 0.75):.1e}"), "A starting value.")
+    yield _Entry("optimizer.decay_norms_and_embeddings", False)
     yield _Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
     if not is_large:
         yield _Entry("activation_checkpoint.mode", "none", "A small model needs no recomputation.")
-    yield _Entry("diloco.sync_every", min(steps, 30 if is_large else 10), "Steps between two averagings.")
+    interval = min(steps, 30 if is_large else 10)
+    yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
+    yield _Entry(
+        "validation.holdout", 0.01, "Share of the documents that are kept out of training, for the held-out loss."
+    )
+    yield _Entry("validation.freq", max(interval, min(500, steps // 3)))
     shared = "" if answers.scheduler == "local" else " All hosts must see job.dump_folder."
     yield _Entry("checkpoint.enable", True, f"For --resume, and in case all replicas fail together.{shared}")
     yield _Entry("checkpoint.interval", max(1, min(500, steps // 3)))
+    yield _Entry("checkpoint.last_save_model_only", False, "So that --resume can train a finished run further.")
 
 
 def _machines(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:

@@ -14,6 +14,13 @@ _BETA2 = "optimizer.beta2"
 OPEN_KEYS = (_LR, _MOMENTUM, _WARMUP, _BETA2)
 """The keys that are chosen for a config that names neither the outer learning rate nor the outer momentum."""
 
+_PUBLISHED_LR, _PUBLISHED_MOMENTUM, _PUBLISHED_BETA2 = 0.7, 0.9, 0.99
+"""Known to train large models (arXiv 2311.08105, 2503.09799). Long runs of many replicas approach these."""
+_FEW_SYNCS, _MANY_SYNCS = 30, 200
+_WARMUP_MEMORIES = 6
+"""Length of the warm-up, as a multiple of the syncs that the momentum remembers."""
+_OVERSHOOT = 1.5
+
 
 class OuterSettings(NamedTuple):
     """Values for the keys that the user left open, and what to tell the user."""
@@ -30,19 +37,41 @@ def outer_settings(config: RunConfig, chosen: Collection[str], resumed: Mapping[
     """
     if resumed is not None:
         return _inherited(chosen, resumed)
-    replicas, interval = config.orchestrator.replicas, config.diloco.sync_every
-    syncs = -(-config.training.steps // interval)
-    fitting = _fitting(replicas, interval, syncs)
-    run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}, one every {interval} steps"
-    if _LR in chosen or _MOMENTUM in chosen:
+    diloco, replicas = config.diloco, config.orchestrator.replicas
+    syncs = -(-config.training.steps // diloco.sync_every)
+    run = f"{replicas} replica{'s' * (replicas > 1)} and {syncs} sync{'s' * (syncs > 1)}"
+    values = {key: value for key, value in _fitting(replicas, syncs).items() if key not in chosen}
+    if _LR not in chosen and _MOMENTUM not in chosen:
+        return OuterSettings(values, f"chosen for {run}, as the config names no outer optimizer: {_text(values)}")
+    overshoots = diloco.outer_lr / (1 - diloco.outer_momentum) > _OVERSHOOT * _gain(replicas)
+    if not overshoots or diloco.outer_warmup or syncs > _MANY_SYNCS:
         return OuterSettings({})
-    values = {key: value for key, value in fitting.items() if key not in chosen}
-    return OuterSettings(values, f"outer optimizer for {run}: {_text(values)}")
+    return OuterSettings(
+        {},
+        f"with {run}, {_LR} = {diloco.outer_lr:g} and {_MOMENTUM} = {diloco.outer_momentum:g} made small models "
+        "learn far less than they can: leave both keys out, and the run chooses them",
+    )
 
 
-def _fitting(replicas: int, interval: int, syncs: int) -> dict[str, Any]:
-    gain = 1.5 * math.sqrt(min(replicas, 16))
-    return {_LR: 1.0, _MOMENTUM: round(1 - 1 / gain, 2), _WARMUP: 10, _BETA2: round(min(0.99, 0.95 ** (1 / replicas)), 3)}
+def _gain(replicas: int) -> float:
+    """Return lr / (1 - momentum): how far the model moves in the long run, in mean updates of the replicas.
+
+    The mean of n updates has 1 / sqrt(n) of their noise, so it can be followed that much further.
+    """
+    return 1 + math.sqrt(replicas)
+
+
+def _fitting(replicas: int, syncs: int) -> dict[str, Any]:
+    # With few syncs the momentum has no time to make up for a rate below 1.
+    lr = round(min(1.0, max(_PUBLISHED_LR, (_FEW_SYNCS / syncs) ** 0.25)), 2)
+    momentum = round(min(_PUBLISHED_MOMENTUM, 1 - lr / _gain(replicas)), 2)
+    return {
+        _LR: lr,
+        _MOMENTUM: momentum,
+        _WARMUP: round(_WARMUP_MEMORIES * momentum / (1 - momentum)),
+        # A replica's second moment then spans as many tokens as that of data parallel training with the default.
+        _BETA2: round(min(_PUBLISHED_BETA2, keys()[_BETA2].default ** (1 / replicas)), 3),
+    }
 
 
 def _inherited(chosen: Collection[str], resumed: Mapping[str, Any]) -> OuterSettings:
@@ -54,7 +83,7 @@ def _inherited(chosen: Collection[str], resumed: Mapping[str, Any]) -> OuterSett
     if not values.keys() & {_LR, _MOMENTUM}:
         return OuterSettings(values)
     told = {key: value for key, value in values.items() if key != _NESTEROV or value != keys()[key].default}
-    return OuterSettings(values, f"outer optimizer as in the resumed run: {_text(told)}")
+    return OuterSettings(values, f"as in the resumed run: {_text(told)}")
 
 
 def _text(values: Mapping[str, Any]) -> str:

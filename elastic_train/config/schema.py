@@ -135,13 +135,15 @@ class DilocoConfig:
     """Weight of a replica in the average: the tokens that it trained since the last sync, or the same for all."""
 
     outer_lr: Positive = 0.7
-    """Learning rate of the outer optimizer, which is SGD on the averaged pseudo-gradient."""
+    """Learning rate of the outer optimizer, which is SGD on the averaged pseudo-gradient. The default holds only if
+    diloco.outer_momentum is set. If neither is, the run chooses both from its replicas and its number of syncs, and also
+    diloco.outer_warmup and optimizer.beta2 unless they are set. A resumed run keeps what it had."""
 
     outer_momentum: Decay = 0.9
-    """Momentum of the outer optimizer."""
+    """Momentum of the outer optimizer. The default holds only if diloco.outer_lr is set; else the run chooses both."""
 
     outer_warmup: Count = 0
-    """Syncs over which the outer momentum rises to its value."""
+    """Syncs over which the outer momentum rises to its value. The run chooses it together with diloco.outer_lr."""
 
     outer_nesterov: bool = True
     """Use Nesterov momentum in the outer optimizer."""
