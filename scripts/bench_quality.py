@@ -1,0 +1,183 @@
+"""Measure what replicas learn together: the held-out loss of each way to train, at equal tokens."""
+
+from __future__ import annotations
+
+import json
+import statistics
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.table import Table
+
+from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
+from scripts.benchmarks.quality_trials import AVERAGING, DATA_PARALLEL, METHODS, Results, Trial, TrialFailed
+from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
+
+Loss = Callable[[Trial], float | None]
+
+_DOUBLINGS = 4
+"""How far the search may go from the common rate."""
+
+
+def _numbers(context: click.Context, option: click.Parameter, text: str) -> list[int]:
+    return [click.IntRange(min=1).convert(word, option, context) for word in text.split(",")]
+
+
+def _methods(context: click.Context, option: click.Parameter, text: str) -> list[str]:
+    return [click.Choice(list(METHODS)).convert(word, option, context) for word in text.split(",")]
+
+
+@click.command(context_settings=CONTEXT)
+@click.option("--replicas", default="2,4,8", show_default=True, callback=_numbers, metavar="N,...")
+@click.option("--intervals", default="5,20,100", show_default=True, callback=_numbers, metavar="N,...")
+@click.option("--steps", default="600,3000", show_default=True, callback=_numbers, metavar="N,...")
+@click.option("--methods", default=",".join(METHODS), show_default=True, callback=_methods, metavar="A,...")
+@click.option("--seeds", default="1,2,3", show_default=True, callback=_numbers, metavar="N,...")
+@click.option("--flavor", default="tiny", show_default=True, help="The size of Llama 3, such as 20M.")
+@click.option("--rate", default=6e-3, show_default=True, help="The inner learning rate that all methods run with.")
+@click.option("--search/--no_search", default=True, show_default=True, help="Also find each method's best rate.")
+@click.option(
+    "--results",
+    default="outputs/bench_quality.jsonl",
+    show_default=True,
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Keeps each run's result, so that an interrupted benchmark goes on. Remove it after a change of the code.",
+)
+@click.option("--known", is_flag=True, help="Train nothing, and print what --results has.")
+@JSON
+def bench_quality(
+    replicas: list[int],
+    intervals: list[int],
+    steps: list[int],
+    methods: list[str],
+    seeds: list[int],
+    flavor: str,
+    rate: float,
+    search: bool,
+    results: Path,
+    known: bool,
+    as_json: bool,
+) -> int:
+    """Train with `elastic-train run` for each combination of replicas, interval, steps, method and seed, and print the
+    final model's loss on 5 % of the embedded corpus, which is held out. A replica trains 4 sequences of 64 tokens a
+    step. The whole grid takes about a day on two cores.
+
+    \b
+    data_parallel  one process with the sequences of all replicas
+    alone          one replica without the others: the same steps, and only its share of the tokens
+    averaging      the mean of the replicas' parameters at each sync
+    torchft        torchft's DiLoCo, with the published outer rate 0.7 and momentum 0.9
+    ours           the default engine, with the outer settings that it chooses
+
+    All methods run at --rate. The search then doubles or halves each method's rate while the first seed's loss falls.
+
+    With --json the last line has rows: replicas, interval, steps, method, and for `common` and `best` the rate, the
+    losses by seed, their mean loss, and its distance in percent to data_parallel and to averaging. Exit code 0:
+    measured; 1: a run failed, or did not train all its tokens.
+    """
+    results.parent.mkdir(parents=True, exist_ok=True)
+    kept = Results(results)
+
+    def loss(trial: Trial) -> float | None:
+        found = kept.loss(trial, run=not known)
+        if not known:
+            click.echo(f"{trial}: {found}", err=True)
+        return found
+
+    rows = []
+    try:
+        with ForkSupervisor({"OMP_NUM_THREADS": "1"}, accelerators=False):
+            for length, count, interval in product(steps, replicas, intervals):
+                first = Trial(
+                    method="", flavor=flavor, replicas=count, interval=interval, steps=length, rate=rate, seed=0
+                )
+                rows += cell(first, methods, seeds, loss, search=search)
+    except TrialFailed as error:
+        click.echo(str(error), err=True)
+        return FAILED
+    if as_json:
+        click.echo(json.dumps({"flavor": flavor, "rows": rows}))
+    else:
+        _show(flavor, rows)
+    return PASSED
+
+
+def cell(
+    trial: Trial, methods: Sequence[str], seeds: Sequence[int], loss: Loss, *, search: bool
+) -> list[dict[str, Any]]:
+    """Return a row for each method that has results at the replicas, interval, steps and rate of ``trial``."""
+    rows: dict[str, dict[str, Any]] = {}
+    for method in methods:
+        common = replace(trial, method=method, seed=seeds[0])
+        if (figures := _figures(common, seeds, loss)) is None:
+            continue
+        best = best_rate(common, loss) if search else None
+        rows[method] = {
+            "replicas": trial.replicas,
+            "interval": trial.interval,
+            "steps": trial.steps,
+            "method": method,
+            "common": figures,
+            "best": None if best is None else _figures(replace(common, rate=best), seeds, loss),
+        }
+    for row, at, other in product(rows.values(), ("common", "best"), (DATA_PARALLEL, AVERAGING)):
+        if row[at] is not None:
+            reference = rows.get(other, {}).get(at)
+            row[at][f"above_{other}_pct"] = reference and round(100 * (row[at]["loss"] / reference["loss"] - 1), 2)
+    return list(rows.values())
+
+
+def best_rate(trial: Trial, loss: Loss) -> float | None:
+    """Return a rate whose double and half both end at a higher loss; None if none is found."""
+    for _ in range(_DOUBLINGS + 1):
+        here = loss(trial)
+        for factor in (2, 0.5):
+            neighbour = replace(trial, rate=trial.rate * factor)
+            there = loss(neighbour)
+            if here is None or there is None:
+                return None
+            if there < here:
+                trial = neighbour
+                break
+        else:
+            return trial.rate
+    return None
+
+
+def _figures(trial: Trial, seeds: Sequence[int], loss: Loss) -> dict[str, Any] | None:
+    losses = {seed: found for seed in seeds if (found := loss(replace(trial, seed=seed))) is not None}
+    return (
+        {"rate": trial.rate, "losses": losses, "loss": round(statistics.mean(losses.values()), 4)} if losses else None
+    )
+
+
+def _show(flavor: str, rows: Sequence[dict[str, Any]]) -> None:
+    table = Table(title=f"Held-out loss of {flavor}: the mean of the seeds, and half their range", box=None)
+    at_a_rate = ("loss", "seeds", "to data parallel", "to averaging")
+    for name in ("steps", "replicas", "interval", "method", *at_a_rate, "best rate", *at_a_rate):
+        table.add_column(name, justify="left" if name == "method" else "right", no_wrap=name in ("method", "loss"))
+    for row in rows:
+        best = [f"{row['best']['rate']:g}", *_texts(row["best"])] if row["best"] else []
+        table.add_row(
+            *(str(row[key]) for key in ("steps", "replicas", "interval", "method")), *_texts(row["common"]), *best
+        )
+    show_table(table)
+
+
+def _texts(figures: dict[str, Any]) -> list[str]:
+    losses = figures["losses"].values()
+    spread = f" ±{(max(losses) - min(losses)) / 2:.3f}" if len(losses) > 1 else ""
+    above = (figures[f"above_{other}_pct"] for other in (DATA_PARALLEL, AVERAGING))
+    return [
+        f"{figures['loss']:.3f}{spread}",
+        str(len(losses)),
+        *("" if pct is None else f"{pct:+.1f} %" for pct in above),
+    ]
+
+
+if __name__ == "__main__":
+    main(bench_quality)
