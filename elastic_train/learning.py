@@ -165,7 +165,7 @@ class HeldOutLoss(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fence:
+class FenceRecord:
     """A replica was excluded from the average."""
 
     t: float
@@ -202,7 +202,7 @@ class Learning:
         """Over all resumes; None if there is no evaluation. Its points may lack their tokens."""
         self.validations: dict[int, Validation] = {}
         """Of this log, by outer step."""
-        self.fences: list[Fence] = []
+        self.fences: list[FenceRecord] = []
         self.spikes: list[Spike] = []
         self._outer_steps = outer_steps
 
@@ -251,7 +251,7 @@ class Learning:
     def fenced(self, t: float, event: Record) -> None:
         """Apply a fenced event."""
         figures = {name: event.get(name) for name in ("outer_step", "norm", "usual_norm")}
-        self.fences.append(Fence(t=t, replica=event["replica"], cause=event["cause"], **figures))
+        self.fences.append(FenceRecord(t=t, replica=event["replica"], cause=event["cause"], **figures))
 
     def spiked(self, t: float, event: Record) -> bool:
         """Apply a loss_spiked event. Return whether it only repeats that of another replica."""

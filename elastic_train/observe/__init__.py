@@ -5,6 +5,7 @@
 - ``palette``: their colours
 - ``places``: where a run's files and processes are
 - ``terminal``: output that neither fails nor passes on control characters
+- ``headline``: the held-out loss and what a run trains, in words
 - ``messages``: events and figures as sentences
 - ``table``: the replicas as a table for a terminal
 - ``live``: the console of a run, and ``watch``

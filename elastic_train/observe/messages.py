@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from elastic_train.events import Record
-from elastic_train.learning import Fence, Spike
+from elastic_train.learning import FenceRecord, Spike
 from elastic_train.observe import headline, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
@@ -183,12 +183,13 @@ def failure_message(recovery: Recovery) -> str:
     return f"{where} failed{when}: {cause(recovery.cause, recovery.detail)}{what}"
 
 
-def fence_message(fence: Fence) -> str:
+def fence_message(fence: FenceRecord) -> str:
     """Describe which replica was excluded from the average, and why."""
     when = "" if fence.outer_step is None else f" after outer step {fence.outer_step}"
     why = cause(fence.cause)
     if fence.norm is not None and fence.usual_norm:
-        why = f"its update was {fence.norm / fence.usual_norm:.3g} times the usual size"
+        times = fence.norm / fence.usual_norm
+        why = f"its update was {times:{',.0f' if 100 <= times < 1e9 else '.3g'}} times the usual size"
     return f"replica {fence.replica} was excluded from the average{when}: {why}"
 
 

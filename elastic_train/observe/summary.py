@@ -171,4 +171,4 @@ def _use(run_state: RunState) -> list[str]:
         return []
     lines = [f"to use the model: elastic-train export {shlex.quote(folder)} --out DIR"]
     # The first lines of the summary may be off the screen by now.
-    return lines if losses is None else [*lines, f"in all, the held-out loss {headline.course(losses)}"]
+    return lines if losses is None else [*lines, f"in all, the {headline.held_out(run_state)}"]

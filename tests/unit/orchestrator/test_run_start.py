@@ -1,6 +1,7 @@
 """What a run trains if no replica fails, and what a resumed one begins with."""
 
 import asyncio
+import json
 import shutil
 import tracemalloc
 from dataclasses import replace
@@ -9,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import OrchestratorConfig, ParallelismConfig, RunConfig, TrainingConfig, load_config
+from elastic_train.config import OrchestratorConfig, ParallelismConfig, RunConfig, TrainingConfig, load_config, to_toml
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.events import LineFile
+from elastic_train.events import LineFile, read_all
 from elastic_train.learning import CURVE_CELLS
 from elastic_train.observe import headline, messages
 from elastic_train.observe.status import read_run_state
@@ -166,3 +167,21 @@ def test_a_run_of_the_first_release_lends_its_curve_and_its_failure(stored_run: 
     assert begins.earlier is not None
     assert (begins.earlier.failures, begins.subject.weights) == (1, "random")
     assert [(point.inner_step, point.tokens) for point in begins.earlier.intervals][::16] == [(20, 5120), (340, 63488)]
+
+
+def test_the_logs_of_the_second_release_are_followed_from_folder_to_folder(tmp_path: Path) -> None:
+    train(tmp_path / "a", config_of(100), until=60)
+    train(tmp_path / "b", config_of(100, replicas=1), (tmp_path / "a", 40))
+    for name, config in (("a", config_of(100)), ("b", config_of(100, replicas=1))):
+        (tmp_path / name / "config.toml").write_text(to_toml(config), encoding="utf-8")
+        log = read_all(tmp_path / name / "events.jsonl")
+        for each in log:
+            each["event"] = each["event"].replace("run_resumed", "run_restored")
+        older = [{k: v for k, v in each.items() if k not in ("step_tokens", "model", "weights")} for each in log]
+        (tmp_path / name / "events.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in older))
+
+    last = train(tmp_path / "c", config_of(150, replicas=3), (tmp_path / "b", 70))
+
+    assert last.tokens_in_model == last.tokens_planned == 40 * 2 + 30 + 80 * 3
+    assert headline.held_out(last) == "held-out loss fell from 10.0000 at the start to 4.0000 at step 150"
+    assert last.learning.subject.weights == "random"

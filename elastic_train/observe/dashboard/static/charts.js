@@ -73,7 +73,7 @@ function ofSyncs(model, column) {
 
 function heldOut({ validations, start }) {
   const data = curve(validations.map((each) => each.t - start), validations.map((each) => each.loss));
-  return validations.length ? [{ label: "held out", ink: "other-2", width: 2, dots: true, data }] : [];
+  return validations.length ? [{ label: "held-out loss", ink: "other-2", width: 2, dots: true, data }] : [];
 }
 
 const CHARTS = [
