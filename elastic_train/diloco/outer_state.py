@@ -23,6 +23,8 @@ from elastic_train.peer_ckpt.shards import BlockHash, StateMismatch, combine, de
 _HOST_PIECE = 1 << 17
 """Numbers that stay in a core's cache while they are measured."""
 _DEVICE_PIECE = 1 << 22
+_ROUNDINGS = 16
+"""Stochastic rounding moves one of billions of weights by up to this many last places, however small the steps are."""
 
 
 def split(model_parts: Sequence[nn.Module], fragments: int) -> list[nn.Module]:
@@ -185,7 +187,8 @@ class FlatFragment:
     def update_size(self) -> tuple[float, float]:
         """Return the pseudo-gradient's Euclidean norm and its largest magnitude; infinities if it is not finite.
 
-        One pass on the parameters' device computes it piece by piece, and waits for that device once.
+        One pass on the parameters' device computes it piece by piece, and waits for that device once. What
+        rounding to a coarser type than float32 can explain is left out.
         """
         size = _HOST_PIECE if self.parameter_device.type == "cpu" else _DEVICE_PIECE
         scratch = torch.empty(min(size, self.numel), dtype=torch.float32, device=self.parameter_device)
@@ -196,28 +199,27 @@ class FlatFragment:
             for number, piece in enumerate(view.view(-1).split(size))
         ]
 
-        def update(piece: torch.Tensor, start: int) -> torch.Tensor:
-            self.pseudo_gradient(scratch[: piece.numel()], start)
-            return scratch[: piece.numel()]
-
-        def measure(piece: torch.Tensor, start: int) -> torch.Tensor:
-            values = update(piece, start)
-            squares = torch.dot(values, values)
+        def magnitudes(piece: torch.Tensor, start: int) -> torch.Tensor:
+            values = scratch[: piece.numel()]
+            self.pseudo_gradient(values, start)
             values.abs_()
             if piece.dtype != torch.float32:
-                # Rounding to a coarse type moves a large weight further than many steps do.
-                values.sub_(piece.abs(), alpha=torch.finfo(piece.dtype).eps)
-            return torch.stack([squares, values.amax()])
+                values.sub_(piece.abs(), alpha=_ROUNDINGS * torch.finfo(piece.dtype).eps).clamp_(min=0)
+            return values
+
+        def measure(piece: torch.Tensor, start: int) -> torch.Tensor:
+            values = magnitudes(piece, start)
+            return torch.stack([torch.dot(values, values), values.amax()])
 
         measured = torch.stack([measure(*piece) for piece in pieces]).tolist() if pieces else []
-        if not all(math.isfinite(largest) and not math.isnan(squares) for squares, largest in measured):
+        if not all(math.isfinite(largest) for _, largest in measured):
             return math.inf, math.inf
         # The square of a finite float32 may overflow.
         norms = [
-            math.sqrt(squares) if math.isfinite(squares) else float(update(*piece).double().norm())
+            math.sqrt(squares) if math.isfinite(squares) else float(magnitudes(*piece).double().norm())
             for piece, (squares, _) in zip(pieces, measured, strict=True)
         ]
-        return math.hypot(*norms), max([0.0, *(largest for _, largest in measured)])
+        return math.hypot(*norms), max((largest for _, largest in measured), default=0.0)
 
     @torch.no_grad()
     def write_parameters(self, keep: float = 0.0) -> None:

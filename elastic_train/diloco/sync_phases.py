@@ -349,7 +349,9 @@ class SyncPhases:
         """Add a commit to the recent syncs. One participant reports what went wrong on all of them."""
         counted, mine = attempted.counted, attempted.excess
         logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, mine.ratio)
-        spike = self._committed_state.recent.add(outer_step, counted)
+        recent = self._committed_state.recent
+        has_history = recent.knows(self._interval.fragment)
+        spike = recent.add(outer_step, counted)
         if min(row.slot for row in counted) != self._identity.slot:
             return
         step = self._interval.schedule.start(outer_step)
@@ -357,7 +359,7 @@ class SyncPhases:
             self._sync_events.loss_spiked(outer_step, step, spike, self._hooks.checkpoint_until(spike.good_outer_step))
         # The loss shows this only in the next interval, if there is one.
         least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
-        if least > OUTLIER_RATIO:
+        if has_history and least > OUTLIER_RATIO:
             checkpoint = self._hooks.checkpoint_until(outer_step - 1)
             remedy = f"go back with --resume {checkpoint}" if checkpoint else "there is no checkpoint to go back to"
             self._sync_events.note(

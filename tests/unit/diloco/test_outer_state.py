@@ -290,12 +290,16 @@ def test_an_update_is_measured_whole_in_little_memory() -> None:
     assert allocations.largest <= 1 << 19
 
 
-def test_a_step_of_rounding_is_not_the_largest_element() -> None:
+def test_what_rounding_explains_is_no_part_of_an_updates_size() -> None:
     parameters = module([(2,)], torch.bfloat16, first=128.0)
     fragment = fragment_of(parameters)
 
-    parameters[0].data[0] += 1
-    assert fragment.update_size() == (1.0, 0.0)
+    parameters[0].data[0] += 8
+    assert fragment.update_size() == (0.0, 0.0)
 
     parameters[0].data[0] = 0
     assert fragment.update_size() == (128.0, 128.0)
+
+    for value in (math.nan, math.inf):
+        parameters[0].data[0] = value
+        assert fragment.update_size() == (math.inf, math.inf)
