@@ -50,7 +50,7 @@ class _Holding(NamedTuple):
 
 
 class EvaluationLedger:
-    """Follows the log, and knows which evaluations on the way were lost and who can make them."""
+    """Follows the log, and knows which evaluations on the way were lost and which replica can make them."""
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config

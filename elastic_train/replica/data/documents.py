@@ -49,7 +49,7 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
     if source.kind == "hub" and data.column_names is not None and selection.column not in data.column_names:
         raise EnvironmentProblem(f"{source.subject} has {selection.lacks_column('column', data.column_names)}")
     holdout = held_out_of(source).holdout if source.holdout else None
-    if holdout is not None and holdout.rows and isinstance(data, datasets.Dataset):
+    if holdout is not None and holdout.rows and not source.is_streamed:
         # Of few documents, a shard might have only held-out ones, and its reader nothing to read.
         data = data.select(sorted(set(range(len(data))).difference(holdout.rows)), keep_in_memory=True)
     is_held_out = None if holdout is None else holdout.holds

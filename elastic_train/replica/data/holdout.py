@@ -69,8 +69,8 @@ class Holdout:
         every = max(validation.freq, config.diloco.sync_every // config.diloco.fragments)
         on_the_way = f", every {every} inner steps" if every < config.training.steps else ""
         return (
-            f"{self._described()}; the held-out loss is measured on them at the start{on_the_way} and at the end, in "
-            f"at most {limit}"
+            f"{self._described()}; the held-out loss is measured at the start{on_the_way} and at the end, on up to "
+            f"{limit} of that text"
         )
 
     def _described(self) -> str:

@@ -23,7 +23,7 @@ from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.sources import DataError, Source
 from elastic_train.replica.data.virtual_shards import Shard
 
-_FILES = 32
+_PLACES = 32
 
 
 def search(folder: Path, source: Source) -> None:
@@ -33,7 +33,7 @@ def search(folder: Path, source: Source) -> None:
         EnvironmentProblem, DataError: it cannot be read, or nothing can be held out.
     """
     documents = open_documents(replace(source, holdout=0.0), 1)
-    places = [_texts(file) for file in documents.some_files(_FILES)]
+    places = [_texts(part) for part in documents.spread(_PLACES)]
     holdout_files.write(folder, source.holdout, lambda: _texts(documents.shard(0)), places, STREAMED_BUDGET)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 import datasets
@@ -215,8 +215,11 @@ class Documents:
         files = range(self._data.num_shards)
         return _StreamedShard(data, files, self._document, index=index, step=self.virtual_shards)
 
-    def some_files(self, count: int) -> list[Shard]:
-        """Open up to ``count`` files of a streamed dataset, evenly spread, each as a shard."""
+    def spread(self, count: int) -> list[Shard]:
+        """Open up to ``count`` parts that begin evenly spread over the dataset. Those of a stream are single files."""
+        if isinstance(self._data, datasets.Dataset):
+            borders = [len(self._data) * number // count for number in range(count + 1)]
+            return [_StoredShard(self._data, range(*border), self._document) for border in pairwise(borders)]
         data, files = _StreamedData(self._data, self._name, self._retry), self._data.num_shards
         chosen = sorted({files * (2 * number + 1) // (2 * count) for number in range(count)})
         return [_StreamedShard(data, range(file, file + 1), self._document) for file in chosen]

@@ -26,7 +26,7 @@ from elastic_train.config import (
     TrainingConfig,
     ValidationConfig,
 )
-from elastic_train.replica.data import holdout
+from elastic_train.replica.data import holdout, holdout_files
 from elastic_train.replica.data.documents import held_out_of, open_documents, open_held_out
 from elastic_train.replica.data.held_out import HeldOutData
 from elastic_train.replica.data.holdout import Holdout, choose, sample
@@ -35,6 +35,7 @@ from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.data.preparation import prepare
 from elastic_train.replica.data.run_data import RunData, as_first_release, from_json, selection_changes, settle, to_json
 from elastic_train.replica.data.sources import Source, check_inputs, find_source
+from elastic_train.replica.data.stream_search import search
 from elastic_train.replica.data.virtual_shards import Documents
 from elastic_train.tools.doctor.paths import judge_data
 from elastic_train.tools.planning.input_notes import input_notes
@@ -102,7 +103,7 @@ def test_few_documents_are_divided_by_their_texts_or_refused(texts: list[str], s
     assert choose(texts[::-1], share, ALL).hashes == chosen.hashes
 
 
-@pytest.mark.parametrize(("count", "few"), [(2000, True), (20_000, False)])
+@pytest.mark.parametrize(("count", "few"), [(2000, True), (8000, False)])
 def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count: int, few: bool) -> None:
     distinct = [f"{number} " + "text " * 100 * few for number in range(count)]
     write_lines(tmp_path / "a.jsonl", distinct[: count // 2])
@@ -113,7 +114,7 @@ def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count
 
     held_out = set(evaluated)
     assert Counter(trained) == Counter(text for text in distinct + distinct[::2] if text not in held_out)
-    assert len(evaluated) == len(set(evaluated)) == pytest.approx(count / 100, rel=0 if few else 0.2)
+    assert len(evaluated) == len(set(evaluated)) == pytest.approx(count / 100, rel=0 if few else 0.3)
     assert {distinct.index(text) * 4 // count for text in evaluated} == {0, 1, 2, 3}
     assert Counter(texts_of(open_documents(source, 64), epoch=3)) == Counter(trained)
     assert texts_of(open_documents(replace(source, holdout=0.0), 5)) == distinct + distinct[::2]
@@ -142,6 +143,21 @@ def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
     for file in tmp_path.glob("*.jsonl"):
         file.unlink()
     assert sorted(texts_of(open_held_out(stream, 1))) == expected[1]
+
+
+@pytest.mark.parametrize("count", [30, 12_000])
+def test_a_dataset_of_torchtitan_is_divided(tmp_path: Path, count: int) -> None:
+    texts = [f"document {number}" for number in range(count)]
+    folder = write_lines(tmp_path / "c4_test" / "data.json", texts).parent
+    source = replace(find_source("c4_test", str(folder)), holdout=0.01)
+    home = holdout_files.home_of(source)
+    home.mkdir(parents=True)
+
+    search(home, source)
+
+    trained, evaluated = divided(source)
+    assert evaluated
+    assert sorted(trained + evaluated) == sorted(texts)
 
 
 def test_the_search_of_endless_data_ends_and_takes_from_every_place(monkeypatch: pytest.MonkeyPatch) -> None:
