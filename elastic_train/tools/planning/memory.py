@@ -19,8 +19,6 @@ from elastic_train.config.flavors import Shape
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
 from elastic_train.config.parameter_count import Weight, units_of
-from elastic_train.config.parameter_count import active as active  # noqa: PLC0414
-from elastic_train.config.parameter_count import total as total  # noqa: PLC0414
 
 _BYTES = {"float32": 4, "bfloat16": 2}
 _OUTER_BYTES = 4
