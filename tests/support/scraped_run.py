@@ -22,13 +22,16 @@ RESOURCES = {
 
 
 def live_run(run_dir: Path) -> Path:
-    """Write the walkthrough's first 12 seconds, with this process as its controller."""
+    """Write the walkthrough's first 12 seconds and an evaluation, with this process as its controller."""
     walkthrough.write(run_dir, upto=12.0)
     (run_dir / "controller.json").write_text(json.dumps({"pid": os.getpid()}), encoding="utf-8")
     config = "[diloco]\nsync_every = 20\n[checkpoint]\nenable = true\ninterval = 10\n"
     (run_dir / "config.toml").write_text(config, encoding="utf-8")
     lines = LineFile(run_dir / "metrics.jsonl")
     lines.append(walkthrough.metrics(11.9, 1, 41, 6.0) | {"host": "node-1", **RESOURCES})
+    lines.close()
+    lines = LineFile(run_dir / "events.jsonl")
+    lines.append(walkthrough.event(11.9, "validated", 1, outer_step=2, inner_step=40, loss=6.5))
     lines.close()
     return run_dir
 
