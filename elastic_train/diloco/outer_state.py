@@ -196,7 +196,7 @@ class FlatFragment:
             (piece, start + number * size)
             for view, start in zip(self._views, self._starts, strict=True)
             if view.numel()
-            for number, piece in enumerate(view.view(-1).split(size))
+            for number, piece in enumerate(torch.split(view.view(-1), size))
         ]
 
         def magnitudes(piece: torch.Tensor, start: int) -> torch.Tensor:

@@ -357,7 +357,8 @@ class SyncPhases:
         step = self._interval.schedule.start(outer_step)
         if spike is not None:
             self._sync_events.loss_spiked(outer_step, step, spike, self._hooks.checkpoint_until(spike.good_outer_step))
-        # The loss shows this only in the next interval, if there is one.
+            return
+        # Damage at the end of an interval shows in the loss only in the next one, if there is one.
         least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
         if has_history and least > OUTLIER_RATIO:
             checkpoint = self._hooks.checkpoint_until(outer_step - 1)
