@@ -186,10 +186,11 @@ def _traded(tensor: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
 
 def _orthogonalize_fused(matrices: torch.Tensor, fusion: Fusion) -> torch.Tensor:
     """Orthogonalize each projection in ``[n, rows, columns]``, and scale it relative to the first one."""
-    turns = matrices.unflatten(1, (-1, sum(fusion)))
+    turns = torch.unflatten(matrices, 1, (-1, sum(fusion)))
     result = torch.empty_like(turns)
     for part, stop in enumerate(accumulate(fusion)):
         rows = slice(stop - fusion[part], stop)
         relative = _size(matrices.shape, fusion, part) / _size(matrices.shape, fusion)
-        result[:, :, rows] = orthogonalize(turns[:, :, rows].flatten(1, 2)).unflatten(1, (-1, fusion[part])) * relative
+        projection = turns[:, :, rows]
+        result[:, :, rows] = orthogonalize(projection.flatten(1, 2)).reshape(projection.shape) * relative
     return result.flatten(1, 2)

@@ -32,8 +32,8 @@ class InnerOptimizers(OptimizersContainer):
     @dataclass(kw_only=True, slots=True)
     class Config(OptimizersContainer.Config):
         settings: OptimizerConfig
-        rounding_seed: int | None = None
-        """For the stochastic rounding of bfloat16 parameters; None: round to the nearest number."""
+        """With ``stochastic_rounding`` true only if the parameters are bfloat16."""
+        rounding_seed: int = 0
 
     def __init__(self, config: Config, *, model_parts: list[nn.Module]) -> None:
         self.model_parts = model_parts
@@ -53,7 +53,7 @@ def _optimizers(config: InnerOptimizers.Config, part: nn.Module) -> Iterator[tor
             lr=settings.lr,
             weight_decay=settings.weight_decay,
             fusions=dict(_fusions(part)),
-            rounding_seed=config.rounding_seed,
+            rounding_seed=config.rounding_seed if settings.stochastic_rounding else None,
         )
 
 
@@ -76,7 +76,7 @@ def _adam(config: InnerOptimizers.Config, named: Parameters) -> torch.optim.Opti
         "foreach": settings.implementation == "foreach",
     }
     is_decoupled = settings.name != "Adam"
-    if config.rounding_seed is not None:
+    if settings.stochastic_rounding:
         return RoundingAdam(groups, seed=config.rounding_seed, decoupled_weight_decay=is_decoupled, **options)
     return (torch.optim.AdamW if is_decoupled else torch.optim.Adam)(groups, **options)
 

@@ -2,7 +2,7 @@
 
 bfloat16 has 8 significant bits: 1 + 0.003 is 1 again, so a norm would never learn, and weight decay never act. Here a
 step is computed in float32, piece by piece. Each result is rounded up or down at random, so that it is right on average
-(stochastic rounding, arXiv 2010.06192).
+(stochastic rounding).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def in_float32(
 ) -> Iterator[list[torch.Tensor]]:
     """Yield float32 copies of the local tensors, piece by piece. The caller's changes are rounded into ``changed``."""
     flat = [*(local(tensor).view(-1) for tensor in changed), local(read).reshape(-1)]
-    for pieces in zip(*(tensor.split(_PIECE) for tensor in flat), strict=True):
+    for pieces in zip(*(torch.split(tensor, _PIECE) for tensor in flat), strict=True):
         copies = [piece.float() for piece in pieces]
         yield copies
         for piece, copy in zip(pieces[:-1], copies, strict=False):
@@ -69,7 +69,7 @@ class RoundingAdam(torch.optim.Optimizer):
         super().__init__(groups, defaults)
         self._seed = seed
         # Not in the groups: the step counters of a fused group are loaded to the device, and reading them would wait.
-        self._kernel = {"fused": fused, "foreach": foreach}
+        self._kernel: dict[str, Any] = {"fused": fused, "foreach": foreach}
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]

@@ -185,9 +185,8 @@ def _of_replica(file: str | None, slot: int) -> str | None:
 def _optimizer(config: RunConfig, slot: int) -> InnerOptimizers.Config:
     # Each replica rounds in its own way, so that their average has less noise.
     seed = (config.debug.seed or 0) * config.orchestrator.replicas + slot
-    return InnerOptimizers.Config(
-        settings=config.optimizer, rounding_seed=seed if rounds_stochastically(config) else None
-    )
+    settings = dataclasses.replace(config.optimizer, stochastic_rounding=rounds_stochastically(config))
+    return InnerOptimizers.Config(settings=settings, rounding_seed=seed)
 
 
 def _activation_checkpoint(config: ActivationCheckpointConfig) -> Any:

@@ -18,13 +18,14 @@ from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (mus
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
-from elastic_train.config import ConfigError, DilocoConfig, RunConfig
+from elastic_train.config import ConfigError, DilocoConfig, OptimizerConfig, RunConfig
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, read, whole_state
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_valid, staging_folder
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.data.position import PositionTable, ShardPosition
+from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.steps import lr_step
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.groups import group_of_one
@@ -274,6 +275,16 @@ def test_the_estimated_size_is_that_of_the_tensors(settings: dict[str, Any]) -> 
 
     assert estimated_bytes(replica) == sum(each.nbytes for each in (state["weight"], state["bias"], *moments, *outer))
     assert estimated_bytes(replica, torch.bfloat16) == 2 * NUMEL
+
+
+def test_the_estimated_size_has_one_moment_of_muon() -> None:
+    replica = make()
+    replica.control, replica.run_config.parallelism = ReplicaGroup(END_S), RunConfig().parallelism
+    with_adamw, [layer] = estimated_bytes(replica), replica.model_parts
+    muon = InnerOptimizers.Config(settings=OptimizerConfig(name="Muon"))
+    replica.optimizers = muon.build(model_parts=[nn.ModuleDict({"layers": layer})])
+
+    assert estimated_bytes(replica) == with_adamw - layer.weight.nbytes
 
 
 def test_an_error_of_a_file_is_told_in_one_line(tmp_path: Path) -> None:

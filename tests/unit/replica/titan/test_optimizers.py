@@ -142,15 +142,19 @@ def test_a_pipeline_stage_may_lack_any_kind_of_parameter():
 
 
 @pytest.mark.parametrize(
-    ("dtype", "rounding", "seeds"), [("float32", True, 1), ("bfloat16", False, 1), ("bfloat16", None, 2)]
+    ("dtype", "rounding", "differ"), [("float32", True, False), ("bfloat16", False, False), ("bfloat16", None, True)]
 )
-def test_replicas_round_bfloat16_each_in_its_own_way(dtype, rounding, seeds):
+def test_replicas_round_bfloat16_each_in_its_own_way(dtype, rounding, differ):
     config = RunConfig(
         model=ModelConfig(flavor="tiny", hf_assets_path="/assets"),
         optimizer=OptimizerConfig(stochastic_rounding=rounding),
         training=TrainingConfig(dtype=dtype),
     )
 
-    found = {translate(config, slot=slot, run_dir=Path("/run")).optimizer.rounding_seed for slot in (0, 1)}
+    models = [nn.RMSNorm(256, dtype=getattr(torch, dtype)) for _ in range(2)]
 
-    assert (len(found), None in found) == (seeds, seeds == 1)
+    for slot, model in enumerate(models):
+        optimizers = translate(config, slot=slot, run_dir=Path("/run")).optimizer.build(model_parts=[model])
+        step(optimizers, model, torch.ones_like)
+
+    assert torch.equal(models[0].weight, models[1].weight) != differ

@@ -46,8 +46,9 @@ def model_of(dtype):
 
 
 def optimizers_of(model, seed, **settings):
-    config = InnerOptimizers.Config(settings=OptimizerConfig(lr=3e-4, **settings), rounding_seed=seed)
-    return config.build(model_parts=[model])
+    """Without a seed they round to the nearest number."""
+    ours = OptimizerConfig(lr=3e-4, stochastic_rounding=seed is not None, **settings)
+    return InnerOptimizers.Config(settings=ours, rounding_seed=seed or 0).build(model_parts=[model])
 
 
 def train(model, optimizers, steps, gradient=1.0):
