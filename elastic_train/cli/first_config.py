@@ -157,7 +157,7 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     yield _Entry("optimizer.decay_norms_and_embeddings", False)
     yield _Entry("lr_scheduler.warmup_steps", max(1, min(1000, steps // 10)))
     if not is_large:
-        yield _Entry("activation_checkpoint.mode", "none", "A small model needs no recomputation.")
+        yield _Entry("activation_checkpoint.mode", "none")
     interval = min(steps, 30 if is_large else 10)
     yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
     yield _Entry(
@@ -165,9 +165,11 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     )
     yield _Entry("validation.freq", max(interval, min(500, steps // 3)))
     shared = "" if answers.scheduler == "local" else " All hosts must see job.dump_folder."
-    yield _Entry("checkpoint.enable", True, f"For --resume, and in case all replicas fail together.{shared}")
+    yield _Entry(
+        "checkpoint.enable", True, f"For --resume, also after the end, and in case all replicas fail together.{shared}"
+    )
     yield _Entry("checkpoint.interval", max(1, min(500, steps // 3)))
-    yield _Entry("checkpoint.last_save_model_only", False, "So that --resume can train a finished run further.")
+    yield _Entry("checkpoint.last_save_model_only", False)
 
 
 def _machines(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:

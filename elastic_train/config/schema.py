@@ -64,7 +64,7 @@ class OrchestratorConfig:
 
     finish_timeout_s: Positive = 60.0
     """Timeout for the other replicas once the first has finished training. With validation.enable,
-    recovery.evaluate_hang_timeout_s is added for the last evaluation."""
+    recovery.evaluate_hang_timeout_s is added, as one of them may still be evaluating."""
 
     advertise_host: str = ""
     """Address at which other hosts reach this machine. Empty: loopback if all replicas are local; with ssh the address
@@ -136,8 +136,8 @@ class DilocoConfig:
 
     outer_lr: Positive = 0.7
     """Learning rate of the outer optimizer, which is SGD on the averaged pseudo-gradient. The default holds only if
-    diloco.outer_momentum is set. If neither is, the run chooses both from its replicas and its number of syncs, and also
-    diloco.outer_warmup and optimizer.beta2 unless they are set. A resumed run keeps what it had."""
+    diloco.outer_momentum is set. If neither is, the run chooses both from its replicas and its number of syncs, and
+    also diloco.outer_warmup and optimizer.beta2 unless they are set. A resumed run keeps what it had."""
 
     outer_momentum: Decay = 0.9
     """Momentum of the outer optimizer. The default holds only if diloco.outer_lr is set; else the run chooses both."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import tempfile
-import threading
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -86,7 +85,6 @@ class Results:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._lock = threading.Lock()
         self._known = {record["config"]: record for record in read_all(file)} if file.exists() else {}
 
     def loss(self, trial: Trial, *, run: bool) -> float | None:
@@ -106,9 +104,9 @@ class Results:
                 **_train(trial, tokens),
                 "config": key,
             }
-            with self._lock, self._file.open("a", encoding="utf-8") as file:
+            with self._file.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(record) + "\n")
-                self._known[key] = record
+            self._known[key] = record
         return float(self._known[key]["loss"]) if key in self._known else None
 
 

@@ -95,7 +95,7 @@ def test_fragments_beside_the_inner_steps_survive_a_death(merge_alpha: float, ru
 
 @pytest.mark.parametrize("overlap_steps", [0, 2])
 def test_a_replica_joins_in_the_middle_of_a_cycle_of_fragments(overlap_steps: int, run_dir: Path) -> None:
-    diloco = brisk(fragments=2, overlap_steps=overlap_steps)
+    diloco = brisk(fragments=2, overlap_steps=overlap_steps, outer_warmup=12)
     account = run(WorldSpec(steps=300, diloco=diloco, late={2: 9}), run_dir)
     assert len(told(account, "heal_finished", slot=2)) == 1
     assert participants(account, last_outer_step(account)) == [0, 1, 2]

@@ -46,7 +46,8 @@ def test_it_is_resumed_with_its_own_config(launch: Launch, stored_run: Path) -> 
 
     # 63,488 tokens were trained before, by two replicas; now one trains 128 in each step.
     run_state = RunState.of(events)
-    assert run_state.tokens_in_model == run_state.tokens_planned == 63_488 + 128 * SYNC_EVERY
+    assert run_state.tokens_in_model == 63_488 + 128 * SYNC_EVERY
+    assert run_state.tokens_planned == 2 * 128 * STORED_AT + 128 * SYNC_EVERY
 
     for then, now in [
         (read_all(stored_run / "events.jsonl"), events),

@@ -56,7 +56,7 @@ class Trial:
 
     intervals: tuple[IntervalFigures, ...]
     validation_loss: float | None
-    """The last one of the global model on held-out data, if the run evaluated."""
+    """The held-out loss of the last state, if that was evaluated."""
     bytes: int
     """Sent by all ranks for the outer sync."""
     shares: Mapping[str, float]
@@ -128,10 +128,11 @@ def trial_of(history: RunHistory) -> Trial | None:
     if not commits or not sum(commit.tokens for commit in commits):
         return None
     validation = history.run_state.validation
+    is_final = validation is not None and validation.outer_step >= history.run_state.outer_step
     began = min((steps[0].t for steps in history.steps.values() if steps), default=commits[0].t)
     return Trial(
         intervals=tuple(_intervals(history, began)),
-        validation_loss=None if validation is None else validation.loss,
+        validation_loss=validation.loss if validation and is_final else None,
         bytes=sum(commit.bytes for commit in commits),
         shares=_shares(history, began, commits[-1].t),
         failures=len(history.run_state.recoveries),

@@ -120,7 +120,7 @@ def test_flags_reach_the_config(call, config, runs):
     assert loaded.faults.at == ("0.0@70:kill",)
     assert loaded.job.description == "a b"
     assert loaded.model.flavor == "tiny"
-    assert [note for note in notes if not note.startswith("outer optimizer")] == []
+    assert [note for note in notes if not note.startswith("chosen for")] == []
     assert (run_dir, resume) == (None, None)
     assert name == "run"
 
@@ -172,7 +172,7 @@ def test_notes_reach_the_run(call, config, runs, monkeypatch):
     monkeypatch.setenv("TORCHFT_TIMEOUT_SEC", "30")
     call("run", config)
     assert runs[0][0].diloco.timeout_s == 30.0
-    assert len([note for note in runs[0][1] if not note.startswith("outer optimizer")]) == 1
+    assert len([note for note in runs[0][1] if not note.startswith("chosen for")]) == 1
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,9 @@ def file(tmp_path):
 )
 def test_what_a_cpu_passes_over_is_noted_where_one_trains(file, monkeypatch, found, scheduler, notes):
     monkeypatch.setattr(visible_devices, "find", lambda environ: Accelerators("CUDA_VISIBLE_DEVICES", found))
-    assert load(file, NOTHING | PINNED | scheduler).notes == notes
+    loaded = load(file, NOTHING | PINNED | scheduler)
+    assert loaded.notes == (*notes, loaded.outer_note)
+    assert "diloco.outer_lr = " in loaded.outer_note
 
 
 @pytest.mark.parametrize(

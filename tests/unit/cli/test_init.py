@@ -46,6 +46,23 @@ def test_the_config_is_short_and_the_printed_command_takes_it(call):
     assert call(*shlex.split(out.splitlines()[-1].partition("elastic-train")[2]), "--dry_run")[0] == 0
 
 
+def test_the_run_shows_its_learning_and_can_be_trained_further(call):
+    assert call("init")[0] == 0
+
+    config = written()
+    assert (config.validation.holdout, config.validation.enable) == (0.01, True)
+    assert not config.optimizer.decay_norms_and_embeddings
+    assert not config.checkpoint.last_save_model_only
+    assert config.diloco.outer_warmup > 0
+
+
+def test_nothing_is_held_out_of_a_single_document(call):
+    code, out, _ = call("init", "--data", texts())
+
+    assert (code, written().validation.holdout, written().validation.enable) == (0, 0, False)
+    assert "too few documents" in out
+
+
 def test_a_name_stays_text(call, tmp_path):
     name = texts('Größe "x"\\\n[faults] # \x7f')
     assert call("init", "--data", name)[0] == 0

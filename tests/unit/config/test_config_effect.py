@@ -27,6 +27,7 @@ VALUES = {
     "faults.at": ("0.0@5:exit",),
     "faults.kinds": ("exit",),
     "parallelism.pipeline_parallel_schedule": "GPipe",
+    "optimizer.stochastic_rounding": False,
     # Values that fit the other sizes, so that no refusal stands in for an effect.
     "model.dim": 512,
     "model.max_seq_len": 8192,

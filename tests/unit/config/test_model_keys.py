@@ -128,7 +128,7 @@ def test_the_weights_give_the_sizes_that_are_not_set():
 def test_the_default_example_gives_way_to_the_weights(monkeypatch):
     write("config.json", config_of(SMOL))
     planned = []
-    monkeypatch.setattr(train_commands, "_show_plan", lambda loaded: planned.append(shape_of(loaded.config.model)))
+    monkeypatch.setattr(train_commands, "_show_plan", lambda loaded, *_: planned.append(shape_of(loaded.config.model)))
     with pytest.raises(SystemExit):
         main(["run", "--model.hf_assets_path", "t", "--checkpoint.initial_load_in_hf", "--dry_run"])
     assert planned == [SMOL]

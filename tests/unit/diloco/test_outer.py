@@ -103,3 +103,13 @@ def test_nothing_is_allocated(optimizer: OuterOptimizer) -> None:
 
     assert made_by_the_test == 4000
     assert allocations.largest == 0
+
+
+def test_the_momentums_memory_grows_linearly_during_the_warm_up() -> None:
+    optimizer = OuterOptimizer(lr=0.7, momentum=0.8, nesterov=True, weight_decay=0.0, warmup=4)
+
+    momenta = [optimizer.after(syncs).momentum for syncs in range(6)]
+
+    assert momenta == pytest.approx([1 / 2, 2 / 3, 3 / 4, 0.8, 0.8, 0.8])
+    assert {optimizer.after(syncs).lr for syncs in range(6)} == {0.7}
+    assert OuterOptimizer(lr=0.7, momentum=0.8, nesterov=True, weight_decay=0.0).after(0).momentum == 0.8

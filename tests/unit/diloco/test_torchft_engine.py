@@ -69,6 +69,21 @@ def test_outer_optimizer(address: str, momentum: float, nesterov: bool, decay: f
             assert seat.engine.anchor()["0.0"].tolist() == parameters[0].tolist()
 
 
+def test_the_momentum_warms_up(address: str) -> None:
+    config = dataclasses.replace(OUTER, outer_lr=1.0, outer_momentum=0.75, outer_warmup=3)
+    parameters = make_parameters()
+    anchor, velocity = 1.0, 0.0
+    with member(address, modules(parameters, 1), torch.optim.SGD(parameters), config=config) as seat:
+        seat.engine.enter()
+        for momentum in (1 / 2, 2 / 3, 3 / 4, 3 / 4):
+            parameters[0].data += 1
+            assert seat.engine.sync().committed
+
+            velocity = momentum * velocity - 1
+            anchor -= momentum * velocity - 1
+            assert parameters[0].tolist() == pytest.approx([anchor] * 3, abs=1e-5)
+
+
 def test_the_parameters_can_be_set_to_the_anchor_and_an_interval_made_shorter(address: str) -> None:
     parameters = make_parameters()
     with member(address, modules(parameters, 2), torch.optim.SGD(parameters)) as seat:

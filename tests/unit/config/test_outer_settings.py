@@ -1,0 +1,136 @@
+import tomllib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elastic_train.config import load_config, to_toml
+from elastic_train.config.keys import value_of
+from elastic_train.config.outer_settings import OPEN_KEYS
+
+RELEASED = (0.7, 0.9, 0, 0.95)
+
+
+@pytest.fixture(scope="module")
+def empty(tmp_path_factory):
+    file = tmp_path_factory.mktemp("config") / "empty.toml"
+    file.touch()
+    return file
+
+
+def run(replicas=4, steps=600, interval=20):
+    sizes = {
+        "orchestrator.replicas": replicas,
+        "training.dataloader.virtual_shards": 1024,
+        "training.steps": steps,
+        "diloco.sync_every": interval,
+    }
+    return {key: str(value) for key, value in sizes.items()}
+
+
+def settings(loaded):
+    return tuple(value_of(loaded.config, key) for key in OPEN_KEYS)
+
+
+def stored(loaded, folder):
+    (folder / "config.toml").write_text(to_toml(loaded.config))
+    return folder / "config.toml"
+
+
+@pytest.mark.parametrize(
+    ("flags", "chosen"),
+    [
+        (run(replicas=1), (1.0, 0.5, 6, 0.95)),
+        (run(replicas=2), (1.0, 0.59, 9, 0.975)),
+        (run(), (1.0, 0.67, 12, 0.987)),
+        (run(steps=3000), (0.7, 0.77, 20, 0.987)),
+        (run(interval=10), (0.84, 0.72, 15, 0.987)),
+        (run(replicas=8, steps=3000, interval=100), (1.0, 0.74, 17, 0.99)),
+        (run(replicas=64, steps=100_000), (0.7, 0.9, 54, 0.99)),
+    ],
+)
+def test_the_choice_follows_replicas_interval_and_length(empty, flags, chosen):
+    loaded = load_config(empty, flags, {})
+
+    assert settings(loaded) == chosen
+    assert all(f"{key} = {value}" in loaded.outer_note for key, value in zip(OPEN_KEYS, chosen, strict=True))
+
+
+@given(st.integers(1, 1024), st.integers(1, 10**7), st.integers(1, 1000))
+def test_no_choice_goes_beyond_the_published_values(empty, replicas, steps, interval):
+    lr, momentum, warmup, beta2 = settings(load_config(empty, run(replicas, steps, interval), {}))
+
+    assert 0.7 <= lr <= 1
+    assert 0.5 <= momentum <= 0.9
+    assert 0.95 <= beta2 <= 0.99
+    assert warmup > 1
+
+
+@pytest.mark.parametrize(
+    ("named", "computed"),
+    [
+        ({"diloco.outer_lr": "0.7"}, RELEASED),
+        ({"diloco.outer_momentum": "0.9"}, RELEASED),
+        ({"diloco.outer_lr": "0.4"}, (0.4, 0.9, 0, 0.95)),
+        ({"diloco.outer_momentum": "0"}, (0.7, 0.0, 0, 0.95)),
+    ],
+)
+def test_nothing_is_chosen_for_a_config_that_names_rate_or_momentum(empty, named, computed):
+    assert settings(load_config(empty, run() | named, {})) == computed
+
+
+def test_a_named_beta2_or_warmup_stays(empty):
+    loaded = load_config(empty, run() | {"optimizer.beta2": "0.95", "diloco.outer_warmup": "0"}, {})
+
+    assert settings(loaded) == (1.0, 0.67, 0, 0.95)
+    assert "beta2" not in loaded.outer_note
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_hinted"),
+    [
+        ({"diloco.outer_lr": "0.7"}, True),
+        ({"diloco.outer_lr": "0.7", "training.steps": "10000"}, False),
+        ({"diloco.outer_lr": "0.7", "diloco.outer_warmup": "50"}, False),
+        ({"diloco.outer_lr": "0.1"}, False),
+        ({"diloco.outer_lr": "1", "diloco.outer_momentum": "0"}, False),
+    ],
+)
+def test_the_hint_is_for_a_high_gain_in_a_short_run(empty, flags, is_hinted):
+    assert ("leave both keys out" in load_config(empty, run() | flags, {}).outer_note) == is_hinted
+
+
+def test_the_stored_config_keeps_the_choice_at_another_length(empty, tmp_path):
+    first = load_config(empty, run(), {})
+    file = stored(first, tmp_path)
+
+    assert tomllib.loads(file.read_text())["diloco"]["outer_momentum"] == 0.67
+    assert settings(load_config(file, run(replicas=8, steps=3000), {})) == settings(first)
+
+
+@pytest.mark.parametrize("began_with", [{}, {"diloco.outer_momentum": "0"}, {"diloco.outer_lr": "0.7"}])
+def test_a_resumed_run_keeps_what_it_began_with(empty, tmp_path, began_with):
+    first = load_config(empty, run() | began_with, {})
+
+    resumed = load_config(empty, run(replicas=8, steps=3000), {}, resumed=stored(first, tmp_path))
+
+    assert settings(resumed) == settings(first)
+    assert resumed.config.diloco.outer_nesterov == first.config.diloco.outer_nesterov
+    assert "as in the resumed run" in resumed.outer_note
+
+
+def test_a_resumed_run_changes_only_the_key_that_is_named(empty, tmp_path):
+    file = stored(load_config(empty, run(), {}), tmp_path)
+
+    assert settings(load_config(empty, {"diloco.outer_lr": "0.5"}, {}, resumed=file)) == (0.5, 0.67, 12, 0.987)
+
+
+@pytest.mark.parametrize(("then", "now"), [(0.0, 0.01), (0.01, 0.0), (0.05, 0.01)])
+def test_a_resumed_run_keeps_its_holdout(empty, tmp_path, then, now):
+    file = stored(load_config(empty, {"validation.holdout": str(then)}, {}), tmp_path)
+    (tmp_path / "own.toml").write_text(f"[validation]\nholdout = {now}\n")
+
+    loaded = load_config(tmp_path / "own.toml", {}, {}, resumed=file)
+
+    assert (loaded.config.validation.holdout, loaded.config.validation.enable) == (then, then > 0)
+    assert any("as in the resumed run" in note for note in loaded.notes)

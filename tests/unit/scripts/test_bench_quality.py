@@ -1,0 +1,64 @@
+import json
+import math
+from dataclasses import replace
+
+import pytest
+
+from elastic_train.config import load_config
+from elastic_train.config.derived import tokens_of_step
+from scripts.bench_quality import best_rate, cell
+from scripts.benchmarks import quality_trials
+from scripts.benchmarks.quality_trials import METHODS, Results, Trial
+from scripts.testbed.launched_run import config_path
+
+TRIAL = Trial(method="ours", flavor="tiny", replicas=4, interval=20, steps=600, rate=0.006, seed=1)
+
+
+def lowest_at(rate):
+    return lambda trial: 4 + abs(math.log2(trial.rate / rate))
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_all_methods_but_one_replica_alone_train_the_same_tokens(method):
+    config = load_config(config_path("llama3_tiny.toml"), replace(TRIAL, method=method).canonical().flags(), {}).config
+
+    tokens = tokens_of_step(config) * config.orchestrator.replicas * config.training.steps
+    assert tokens == 600 * 4 * 64 * (1 if method == "alone" else 4)
+    assert (config.orchestrator.replicas == 1) == (method in ("alone", "data_parallel"))
+    assert (config.diloco.outer_warmup > 0) == (method == "ours")
+
+
+@pytest.mark.parametrize("rate", [0.0015, 0.006, 0.024])
+def test_the_search_finds_the_best_rate_on_either_side(rate):
+    assert best_rate(TRIAL, lowest_at(rate)) == rate
+
+
+def test_no_rate_is_the_best_unless_both_neighbours_are_worse():
+    assert best_rate(TRIAL, lowest_at(100)) is None
+    assert best_rate(TRIAL, lambda trial: {0.006: 4.0, 0.012: 4.1}.get(trial.rate)) is None
+
+
+def test_methods_are_compared_at_the_common_rate_and_each_at_its_best():
+    def loss(trial):
+        return lowest_at(0.012 if trial.method == "data_parallel" else 0.006)(trial) + trial.seed - 2
+
+    parallel, ours = cell(TRIAL, ["data_parallel", "ours"], [1, 2, 3], loss, search=True)
+
+    assert (parallel["common"]["loss"], parallel["best"]["loss"], parallel["best"]["rate"]) == (5, 4, 0.012)
+    assert ours["common"]["losses"] == {1: 3, 2: 4, 3: 5}
+    assert (ours["common"]["above_data_parallel_pct"], ours["best"]["above_data_parallel_pct"]) == (-20, 0)
+    assert ours["common"]["above_averaging_pct"] is None
+
+
+def test_a_result_is_kept_for_the_same_config_alone(tmp_path, monkeypatch):
+    monkeypatch.setattr(quality_trials, "_train", lambda trial, tokens: {"loss": trial.interval})
+    file, parallel = tmp_path / "results.jsonl", replace(TRIAL, method="data_parallel")
+    for trial in (TRIAL, parallel):
+        Results(file).loss(trial, run=True)
+
+    kept = Results(file)
+    assert kept.loss(TRIAL, run=False) == 20
+    assert kept.loss(replace(parallel, interval=5), run=False) == 600
+    assert kept.loss(replace(TRIAL, interval=5), run=False) is None
+    assert kept.loss(replace(TRIAL, seed=2), run=False) is None
+    assert json.loads(file.read_text().splitlines()[0])["outer"] == [1.0, 0.67, 12]
