@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Self
 from elastic_train.config import RunConfig
 from elastic_train.config.model_schema import model_title, shape_of
 from elastic_train.config.parameter_count import total
+from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.events import Record
 from elastic_train.run_records import OuterSteps, Validation, number
 
@@ -44,8 +45,8 @@ class Subject:
     def of_config(cls, config: RunConfig) -> Self:
         """Describe a run that begins at step 0."""
         training, validation = config.training, config.validation
-        held_out = f"{100 * validation.holdout:g} % of the documents" if validation.holdout else ""
-        if validation.enable and not held_out:
+        held_out = f"{100 * validation.holdout:g} % of the documents" if validation.enable else ""
+        if names_held_out_data(config):
             held_out = _dataset(validation.dataset, validation.dataset_path)
         return cls(
             model=model_title(config.model),

@@ -29,7 +29,7 @@ This package does not import torch, so that config errors appear at once.
 - ``model_layouts``: layouts in which a model with experts cannot train
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
-- ``validation_checks``: checks of [validation]
+- ``validation_checks``: checks of [validation], and which data it evaluates
 - ``scheduler_checks``: checks of [scheduler]
 - ``slurm_checks``: checks of [scheduler.slurm]
 - ``kubernetes_checks``: checks of [scheduler.kubernetes]

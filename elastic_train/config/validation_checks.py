@@ -1,12 +1,29 @@
-"""Checks of [validation]."""
+"""Checks of [validation], and which data it evaluates."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import fields
 from functools import partial
+from typing import Any
 
-from elastic_train.config.keys import Problem, setting_text
+from elastic_train.config.keys import Problem, keys, setting_text, value_of
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.training_schema import ValidationConfig
+
+_DATA_KEYS = tuple(f"validation.{each.name}" for each in fields(ValidationConfig) if each.name.startswith("dataset"))
+
+
+def names_dataset(values: Mapping[str, Any]) -> bool:
+    """Return whether the values, by key, choose other held-out data than the default."""
+    return any(key in values and values[key] != keys()[key].default for key in _DATA_KEYS)
+
+
+def names_held_out_data(config: RunConfig) -> bool:
+    """Return whether evaluations read ``validation.dataset``. With ``validation.holdout``, only if it is set."""
+    validation = config.validation
+    is_named = names_dataset({key: value_of(config, key) for key in _DATA_KEYS})
+    return validation.enable and (not validation.holdout or is_named)
 
 
 def validation_problems(config: RunConfig) -> Iterator[Problem]:

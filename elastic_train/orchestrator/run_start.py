@@ -94,6 +94,8 @@ def _planned_until(before: RunState, step: int) -> int:
 
 def _held_out_key(config: RunConfig, data: RunData | None) -> str:
     """Identify the held-out data by its content, so that it may be moved or copied."""
+    if not config.validation.enable:
+        return ""
     if data is None or data.validation is None:
         # A resumed run has the same training data.
         return f"holdout {config.validation.holdout:g}" if config.validation.holdout else ""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import xxhash
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.replica.data.selection import names_held_out_data
+from elastic_train.config.validation_checks import names_held_out_data
 
 KEY = "validation.holdout"
 SEQUENCES = 128

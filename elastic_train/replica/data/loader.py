@@ -20,12 +20,13 @@ from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.replica.data.documents import open_documents, open_held_out
 from elastic_train.replica.data.holdout import SEQUENCES
 from elastic_train.replica.data.position import PositionTable, ShardPosition, owners
 from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.data.sample_log import SampleLog
-from elastic_train.replica.data.selection import EVERYTHING, Selection, names_held_out_data
+from elastic_train.replica.data.selection import EVERYTHING, Selection
 from elastic_train.replica.data.sources import DataError, Source, find_source
 from elastic_train.replica.data.stream import Sample, ShardStream, empty_sample
 

@@ -14,9 +14,10 @@ from typing import Any
 import xxhash
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.replica.data.corpus import corpus_name, tokenizer_folder
 from elastic_train.replica.data.folder_listing import DataFile, sampled, size_text
-from elastic_train.replica.data.selection import TEXT_COLUMN, Selection, names_held_out_data
+from elastic_train.replica.data.selection import TEXT_COLUMN, Selection
 from elastic_train.replica.data.sources import Source, find_source, source_of
 from elastic_train.replica.weights.tokenizer import Tokenizer
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from elastic_train.config import RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.config import TrainingConfig, ValidationConfig
 
 TEXT_COLUMN = "text"
 
@@ -54,13 +54,6 @@ class Selection:
 
 EVERYTHING = Selection()
 """The defaults of the training data."""
-
-
-def names_held_out_data(config: RunConfig) -> bool:
-    """Return whether evaluations read ``validation.dataset``. With ``validation.holdout``, only if it is set."""
-    validation, default = config.validation, ValidationConfig()
-    keys = [(each.dataset, each.dataset_path, Selection.of(each)) for each in (validation, default)]
-    return validation.enable and (not validation.holdout or keys[0] != keys[1])
 
 
 def listed(names: Iterable[str], most: int = _NAMED) -> str:

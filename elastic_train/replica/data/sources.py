@@ -17,13 +17,14 @@ from typing import Literal
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.model_schema import ModelConfig, shape_of
+from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.replica.data.csv_files import read_csv
 from elastic_train.replica.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, kind_of
 from elastic_train.replica.data.folder_layout import choose_files
 from elastic_train.replica.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
 from elastic_train.replica.data.folder_listing import list_folder
 from elastic_train.replica.data.holdout import Holdout, choose
-from elastic_train.replica.data.selection import EVERYTHING, Selection, listed, names_held_out_data
+from elastic_train.replica.data.selection import EVERYTHING, Selection, listed
 from elastic_train.replica.data.text_files import Record, read_json, read_text
 from elastic_train.replica.weights.tokenizer import Tokenizer
 from elastic_train.replica.weights.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
