@@ -19,6 +19,7 @@ from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.load import read_file
 from elastic_train.config.outer_settings import OPEN_KEYS
+from elastic_train.config.torchtitan_names import RENAMED
 from elastic_train.process_setup import stderr_to
 
 if TYPE_CHECKING:
@@ -76,19 +77,24 @@ def inherited_keys(config: Path | None, flags: Mapping[str, str | None]) -> set[
     # A pipe cannot be read again.
     if config is None or not config.is_file():
         return set()
-    return {*OPEN_KEYS, "diloco.outer_nesterov"} - {*read_file(config).given, *given(flags)}
+    named = {RENAMED[key].key if key in RENAMED else key for key in (*read_file(config).given, *given(flags))}
+    # validation.enable follows from the holdout, which is always that of the resumed run.
+    return {*OPEN_KEYS, "diloco.outer_nesterov", "validation.enable"} - named
 
 
 def _inherited_from(resume: Path | None) -> Path | None:
-    """Return the config from which a run inherits the outer optimizer's settings; None for a new run."""
+    """Return the config from which a run inherits, which this machine may not see; None for a new run."""
     if resume is None:
         return None
 
     from elastic_train.orchestrator.checkpoint_history import resumed_run
+    from elastic_train.replica.checkpoint.storage import has_resumable, is_resumable
 
     folder = resumed_run(resume)
-    # A checkpoint without a config is of an earlier release. An empty config gives the defaults that it had.
-    return Path(os.devnull) if folder is None else folder / "config.toml"
+    if folder is None and (is_resumable(resume) or has_resumable(resume)):
+        # A checkpoint without a config is of an earlier release. An empty config gives the defaults that it had.
+        return Path(os.devnull)
+    return (folder or resume) / "config.toml"
 
 
 def _submit(

@@ -7,6 +7,7 @@ replaced by their keys, the layers are merged, and the values are validated.
 from __future__ import annotations
 
 import math
+import os
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
@@ -40,6 +41,7 @@ from elastic_train.config.torchtitan_names import (
     Renamed,
     answer,
 )
+from elastic_train.config.validation_checks import names_dataset
 
 MAX_PROBLEMS = 30
 """Problems that one error lists."""
@@ -60,6 +62,7 @@ SWITCH = "fault_tolerance.enable"
 
 _SYNC_EVERY = "diloco.sync_every"
 _HOLDOUT = "validation.holdout"
+_EVALUATES = "validation.enable"
 _HOSTS = "scheduler.hosts"
 _OF_CHECKPOINTS = ("checkpoint.interval", "checkpoint.keep_latest_k", "checkpoint.folder", "checkpoint.async_mode")
 
@@ -109,15 +112,19 @@ def load_config(
     The flags in `overrides` (key name to text) override the file. torchft's variables in `environ` override both, as in
     torchft. Paths are settled against the current folder: see `path_keys`. Raise a ConfigError with a line for each
     problem. A file that the user did not choose (`is_users`) gives way to the initial weights with its flavor.
-    `resumed` is the config.toml of the run that this one resumes, which settles holdout and outer optimizer.
+    `resumed` is the config.toml of the run that this one resumes, which settles holdout and outer optimizer. If this
+    machine does not see it, nothing is settled: a job's controller does that.
     """
     file, flags, environment = read_file(path), read_flags(overrides), read_environment(environ)
     switch = flags.given.get(SWITCH) or file.given.get(SWITCH)
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
-    stored = None if resumed is None else {key: one.value for key, one in read_file(resumed).given.items()}
-    file, holdout_notes = (file, []) if stored is None else _with_holdout(file, stored)
+    stored: dict[str, Any] | None = None if resumed is None else {}
+    holdout_notes: list[str] = []
+    if resumed is not None and os.path.exists(resumed):
+        stored = {key: one.value for key, one in read_file(resumed).given.items()}
+        file, holdout_notes = _with_holdout(file, flags, stored)
     configured = file.given | flags.given
     given = configured | environment.given
     problems = [*file.problems, *flags.problems, *environment.problems]
@@ -132,7 +139,7 @@ def load_config(
     notes += [
         *flag_notes,
         *_environment_notes(environment, configured),
-        *(holdout_notes if _HOLDOUT not in flags.given else ()),
+        *holdout_notes,
         *loaded.notes,
         *_checkpoint_notes(given),
         *notes_on_keys(config),
@@ -142,13 +149,20 @@ def load_config(
     return replace(loaded, notes=tuple(notes))
 
 
-def _with_holdout(file: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:
+def _with_holdout(file: Layer, flags: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:
     """Return the file's settings with the resumed run's holdout, on which the order of its data depends, and notes."""
-    share = resumed.get(_HOLDOUT, 0.0)
-    if share == (file.given[_HOLDOUT].value if _HOLDOUT in file.given else 0.0):
+    share, values = resumed.get(_HOLDOUT, 0.0), {key: one.value for key, one in (file.given | flags.given).items()}
+    if _HOLDOUT in flags.given or share == values.get(_HOLDOUT, 0.0):
         return file, []
+    settled = {_HOLDOUT: Setting(share, _HOLDOUT)}
     note = f"{_HOLDOUT} = {value_text(share)}, as in the resumed run: the order of its data depends on it"
-    return replace(file, given=file.given | {_HOLDOUT: Setting(share, _HOLDOUT)}), [note]
+    if not share and values.get(_EVALUATES, True) is True:
+        # Without the holdout, evaluations would fall to the default dataset, which the config did not ask for.
+        evaluates = names_dataset(values) or (resumed.get(_EVALUATES) is True and not names_dataset(resumed))
+        settled[_EVALUATES] = Setting(evaluates, _EVALUATES)
+        if not evaluates and _EVALUATES not in flags.given:
+            note += ". For a held-out loss, set validation.dataset"
+    return replace(file, given=file.given | settled), [note]
 
 
 def _checked(
