@@ -18,7 +18,7 @@
 - ``run_records``: the parts of that state: replicas, syncs, quorums, waits
 - ``recovery_times``: each failure in the log, and the phases of its recovery
 - ``learning``: the held-out loss from the start on, fences, and spikes of the loss
-- ``lineage``: the runs that led to a checkpoint, read from their logs
+- ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint
 - ``timeline``: where a replica's time goes, and the time left
 - ``device``: access to the CPU or accelerator
 - ``clock``: time as an argument

@@ -1,4 +1,4 @@
-"""The runs that led to a checkpoint, read from the log beside it.
+"""The runs that led to a checkpoint, read from the log beside it, or from that of its folder's owner.
 
 That log has a digest of the runs before its own. Logs of older releases have none, so their checkpoints are followed
 from folder to folder, as far as those are still there. A log is read in pieces, and one at a time.
@@ -7,10 +7,13 @@ from folder to folder, as far as those are still there. A log is read in pieces,
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import os
+import tomllib
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.events import each_record
@@ -19,10 +22,59 @@ from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
 
+_OWNER_FILE = "owner.json"
+
+
+class Owner(NamedTuple):
+    """The run that has taken a checkpoint folder which other runs can name too.
+
+    The checkpoints in a folder prove nothing: there are none before the first save, or after a job has pruned them.
+    """
+
+    run_dir: str
+    job: str
+    """The id in its ``job.json``; empty if it has none."""
+
+
+def take_folder(folder: Path, owner: Owner) -> bool:
+    """Create a folder if need be, and mark it. Return False if another run has done so before."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / _OWNER_FILE).open("x", encoding="utf-8") as file:
+            json.dump(owner._asdict(), file, indent=1)
+    except OSError:
+        # A folder that cannot be written is reported by the first save.
+        return not os.path.lexists(folder / _OWNER_FILE)
+    return True
+
+
+def owner_of(folder: Path) -> Owner | None:
+    """Return the owner of a checkpoint folder; None if it names none, as those of earlier releases."""
+    try:
+        content = json.loads((folder / _OWNER_FILE).read_bytes())
+        return Owner(run_dir=str(content["run_dir"]), job=str(content["job"]))
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return None
+
+
+def owning_run(folder: Path) -> Path | None:
+    """Return the folder of the run that owns a checkpoint folder; None if it is unknown or gone."""
+    owner = owner_of(folder)
+    if owner is None:
+        return None
+    run_dir = Path(owner.run_dir)
+    try:
+        # The run may have been deleted, and a newer one have its path.
+        config = tomllib.loads((run_dir / "config.toml").read_text(encoding="utf-8"))
+        return run_dir if folder.samefile(run_dir / config["checkpoint"]["folder"]) else None
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
+
 
 def state_beside(checkpoint: Path) -> RunState | None:
     """Return the state after the events of the run that wrote a checkpoint; None if they cannot be read."""
-    folder = next((folder for folder in checkpoint.parents if os.path.isfile(folder / "events.jsonl")), None)
+    folders = filter(None, (owning_run(checkpoint.parent), *checkpoint.parents))
+    folder = next((folder for folder in folders if os.path.isfile(folder / "events.jsonl")), None)
     if folder is None:
         return None
     run_state = RunState()

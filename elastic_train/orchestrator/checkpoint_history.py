@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.events import read_records
+from elastic_train.lineage import owning_run
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
 from elastic_train.replica.checkpoint.storage import CONFIG_FILE, MANIFEST, step_folders, step_in_name
 
@@ -41,12 +42,14 @@ def resumed_run(resume: Path) -> Path | None:
     """Return the folder whose ``config.toml`` belongs to a ``--resume`` argument; None if there is none.
 
     The argument is a run, a folder of runs with ``latest``, a checkpoint or a folder of checkpoints. A checkpoint
-    outside its run's folder is that folder itself, as it has a copy of the config.
+    whose run cannot be found is that folder itself, as it has a copy of the config.
     """
     resume = resume.resolve()
     checkpoints = [resume] if is_checkpoint(resume) else step_folders(resume)
     above = filter(holds_run, resume.parents) if checkpoints else [(resume / "latest").resolve()]
     own = [] if is_checkpoint(resume) else [resume]
+    if checkpoints and (owner := owning_run(checkpoints[0].parent)) is not None:
+        own.append(owner)
     return next((folder for folder in (*own, *above, *checkpoints) if (folder / CONFIG_FILE).is_file()), None)
 
 

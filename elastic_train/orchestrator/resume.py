@@ -10,6 +10,7 @@ from shlex import quote
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.optimizer_checks import resumed_optimizer
+from elastic_train.lineage import Owner, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
 from elastic_train.replica.checkpoint.storage import (
@@ -178,20 +179,30 @@ def toml_without(config: RunConfig, keys: Collection[str]) -> str:
     return "\n".join(kept)
 
 
-def with_own_checkpoints(config: RunConfig, run_dir: Path, resume: Path | None) -> tuple[RunConfig, list[str]]:
-    """Return the config with a ``checkpoint.folder`` that has no checkpoints yet, and a note if that is another one.
+def with_own_checkpoints(
+    config: RunConfig, run_dir: Path, resume: Path | None, job: str = ""
+) -> tuple[RunConfig, list[str]]:
+    """Take a ``checkpoint.folder`` that no other run has. Return the config with it, and a note if that is another one.
 
     Runs share a folder if its path is absolute. A run would prune the other's checkpoints, and restore from them.
+
+    Args:
+        job: the id of the run's job.
     """
-    wanted = Path(config.checkpoint.folder)
-    if not step_folders(run_dir / wanted):
+    wanted, owner = Path(config.checkpoint.folder), Owner(run_dir=str(run_dir.resolve()), job=job)
+
+    def takes(folder: Path) -> bool:
+        is_private = not folder.is_absolute() and (run_dir / folder).resolve().is_relative_to(owner.run_dir)
+        return not step_folders(run_dir / folder) and (is_private or take_folder(run_dir / folder, owner))
+
+    if takes(wanted):
         return config, []
     earlier = resumed_run(resume) if resume is not None else None
     # The folders of several resumes lie side by side.
     parent = wanted.parent if earlier is not None and wanted.name == earlier.name else wanted
     names = (run_dir.name if number == 1 else f"{run_dir.name}-{number}" for number in count(1))
-    own = next(parent / name for name in names if not (run_dir / parent / name).exists())
-    note = f"{run_dir / wanted} has the checkpoints of another run: this run writes its own to {run_dir / own}"
+    own = next(parent / name for name in names if not (run_dir / parent / name).exists() and takes(parent / name))
+    note = f"{run_dir / wanted} is the checkpoint folder of another run: this run writes its own to {run_dir / own}"
     return replace(config, checkpoint=replace(config.checkpoint, folder=str(own))), [note]
 
 

@@ -130,7 +130,7 @@ def _check_and_run(
     bypass_proxy(own_hosts(addressed))
     with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
         data, data_notes = _ready_data(config, checkpoint, view.progress)
-        config, folder_notes = with_own_checkpoints(config, folder.path, resume)
+        config, folder_notes = with_own_checkpoints(config, folder.path, resume, job.id if job else "")
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
         passed += data_notes + folder_notes
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.lineage import owner_of
 from elastic_train.orchestrator import run_folder
 from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
 from elastic_train.orchestrator.resume import (
@@ -171,12 +172,14 @@ def next_job_run(run_dir: Path, resume: Path | None, folder_name: str) -> JobRun
     upcoming = next(path for number in numbers if not run_folder.holds_run(path := _numbered(run_dir, number)))
     runs = [earlier[number] for number in sorted(earlier, reverse=True)]
     folders = {run: checkpoint_folder(run, folder_name) for run in runs}
+    # The user may have deleted a folder, and another run have taken its path.
+    folders = {run: path for run, path in folders.items() if (owner := owner_of(path)) is None or owner.job == job_id}
     to_prune = {
         run.name: str(folder.relative_to(run) if folder.is_relative_to(run) else folder)
         for run, folder in folders.items()
         if any(folder.glob("*"))
     }
-    own = next((run for run in runs if has_resumable(folders[run])), None)
+    own = next((run for run, folder in folders.items() if has_resumable(folder)), None)
     return JobRun(
         run_dir=upcoming,
         resume=own or resume,

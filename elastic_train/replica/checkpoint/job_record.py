@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.atomic_file import write_atomically
+from elastic_train.lineage import owner_of
 
 _FILE = "job.json"
 
@@ -31,7 +32,13 @@ class JobRecord:
     def checkpoint_folders(self, parent: Path) -> list[Path]:
         """Return those of the earlier runs below ``parent`` that still have the job's id."""
         runs = {parent / name: folder for name, folder in self.earlier.items()}
-        return [run / folder for run, folder in runs.items() if (other := job_of(run)) and other.id == self.id]
+        return [run / folder for run, folder in runs.items() if self._owns(run, run / folder)]
+
+    def _owns(self, run_dir: Path, folder: Path) -> bool:
+        if (owner := owner_of(folder)) is not None:
+            return owner.job == self.id
+        record = job_of(run_dir)
+        return record is not None and record.id == self.id and folder.resolve().is_relative_to(run_dir.resolve())
 
 
 def job_of(run_dir: Path) -> JobRecord | None:

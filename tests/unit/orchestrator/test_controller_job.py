@@ -11,8 +11,9 @@ import pytest
 
 from elastic_train import cli
 from elastic_train.cli import train_commands
-from elastic_train.config import RunConfig, SchedulerConfig, to_toml
+from elastic_train.config import CheckpointConfig, RunConfig, SchedulerConfig, to_toml
 from elastic_train.config.slurm_schema import SlurmConfig
+from elastic_train.orchestrator.resume import with_own_checkpoints
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
@@ -102,6 +103,60 @@ def test_another_run_with_the_next_name_is_neither_resumed_nor_pruned(tmp_path: 
     assert upcoming(first, None) == ("run-4", first)
     saved(begun(first), replace(FACTS, step=40), keep=1)
     assert steps_below(tmp_path) == {"run-2": [90], "run-3": [80], "run-4": [40]}
+
+
+def begun_in(shared: Path, first: Path) -> tuple[Path, Path]:
+    """Begin a job's next run with an absolute checkpoint.folder. Return its folder and that of its checkpoints."""
+    job_run = next_job_run(first, None, str(shared))
+    config = RunConfig(checkpoint=CheckpointConfig(folder=str(shared)))
+    config, _ = with_own_checkpoints(config, lived(job_run.run_dir), job_run.resume, job_run.job.id)
+    job_run.job.write(job_run.run_dir)
+    (job_run.run_dir / "config.toml").write_text(to_toml(config))
+    return job_run.run_dir, Path(config.checkpoint.folder)
+
+
+def saved_in(run_dir: Path, folder: Path, step: int) -> None:
+    (folder / "staging").mkdir(parents=True)
+    finish(folder / "staging", replace(FACTS, step=step), keep=1, earlier=earlier_checkpoint_folders(run_dir))
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_job_prunes_no_other_run_with_its_absolute_folder(tmp_path: Path, is_deleted: bool) -> None:
+    shared = tmp_path / "ckpt"
+    (shared / "lost+found").mkdir(parents=True)
+    first = begun_in(shared, tmp_path / "a")
+    saved_in(*first, 10)
+    second = begun_in(shared, tmp_path / "a")
+    saved_in(*second, 20)
+    assert (first[1], step_folders(shared)) == (shared, [])
+    if is_deleted:
+        shutil.rmtree(shared)
+    other = begun_in(shared, tmp_path / "b")
+    saved_in(*other, 5)
+
+    saved_in(*second, 30)
+
+    assert step_folders(other[1]) == [other[1] / "step-5"]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_job_without_a_checkpoint_resumes_no_other_run(tmp_path: Path, is_deleted: bool) -> None:
+    shared = tmp_path / "ckpt"
+    begun_in(shared, tmp_path / "a")
+    if is_deleted:
+        shutil.rmtree(shared, ignore_errors=True)
+    saved_in(*begun_in(shared, tmp_path / "b"), 5)
+
+    assert next_job_run(tmp_path / "a", None, str(shared)).resume is None
+
+
+def test_a_job_that_an_earlier_release_began_goes_on_from_its_absolute_folder(tmp_path: Path) -> None:
+    shared, first = tmp_path / "ckpt", lived(tmp_path / "a")
+    saved_in(first, shared, 10)
+
+    assert next_job_run(first, None, str(shared)).resume == first
+    saved_in(*begun_in(shared, first), 20)
+    assert step_folders(shared) == [shared / "step-10"]
 
 
 def test_the_user_may_delete_an_earlier_run_and_reuse_its_name(tmp_path: Path) -> None:

@@ -192,6 +192,47 @@ def test_runs_with_one_absolute_folder_get_their_own_below_it(ran, config, tmp_p
     )
 
 
+def test_the_history_goes_back_through_runs_with_an_absolute_folder(ran, config, tmp_path):
+    shared, run, began = changed(config, "checkpoint", folder=str(tmp_path / "scratch")), None, None
+    for name, step in (("first", 10), ("second", 20), ("third", 30)):
+        own, _ = with_own_checkpoints(shared, tmp_path / name, run)
+        run = ran(name, [step], began=began, t=step, config=own)
+        began = Path(own.checkpoint.folder) / f"step-{step}"
+
+    assert found(shared, run, step=10) == tmp_path / "scratch" / "step-10"
+    assert resumed_run(began) == run
+    (run / "config.toml").write_text(to_toml(config))
+    assert resumed_run(began) == began, "another run has the path now"
+
+
+@pytest.mark.parametrize(
+    ("named", "earlier", "holdout", "evaluates"),
+    [
+        ("", {"holdout": 0.02}, 0.02, True),
+        ("", {}, 0.0, False),
+        ("", {"enable": True}, 0.0, True),
+        ("enable = true", {}, 0.0, False),
+        ('dataset = "c4_test"', {}, 0.0, True),
+        ("enabled = false", {"holdout": 0.02}, 0.02, False),
+    ],
+)
+def test_a_job_evaluates_as_the_run_that_only_its_controller_sees(
+    ran, call, file, config, tmp_path, monkeypatch, named, earlier, holdout, evaluates
+):
+    monkeypatch.setattr(slurm_commands, "check", lambda: None)
+    monkeypatch.setattr(slurm_commands, "sbatch", lambda script, environment: "5")
+    file.write_text(f"{TEXT}[validation]\nholdout = 0.01\nfreq = 50\n{named}")
+    folders = ("--resume", tmp_path / "unseen", "--run_dir", tmp_path / "job")
+
+    code, said = call("submit", file, "--scheduler.kind", "slurm", *folders)
+
+    assert (code, "as in the resumed run" in said) == (0, False), said
+    resumed = ran("unseen", [], config=changed(config, "validation", **earlier)) / "config.toml"
+    for each in (tmp_path / "job" / "mine.toml", file):
+        validation = load_config(each, {}, {}, resumed=resumed).config.validation
+        assert (validation.holdout, validation.enable) == (holdout, evaluates)
+
+
 def test_the_dry_run_refuses_what_the_run_would(ran, call, file):
     run = ran("run", [10, 20])
     for words, refusal in [
@@ -246,6 +287,7 @@ def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, ca
     unseen = config_of(file, "--resume", at(tmp_path / "elsewhere", 10), "--diloco.outer_momentum", 0.25)
     assert (unseen["diloco"]["outer_momentum"], unseen["diloco"]["sync_every"]) == (0.25, 10)
     assert not {"outer_lr", "beta2"} & {*unseen["diloco"], *unseen["optimizer"]}
+    assert "enable" not in unseen["validation"]
     run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
     assert config_of("--resume", at(run, 10))["diloco"]["outer_lr"] == 0.321
 

@@ -10,12 +10,22 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import OrchestratorConfig, ParallelismConfig, RunConfig, TrainingConfig, load_config, to_toml
+from elastic_train.config import (
+    CheckpointConfig,
+    OrchestratorConfig,
+    ParallelismConfig,
+    RunConfig,
+    TrainingConfig,
+    ValidationConfig,
+    load_config,
+    to_toml,
+)
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.events import LineFile, read_all
 from elastic_train.learning import CURVE_CELLS
 from elastic_train.observe import headline, messages
 from elastic_train.observe.status import read_run_state
+from elastic_train.orchestrator.resume import with_own_checkpoints
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_start import beginning, log_start
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, check
@@ -114,6 +124,33 @@ def test_a_chain_with_other_batches_replicas_and_lengths_needs_only_its_last_fol
         zip(range(0, 151, 10), tokens, strict=True)
     )
     assert [point.tokens for point in curves.intervals] == tokens[1:]
+
+
+def test_the_losses_are_found_from_an_absolute_checkpoint_folder(tmp_path: Path) -> None:
+    config = replace(config_of(100), checkpoint=CheckpointConfig(folder=str(tmp_path / "scratch")))
+    with_own_checkpoints(config, tmp_path / "a", None)
+    train(tmp_path / "a", config)
+    (tmp_path / "a" / "config.toml").write_text(to_toml(config))
+
+    begins = beginning(config, replace(checkpoint_of(tmp_path / "a", 40), path=tmp_path / "scratch" / "step-40"))
+
+    assert [point.inner_step for point in begins.earlier.evaluations] == [0, 10, 20, 30, 40]
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"enable": True}, "1 % of the documents"),
+        ({"enable": True, "dataset": "c4_test"}, "c4_test"),
+        ({"enable": False}, ""),
+    ],
+)
+def test_the_held_out_data_is_that_which_evaluations_read(tmp_path: Path, settings: dict[str, Any], named: str) -> None:
+    config = replace(config_of(10), validation=ValidationConfig(holdout=0.01, **settings))
+
+    subject = train(tmp_path / "a", config).learning.subject
+
+    assert (subject.held_out_data, bool(subject.held_out_key)) == (named, bool(named))
 
 
 def test_before_its_first_step_a_resumed_run_stands_at_its_checkpoint(tmp_path: Path) -> None:
