@@ -20,11 +20,11 @@ from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.data.held_out import GivenUp, HeldOutData
 from elastic_train.replica.evaluation_turns import evaluator, is_due
-from elastic_train.replica.health.heartbeat import Phase
+from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
 from elastic_train.replica.trainer_state import RankTrainer
 
 _TIMEOUT_FRACTION = 0.8
-"""An evaluation aborts after this fraction of recovery.evaluate_hang_timeout_s, before it counts as a hang."""
+"""An evaluation aborts after this fraction of its phase's timeout, before it counts as a hang."""
 _LEAVES = "the replica is draining"
 
 
@@ -99,9 +99,12 @@ class Evaluation:
         """Log the held-out loss of the parameters that ``model`` puts in place, or why there is none."""
         trainer = self._trainer
         began, step = time.monotonic(), trainer.schedule.start(outer_step)
-        self._give_up_at = began + _TIMEOUT_FRACTION * trainer.run_config.recovery.evaluate_hang_timeout_s
+        phase = Phase.EVALUATE if trainer.first_step_done else Phase.FIRST_EVALUATE
+        timeout_s = PhaseTimeouts.of(trainer.run_config).of_phase(phase)
+        assert timeout_s is not None, "only an idle rank has none"
+        self._give_up_at = began + _TIMEOUT_FRACTION * timeout_s
         try:
-            with trainer.heartbeat.during(Phase.EVALUATE), model:
+            with trainer.heartbeat.during(phase), model:
                 trainer.faults.passing("evaluate", step)
                 loss, tokens = self._loss(step)
         except GivenUp as reason:

@@ -136,7 +136,7 @@ class ElasticTrainer(Trainer):
             )
         self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
         self._tokens_trained = 0
-        self._first_step_done = False
+        self.first_step_done = False
         self._losses: list[torch.Tensor] = []
         self._grad_norm: float | None = None
         self.step_s = 0.0
@@ -327,7 +327,7 @@ class ElasticTrainer(Trainer):
         began = time.monotonic()
         self.step = self.engine.next_step
         self._put_lr_at(self.step - 1)
-        self.heartbeat.record_progress(Phase.STEP if self._first_step_done else Phase.FIRST_STEP, self.step)
+        self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.passing("step", self.step)
         self.gc_handler.run(self.step)
         seen, lr = self.ntokens_seen, largest_lr(self)
@@ -343,8 +343,8 @@ class ElasticTrainer(Trainer):
         self._tokens_trained += tokens
         time.sleep(max(0.0, self.run_config.debug.min_step_s - (time.monotonic() - began)))
         time.sleep(self.faults.slowness * (time.monotonic() - began))
-        if not self._first_step_done:
-            self._first_step_done = True
+        if not self.first_step_done:
+            self.first_step_done = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))

@@ -56,6 +56,8 @@ class Phase(IntEnum):
     """The first inner step of the incarnation, which may have to compile the model."""
     DATA = 8
     """Reading from a data hub, inside any other phase."""
+    FIRST_EVALUATE = 9
+    """Evaluating before the first inner step, which may have to compile the model and connect the ranks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,6 +119,8 @@ class PhaseTimeouts:
                 return self.quorum_s
             case Phase.EVALUATE:
                 return self.evaluate_s
+            case Phase.FIRST_EVALUATE:
+                return max(self.first_step_s, self.evaluate_s)
             case Phase.SAVE:
                 return self.save_s
             case Phase.DATA:
@@ -127,7 +131,8 @@ class PhaseTimeouts:
     def of_silence(self, phase: Phase) -> float:
         """Return how long a rank may run no Python code in a phase."""
         # The first read from a hub loads libraries as well.
-        return self.silence_s * (_START_FACTOR if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.DATA) else 1)
+        starts = phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA)
+        return self.silence_s * (_START_FACTOR if starts else 1)
 
 
 def hang_reason(sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts) -> str | None:

@@ -38,6 +38,7 @@ from elastic_train.replica.data.sources import find_source
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.evaluation_turns import evaluator
+from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.trainer_state import moments
 from tests.support.replica_groups import Alone
@@ -124,6 +125,7 @@ class Rank(Trainer):
         self.heartbeat = SimpleNamespace(during=lambda phase: contextlib.nullcontext())
         self.faults = SimpleNamespace(passing=lambda point, step: None)
         self.reads_data = True
+        self.first_step_done = True
         self.step_s = 1e-6
         self.engine = Engine(self)
         self.told: list[tuple[Any, ...]] = []
@@ -277,3 +279,19 @@ def test_one_that_is_to_leave_evaluates_only_afterwards_and_in_time(
     rank.drain_request.give(0.0)
     rank.evaluation.at_rest()
     assert rank.told.pop()[0].startswith("outer step 1 was not evaluated: the stop leaves no time for it")
+
+
+@pytest.mark.parametrize(("has_trained", "phase"), [(False, Phase.FIRST_EVALUATE), (True, Phase.EVALUATE)])
+def test_before_the_first_step_it_has_the_time_of_that_step(
+    rank: Rank, monkeypatch: pytest.MonkeyPatch, has_trained: bool, phase: Phase
+) -> None:
+    phases: list[Phase] = []
+    recovery = replace(rank.run_config.recovery, evaluate_hang_timeout_s=1e-9)
+    monkeypatch.setattr(rank, "run_config", replace(rank.run_config, recovery=recovery))
+    monkeypatch.setattr(rank, "first_step_done", has_trained)
+    monkeypatch.setattr(rank.heartbeat, "during", lambda each: contextlib.nullcontext(phases.append(each)))
+
+    rank.evaluation.at_rest()
+
+    assert phases == [phase]
+    assert ("was not evaluated: it takes longer" in str(rank.told.pop())) == has_trained

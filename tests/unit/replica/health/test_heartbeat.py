@@ -78,7 +78,7 @@ def test_how_long_a_living_rank_may_stand_still(
 
 @pytest.mark.parametrize("phase", Phase)
 def test_silence_is_a_hang_in_every_phase_and_a_start_gets_more_of_it(phase: Phase) -> None:
-    silent_s = 60.5 if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.DATA) else 15.5
+    silent_s = 60.5 if phase in (Phase.BUILD, Phase.FIRST_STEP, Phase.FIRST_EVALUATE, Phase.DATA) else 15.5
     sample = HeartbeatSample(phase=phase, step=7, progress_at=NOW - silent_s, alive_at=NOW - silent_s)
 
     assert hang_reason(replace(sample, alive_at=sample.alive_at + 1), NOW, BUDGETS) is None
@@ -112,6 +112,7 @@ def test_a_config_gives_each_phase_its_budget() -> None:
         Phase.SYNC: 91.0,
         Phase.QUORUM: 91.0,
         Phase.EVALUATE: 303.0,
+        Phase.FIRST_EVALUATE: 602.0,
         Phase.SAVE: 504.0,
         Phase.DATA: 3605.0,
         Phase.IDLE: None,
