@@ -262,11 +262,17 @@ class TrainerHooks(Protocol):
         """
 
     def checkpoint_until(self, outer_step: int) -> str | None:
-        """Return the path of the newest resumable checkpoint that is not later than ``outer_step``, if any."""
+        """Return the path of the newest resumable checkpoint that is not later than ``outer_step``, if any.
+
+        Only rank 0 calls it, from another thread. It may block, or raise an OSError.
+        """
 
 
 class SyncListener(Protocol):
-    """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log."""
+    """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log.
+
+    Only rank 0 calls ``loss_spiked`` and the ``note`` on large updates, from another thread.
+    """
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
         """Report a quorum and the slots of its members."""

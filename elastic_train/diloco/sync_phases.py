@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import torch
 import xxhash
@@ -356,17 +358,33 @@ class SyncPhases:
             return
         step = self._interval.schedule.start(outer_step)
         if spike is not None:
-            self._sync_events.loss_spiked(outer_step, step, spike, self._hooks.checkpoint_until(spike.good_outer_step))
+            self._report(spike.good_outer_step, partial(self._sync_events.loss_spiked, outer_step, step, spike))
             return
         # Damage at the end of an interval shows in the loss only in the next one, if there is one.
         least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
         if has_history and least > OUTLIER_RATIO:
-            checkpoint = self._hooks.checkpoint_until(outer_step - 1)
-            remedy = f"go back with --resume {checkpoint}" if checkpoint else "there is no checkpoint to go back to"
-            self._sync_events.note(
-                f"all updates at step {step} were at least {least:.3g} times the usual size, and were averaged. "
-                f"If the loss rises, {remedy}"
-            )
+            self._report(outer_step - 1, partial(self._note_large_updates, step, least))
+
+    def _note_large_updates(self, step: int, ratio: float, checkpoint: str | None) -> None:
+        remedy = f"go back with --resume {checkpoint}" if checkpoint else "there is no checkpoint to go back to"
+        self._sync_events.note(
+            f"all updates at step {step} were at least {ratio:.3g} times the usual size, and were averaged. "
+            f"If the loss rises, {remedy}"
+        )
+
+    def _report(self, good_outer_step: int, tell: Callable[[str | None], None]) -> None:
+        """Call ``tell`` with the last good checkpoint, on rank 0 and in a thread: no sync waits for a file system."""
+
+        def look_up() -> None:
+            checkpoint = None
+            try:
+                checkpoint = self._hooks.checkpoint_until(good_outer_step)
+            except OSError as error:
+                logger.warning("the last good checkpoint is unknown: %s", error)
+            tell(checkpoint)
+
+        if self._control.rank == 0:
+            threading.Thread(target=look_up, name="last good checkpoint", daemon=True).start()
 
     def _on_quorum(self, number: int, rows: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import queue
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -799,13 +800,28 @@ def test_one_that_is_sick_again_and_again_gives_up(
         assert ("was fenced 3 times" in str(last)) == gives_up
 
 
-def test_one_replica_says_that_all_have_spiked() -> None:
+@pytest.mark.parametrize("checkpoint", ["checkpoint of 3", None])
+def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
+    monkeypatch: pytest.MonkeyPatch, checkpoint: str | None
+) -> None:
+    synced, lookups = threading.Event(), queue.SimpleQueue[threading.Thread]()
+
+    def checkpoint_until(_: Replica, outer_step: int) -> str:
+        lookups.put(threading.current_thread())
+        assert synced.wait(TIMEOUT_S)
+        if checkpoint is None:
+            raise OSError("Stale file handle")
+        return f"checkpoint of {outer_step}"
+
+    monkeypatch.setattr(Replica, "checkpoint_until", checkpoint_until)
     with world(2) as run:
         for loss in (3.0, 3.0, 3.0, 3.0, 7.0, 7.0):
             for replica in run.replicas:
                 replica.train(1.0, loss=loss)
             run.each(Replica.sync)
+        synced.set()
+        lookups.get(timeout=TIMEOUT_S).join(TIMEOUT_S)
 
         spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
         told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
-        assert told == [[("loss_spiked", 5, 10, spike, "checkpoint of 3")], []]
+        assert told == [[("loss_spiked", 5, 10, spike, checkpoint)], []]
