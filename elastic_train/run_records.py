@@ -214,7 +214,8 @@ class ReplicaView:
         tps = number(record, "tps")
         return replace(
             self,
-            step=record["step"],
+            # The records may be read after the events, and the last step need not be a logged one.
+            step=self.step if self.finished else record["step"],
             outer_step=max(record.get("outer_step", 0), self.outer_step),
             loss=number(record, "loss"),
             grad_norm=number(record, "grad_norm"),

@@ -308,7 +308,9 @@ class RunState:
     def _on_replica_finished(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
         if current:
-            slot.view = replace(slot.view, finished=True)
+            # A replica that caught up with its peers has no commit of the last step.
+            step, outer_step = event.get("inner_step", slot.view.step), event.get("outer_step", slot.view.outer_step)
+            slot.view = replace(slot.view, finished=True, step=step, outer_step=outer_step)
 
     def _on_procs_started(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)

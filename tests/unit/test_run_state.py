@@ -535,3 +535,13 @@ def test_a_loss_that_is_no_number_is_shown_as_such() -> None:
 
 def test_an_event_that_the_run_state_does_not_know_moves_time() -> None:
     assert folded(started(), event(3.0, "note", text="x")).wall_s() == pytest.approx(3.0)
+
+
+def test_a_finished_replica_stands_at_the_last_step() -> None:
+    first_step = event(2.0, "first_step", 0, 0, inner_step=1)
+    finished = event(3.0, "replica_finished", 0, 0, inner_step=100, outer_step=5)
+    run_state = folded(started(), running(0), first_step, finished)
+    run_state.apply_metrics({"t": START + 2.5, "replica": 0, "incarnation": 0, "step": 80, "outer_step": 3})
+
+    view = run_state.replicas[0]
+    assert (view.step, view.outer_step) == (100, 5)
