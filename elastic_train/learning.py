@@ -83,6 +83,11 @@ class LossPoint(NamedTuple):
     def as_record(self) -> Record:
         return {name: value for name, value in self._asdict().items() if value is not None}
 
+    def is_comparable(self, other: LossPoint) -> bool:
+        """Return whether two evaluations read the same data, as far as the log says."""
+        pairs = ((self.held_out_tokens, other.held_out_tokens), (self.held_out_key, other.held_out_key))
+        return all(mine == theirs for mine, theirs in pairs if mine and theirs)
+
 
 def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
     """Return the first, the lowest and the last point, and the highest of each stretch of steps, so no spike is lost.
@@ -155,14 +160,13 @@ class HeldOutLoss(NamedTuple):
 
     first: LossPoint
     lowest: LossPoint
+    """Of those that read the same data as the last."""
     last: LossPoint
 
     @property
     def is_comparable(self) -> bool:
-        """Whether the first and the last evaluation read the same data, as far as the log says."""
-        first, last = self.first, self.last
-        pairs = ((first.held_out_tokens, last.held_out_tokens), (first.held_out_key, last.held_out_key))
-        return all(one == other for one, other in pairs if one and other)
+        """Whether the first and the last evaluation read the same data."""
+        return self.first.is_comparable(self.last)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -242,11 +246,10 @@ class Learning:
             loss=math.nan if loss is None else loss,
             tokens=event.get("tokens"),
         )
-        so_far = self.held_out
-        if so_far is None or event["outer_step"] <= so_far.last.outer_step:
+        so_far, point = self.held_out, self._point(self.validations[event["outer_step"]], None)
+        if so_far is None or point.outer_step <= so_far.last.outer_step or not point.is_comparable(so_far.last):
             self._sum_up()
         else:
-            point = self._point(self.validations[event["outer_step"]], None)
             self.held_out = HeldOutLoss(so_far.first, min(so_far.lowest, point, key=_height), point)
 
     def fenced(self, t: float, event: Record) -> None:
@@ -278,7 +281,8 @@ class Learning:
 
     def _sum_up(self) -> None:
         points = _joined((self.earlier or Earlier()).evaluations, self._evaluations({}))
-        self.held_out = HeldOutLoss(points[0], min(points, key=_height), points[-1]) if points else None
+        alike = [point for point in points if point.is_comparable(points[-1])]
+        self.held_out = HeldOutLoss(points[0], min(alike, key=_height), points[-1]) if points else None
 
     def _evaluations(self, tokens_at: dict[int, int]) -> list[LossPoint]:
         return [self._point(each, tokens_at.get(outer_step)) for outer_step, each in sorted(self.validations.items())]

@@ -137,7 +137,12 @@ def best_rate(trial: Trial, loss: Loss) -> float | None:
         here = loss(trial)
         for factor in (2, 0.5):
             neighbour = replace(trial, rate=trial.rate * factor)
-            there = loss(neighbour)
+            try:
+                there = loss(neighbour)
+            except TrialFailed as error:
+                # A rate that is far too high diverges, or gets replicas fenced.
+                click.echo(f"counted as worse: {error}", err=True)
+                continue
             if here is None or there is None:
                 return None
             if there < here:

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from elastic_train import lineage
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
@@ -52,6 +53,7 @@ def _described(run_dir: Path) -> dict[str, Any]:
     unknown = dict.fromkeys(("name", "status", "inner_step", "steps", "held_out", "loss", "started", "wall_s"))
     try:
         run_state = read_run_state(run_dir)
+        lineage.complete(run_state)
     except (EnvironmentProblem, OSError) as problem:
         return {"run_dir": str(run_dir), **unknown, "status": "unreadable" if isinstance(problem, OSError) else "empty"}
     now = lasts_until(run_state, controller := read_controller(run_dir), SystemClock())
@@ -89,6 +91,8 @@ def _row(run: dict[str, Any], folder: Path) -> tuple[str, ...]:
 def _held_out(losses: dict[str, Any] | None) -> str:
     if losses is None:
         return "-"
+    if not losses["is_comparable"]:
+        return f"{losses['loss']:.4f}"
     since = f" (step {losses['first_step']})" if losses["first_step"] else ""
     first = f"{losses['first_loss']:.4f}{since}"
     return first if losses["first_step"] == losses["step"] else f"{first} -> {losses['loss']:.4f}"

@@ -97,6 +97,8 @@ class Loaded:
     notes: tuple[str, ...]
     outer_note: str = ""
     """Which settings the outer optimizer was given, or advice on those that the config names; empty: neither."""
+    left_open: tuple[str, ...] = ()
+    """The keys that were given those settings."""
 
 
 def load_config(
@@ -198,7 +200,7 @@ def _checked(
         problems += check(config)
     if config is None or earlier or wrong or problems:
         raise _refusal([*earlier, *wrong, *(_placed(problem, given) for problem in problems)])
-    return Loaded(config, tuple(notes), outer.note)
+    return Loaded(config, tuple(notes), outer.note, tuple(outer.values))
 
 
 def _refusal(problems: list[str]) -> ConfigError:

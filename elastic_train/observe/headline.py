@@ -30,7 +30,7 @@ def absence(run_state: RunState) -> str:
 def trend(losses: HeldOutLoss) -> str:
     """Return `fell`, `rose` or `stayed`, by the printed digits; empty if there are no two finite losses to compare."""
     first, last = round(losses.first.loss, 4), round(losses.last.loss, 4)
-    if losses.first is losses.last or math.isnan(first) or math.isnan(last):
+    if losses.first is losses.last or not losses.is_comparable or math.isnan(first) or math.isnan(last):
         return ""
     return "fell" if last < first else "rose" if last > first else "stayed"
 

@@ -18,6 +18,7 @@ from rich.live import Live
 from rich.segment import ControlType
 from rich.text import Text
 
+from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
 from elastic_train.observe import messages, table, vocabulary
@@ -250,6 +251,7 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
     log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics)
     # Read the past before the view starts, so that it is not replayed on the screen.
     log.read()
+    lineage.complete(view.run_state)
     with view:
         gone = _follow(folder, view, log)
         view.is_abandoned = bool(gone)

@@ -120,14 +120,20 @@ class WandbRun:
                     row | _tokens(self._tokens_until(self._outer_step)) | {wandb_sender.STEP: event["inner_step"]}
                 )
             case "validated":
-                point = LossPoint.of(event)._replace(tokens=self._tokens_until(event["outer_step"]))
+                point = LossPoint.of(event)._replace(
+                    tokens=self._tokens_until(event["outer_step"]),
+                    held_out_tokens=event.get("tokens"),
+                    held_out_key=self._run_state.learning.subject.held_out_key,
+                )
                 self._put(self._held_out_row(point) | {"validation_metrics/loss": event.get("loss")})
 
     def _held_out_row(self, point: LossPoint) -> Record:
         """Names without a slash come first in the service's workspace."""
         losses = self._run_state.learning.held_out
         first = point if losses is None else losses.first
-        row = {"held_out_loss": point.loss, "held_out_loss_change": point.loss - first.loss}
+        row = {"held_out_loss": point.loss}
+        if point.is_comparable(first):
+            row["held_out_loss_change"] = point.loss - first.loss
         return row | _tokens(point.tokens) | {wandb_sender.STEP: point.inner_step}
 
     def _tokens_until(self, outer_step: int) -> int | None:

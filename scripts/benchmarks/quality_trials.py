@@ -118,6 +118,6 @@ def _train(trial: Trial, tokens: int) -> dict[str, Any]:
             code, events = run.wait(_RUN_S), run.events()
             state = RunState.of(events)
             last = [event for event in events if event["event"] == "validated" and event["inner_step"] == trial.steps]
-            if code or not last or state.tokens_in_model != tokens:
+            if code or not last or last[-1].get("loss") is None or state.tokens_in_model != tokens:
                 raise TrialFailed(f"{trial} trained {state.tokens_in_model} of {tokens} tokens:\n{run.tail()}")
     return {"loss": round(last[-1]["loss"], 4), "tokens": tokens, "held_out_tokens": last[-1]["tokens"]}

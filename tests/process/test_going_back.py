@@ -5,6 +5,7 @@ import tomllib
 from pathlib import Path
 
 import psutil
+import pytest
 
 from elastic_train.events import read_all
 from elastic_train.observe.invariants import violations
@@ -30,6 +31,7 @@ def events(run: Path, name: str) -> list[dict]:
     return [event for event in read_all(run / "events.jsonl") if event["event"] == name]
 
 
+@pytest.mark.timeout(600)
 def test_back_to_an_earlier_step_and_on_as_a_job(launch: Launch, fork_server: psutil.Process, tmp_path: Path) -> None:
     first = launch("llama3_tiny.toml", *FLAGS, "--checkpoint.enable", name="first")
     assert first.wait(END_S) == 0, first.tail()

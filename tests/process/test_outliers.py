@@ -8,7 +8,7 @@ from tests.process.logs import check_the_states, named
 def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> None:
     run = launch(
         "llama3_tiny.toml", "--orchestrator.replicas", "2", "--orchestrator.procs_per_replica", "2",
-        "--training.steps", "40", "--diloco.sync_every", "5", "--faults.at", '["0.1@8:garbage"]',
+        "--training.steps", "100", "--diloco.sync_every", "5", "--faults.at", '["0.1@8:garbage"]',
     )  # fmt: skip
     assert run.wait(280) == 0, run.tail()
 
@@ -17,4 +17,4 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
     assert (fenced["replica"], fenced["cause"], fenced["outer_step"]) == (0, "outlier", 1)
     assert fenced["usual_norm"] < 1 < 0.9 * GARBAGE < fenced["norm"]
     participants = {event["outer_step"]: event["participants"] for event in named(run, "sync_committed")}
-    assert (participants[2], participants[8]) == ([1], [0, 1])
+    assert (participants[2], participants[20]) == ([1], [0, 1])

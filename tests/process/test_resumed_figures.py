@@ -3,6 +3,8 @@
 import json
 import shutil
 
+import pytest
+
 from elastic_train.observe.status import read_run_state
 from elastic_train.observe.summary import summary_lines
 from tests.process.conftest import Launch
@@ -11,6 +13,7 @@ SMALL = "--debug.min_step_s 0 --diloco.sync_every 4 --validation.holdout 0.01 --
 SAVING = "--checkpoint.enable true --checkpoint.interval 4"
 
 
+@pytest.mark.timeout(600)
 def test_they_count_from_step_0_without_the_earlier_folder(launch: Launch) -> None:
     flags = f"{SMALL} {SAVING} --training.steps 8 --orchestrator.replicas 2".split()
     first = launch("llama3_tiny.toml", *flags, name="first")

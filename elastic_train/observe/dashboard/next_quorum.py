@@ -101,7 +101,7 @@ def _status(
         text = "trained to the end" if view.finished else "no longer takes part"
         return QuorumStatus(replica=slot, part="ended", text=text)
     if view.state in _AWAY:
-        stretches = history.run_state.stretches(slot)
+        stretches = history.run_state.lane(slot)
         since = stretches[-1].start if stretches else history.run_state.started_t or 0.0
         silent_s = 0.0 if config is None else config.known_death_ms / 1000
         is_missed = now is not None and now - since < silent_s and quorum is not None and slot in quorum.participants

@@ -97,6 +97,8 @@ def _since(held_out: Mapping[str, Any]) -> str:
     when = f"at step {held_out['first_step']}" if held_out["first_step"] else "at the start"
     if held_out["first_step"] == held_out["step"]:
         return f" {when}"
+    if not held_out["is_comparable"]:
+        return ", on other data than before"
     way = {"fell": "down from", "rose": "up from", "stayed": "the same as"}.get(held_out["trend"], "from")
     return f", {way} {held_out['first_loss']:.4f} {when}"
 

@@ -12,8 +12,10 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
-from elastic_train.config import ConfigError, FaultsConfig, Loaded, RunConfig, load_config
+from elastic_train.config import ConfigError, EnvironmentProblem, FaultsConfig, Loaded, RunConfig, load_config
 from elastic_train.config.keys import changed, value_text
+from elastic_train.replica.data.holdout import TooFewDocuments
+from elastic_train.replica.data.sources import preview_holdout, source_of
 
 SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.
@@ -40,6 +42,8 @@ class Point:
     config: RunConfig
     to_use: RunConfig
     """The same for real training: no injected faults, and length, seed and folder as the config file has them."""
+    left_open: tuple[str, ...] = ()
+    """The keys that a run chooses by itself."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +97,9 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
         notes |= dict.fromkeys(filter(None, [*loaded.notes, loaded.outer_note]))
         ours = {key: chosen[key] for key in swept}
         name = _folder_name(len(points) + 1, ours)
-        points.append(Point(name=name, values=ours, config=_with_seed(loaded.config), to_use=to_use))
+        points.append(
+            Point(name=name, values=ours, config=_with_seed(loaded.config), to_use=to_use, left_open=loaded.left_open)
+        )
     if problems:
         raise ConfigError("\n".join(problems))
     return Grid(name=path.stem, swept=swept, points=tuple(points), notes=tuple(notes))
@@ -136,13 +142,26 @@ def _load(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> 
     loaded = load_config(path, chosen, environ)
     if loaded.config.validation.enable or chosen.keys() & {_EVALUATE, _HOLDOUT}:
         return loaded
-    given = {_EVALUATE: "true", _HOLDOUT: str(_SHARE), "validation.freq": str(loaded.config.training.steps)}
+    share = loaded.config.validation.holdout or _SHARE
+    given = {_EVALUATE: "true", _HOLDOUT: str(share), "validation.freq": str(loaded.config.training.steps)}
     evaluated = load_config(path, {**given, **chosen}, environ)
+    if not _can_hold_out(evaluated.config):
+        note = "the data has too few documents to hold any out, so the models are compared by their training loss"
+        return replace(loaded, notes=(*loaded.notes, note))
     note = (
-        f"the models are compared with {_HOLDOUT} = {_SHARE}, since the config has no held-out data; "
+        f"the models are compared with {_HOLDOUT} = {share}, since the config evaluates nothing; "
         f"--{_EVALUATE} false compares their training loss"
     )
     return replace(evaluated, notes=(*evaluated.notes, note))
+
+
+def _can_hold_out(config: RunConfig) -> bool:
+    try:
+        preview_holdout(config, source_of(config.training))
+    except EnvironmentProblem as problem:
+        # Any other problem is the run's to report: its hosts may see files that this machine does not.
+        return not isinstance(problem, TooFewDocuments)
+    return True
 
 
 def _to_use(path: Path, chosen: Mapping[str, str], environ: Mapping[str, str]) -> RunConfig:

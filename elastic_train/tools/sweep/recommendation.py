@@ -14,7 +14,7 @@ import dataclasses
 import math
 import statistics
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -248,15 +248,16 @@ def as_dict(settings: Sequence[SweepSetting], recommendation: Recommendation | N
     return found
 
 
-def config_text(config: RunConfig, reason: str) -> str:
-    """Return the non-default keys and the outer optimizer's as TOML, with the reason as a leading comment."""
+def config_text(config: RunConfig, reason: str, left_open: Collection[str] = ()) -> str:
+    """Return the non-default keys but those ``left_open`` as TOML, with the reason as a leading comment."""
     comment = textwrap.wrap(reason, _WIDTH, break_on_hyphens=False)
-    return "\n".join([*(f"# {line}" for line in comment), *_toml_lines(config)]) + "\n"
+    return "\n".join([*(f"# {line}" for line in comment), *_toml_lines(config, left_open)]) + "\n"
 
 
-def _toml_lines(config: RunConfig) -> Iterator[str]:
-    # Left out, these would be chosen anew.
+def _toml_lines(config: RunConfig, left_open: Collection[str]) -> Iterator[str]:
+    # Naming one of these matters even at its default: otherwise the run chooses it.
     values = changed(config) | {key: value_of(config, key) for key in OPEN_KEYS}
+    values = {key: value for key, value in values.items() if key not in left_open}
     for section in sections().values():
         told = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
         if told:

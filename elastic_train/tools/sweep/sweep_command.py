@@ -122,7 +122,7 @@ def _title(grid: Grid) -> str:
 def _write_config(grid: Grid, folder: SweepFolder, recommendation: Recommendation) -> Path:
     path = folder.path / "recommended.toml"
     point = report.by_setting(grid)[recommendation.setting.name][0]
-    path.write_text(report.config_text(point.to_use, recommendation.reason), encoding="utf-8")
+    path.write_text(report.config_text(point.to_use, recommendation.reason, point.left_open), encoding="utf-8")
     return path
 
 

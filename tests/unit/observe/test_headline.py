@@ -63,7 +63,11 @@ def on_live_view(log: list[Record]) -> tuple[str, str]:
         ),
         (
             [evaluated(0, 8.0, tokens=64), evaluated(2, 6.0, tokens=128)],
-            "fell from 8.0000 at the start to 6.0000 at step 20; the two were measured on different held-out data",
+            "is 6.0000 at step 20, and was 8.0000 at the start; the two were measured on different held-out data",
+        ),
+        (
+            [evaluated(0, 8.0, tokens=64), evaluated(1, 2.0, tokens=128), evaluated(2, 6.0, tokens=64)],
+            "fell from 8.0000 at the start to 6.0000 at step 20",
         ),
         (
             [evaluated(0, 8.0), evaluated(1, 7.0), evaluated(2, 6.0), event(2.0, "run_restored", outer_step=1)],

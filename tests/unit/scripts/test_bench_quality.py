@@ -8,7 +8,7 @@ from elastic_train.config import load_config
 from elastic_train.config.derived import tokens_of_step
 from scripts.bench_quality import best_rate, cell
 from scripts.benchmarks import quality_trials
-from scripts.benchmarks.quality_trials import METHODS, Results, Trial
+from scripts.benchmarks.quality_trials import METHODS, Results, Trial, TrialFailed
 from scripts.testbed.launched_run import config_path
 
 TRIAL = Trial(method="ours", flavor="tiny", replicas=4, interval=20, steps=600, rate=0.006, seed=1)
@@ -36,6 +36,15 @@ def test_the_search_finds_the_best_rate_on_either_side(rate):
 def test_no_rate_is_the_best_unless_both_neighbours_are_worse():
     assert best_rate(TRIAL, lowest_at(100)) is None
     assert best_rate(TRIAL, lambda trial: {0.006: 4.0, 0.012: 4.1}.get(trial.rate)) is None
+
+
+def test_a_rate_at_which_the_run_fails_is_worse():
+    def loss(trial):
+        if trial.rate > 0.012:
+            raise TrialFailed("it diverged")
+        return lowest_at(100)(trial)
+
+    assert best_rate(TRIAL, loss) == 0.012
 
 
 def test_methods_are_compared_at_the_common_rate_and_each_at_its_best():

@@ -86,6 +86,7 @@ function heldOut({ held_out: losses, subject }) {
   if (!losses) return ["–", subject.held_out_data ? "not evaluated yet" : "needs validation.holdout"];
   const when = (step) => (step ? `at step ${count(step)}` : "at the start");
   if (losses.first_step === losses.step) return [figure(losses.loss), when(losses.step)];
+  if (!losses.is_comparable) return [figure(losses.loss), `${when(losses.step)}, on other data than before`];
   const way = { fell: "down from", rose: "up from", stayed: "the same as" }[losses.trend] ?? "from";
   return [figure(losses.loss), `${way} ${figure(losses.first_loss)} ${when(losses.first_step)}`];
 }

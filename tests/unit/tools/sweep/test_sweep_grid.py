@@ -2,6 +2,7 @@ import pytest
 
 from elastic_train.config import ConfigError, FaultsConfig, load_config, to_toml
 from elastic_train.tools.sweep.grid import label, make_grid, split_values
+from elastic_train.tools.sweep.recommendation import config_text
 
 
 @pytest.fixture
@@ -72,6 +73,28 @@ def test_the_model_is_evaluated_at_the_end_unless_told_otherwise(config):
     assert not point(**{"validation.enable": "false"})[0].config.validation.enable
     found, _ = point(**{"validation.enable": "true", "validation.dataset": "c4_validation", "validation.freq": "50"})
     assert (found.config.validation.dataset, found.config.validation.freq) == ("c4_validation", 50)
+
+
+def test_nothing_is_held_out_of_a_single_document(config, tmp_path):
+    (tmp_path / "a.txt").write_text("Some words.")
+
+    grid = make_grid(config, {"diloco.sync_every": "5,10", "training.dataset": str(tmp_path / "a.txt")}, {})
+
+    assert not grid.points[0].config.validation.enable
+    assert any("compared by their training loss" in note for note in grid.notes)
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_open"), [({"diloco.sync_every": "5,10"}, True), ({"diloco.outer_lr": "0.7,0.4"}, False)]
+)
+def test_the_recommended_config_names_the_outer_optimizer_only_if_the_user_did(config, tmp_path, flags, is_open):
+    point = make_grid(config, flags | {"training.steps": "40"}, {}).points[0]
+    (tmp_path / "recommended.toml").write_text(config_text(point.to_use, "why", point.left_open))
+
+    recommended = load_config(tmp_path / "recommended.toml", {}, {})
+
+    assert recommended.config == point.to_use
+    assert bool(recommended.left_open) == is_open
 
 
 def test_what_is_to_be_used_is_free_of_the_trial(config):
