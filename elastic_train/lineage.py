@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 _OWNER_FILE = "owner.json"
 
 
-class Owner(NamedTuple):
+class FolderOwner(NamedTuple):
     """The run that has taken a checkpoint folder which other runs can name too.
 
     The checkpoints in a folder prove nothing: there are none before the first save, or after a job has pruned them.
@@ -36,7 +36,7 @@ class Owner(NamedTuple):
     """The id in its ``job.json``; empty if it has none."""
 
 
-def take_folder(folder: Path, owner: Owner) -> bool:
+def take_folder(folder: Path, owner: FolderOwner) -> bool:
     """Create a folder if need be, and mark it. Return False if another run has done so before."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -48,11 +48,11 @@ def take_folder(folder: Path, owner: Owner) -> bool:
     return True
 
 
-def owner_of(folder: Path) -> Owner | None:
+def owner_of(folder: Path) -> FolderOwner | None:
     """Return the owner of a checkpoint folder; None if it names none, as those of earlier releases."""
     try:
         content = json.loads((folder / _OWNER_FILE).read_bytes())
-        return Owner(run_dir=str(content["run_dir"]), job=str(content["job"]))
+        return FolderOwner(run_dir=str(content["run_dir"]), job=str(content["job"]))
     except (OSError, ValueError, LookupError, TypeError, RecursionError):
         return None
 

@@ -10,7 +10,7 @@ from shlex import quote
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.optimizer_checks import resumed_optimizer
-from elastic_train.lineage import Owner, take_folder
+from elastic_train.lineage import FolderOwner, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
 from elastic_train.replica.checkpoint.storage import (
@@ -189,7 +189,7 @@ def with_own_checkpoints(
     Args:
         job: the id of the run's job.
     """
-    wanted, owner = Path(config.checkpoint.folder), Owner(run_dir=str(run_dir.resolve()), job=job)
+    wanted, owner = Path(config.checkpoint.folder), FolderOwner(run_dir=str(run_dir.resolve()), job=job)
 
     def takes(folder: Path) -> bool:
         is_private = not folder.is_absolute() and (run_dir / folder).resolve().is_relative_to(owner.run_dir)

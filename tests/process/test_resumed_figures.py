@@ -9,19 +9,21 @@ from elastic_train.observe.status import read_run_state
 from elastic_train.observe.summary import summary_lines
 from tests.process.conftest import Launch
 
-SMALL = "--debug.min_step_s 0 --diloco.sync_every 4 --validation.holdout 0.01 --validation.freq 4 --validation.steps 2"
+SMALL = "--debug.min_step_s 0 --diloco.sync_every 4 --validation.holdout 0.01 --validation.freq 4"
 SAVING = "--checkpoint.enable true --checkpoint.interval 4"
 
 
 @pytest.mark.timeout(600)
 def test_they_count_from_step_0_without_the_earlier_folder(launch: Launch) -> None:
-    flags = f"{SMALL} {SAVING} --training.steps 8 --orchestrator.replicas 2".split()
+    flags = f"{SMALL} {SAVING} --training.steps 8 --orchestrator.replicas 2 --validation.steps 3".split()
     first = launch("llama3_tiny.toml", *flags, name="first")
     assert first.wait(240) == 0
     before = {each["inner_step"]: each["loss"] for each in first.events() if each["event"] == "validated"}
 
     # Alone, a replica leaves out no steps for its evaluations, so the tokens are exact.
     flags = f"{SMALL} --training.steps 12 --orchestrator.replicas 1 --training.local_batch_size 3".split()
+    # The same six sequences.
+    flags += ["--validation.steps", "2"]
     second = launch("llama3_tiny.toml", *flags, "--resume", str(first.run_dir / "checkpoint" / "step-4"), name="second")
     assert second.wait(240) == 0
     after = {each["inner_step"]: each["loss"] for each in second.events() if each["event"] == "validated"}

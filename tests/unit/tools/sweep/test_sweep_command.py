@@ -41,7 +41,7 @@ def call(config, out, capsys):
             main(["sweep", str(config), *flags, "--out", str(out), *more])
         assert isinstance(ended.value.code, int)
         told = capsys.readouterr()
-        assert told.err.startswith("note: the models are compared on 64 batches of training.dataset")
+        assert told.err.startswith("note: the models are compared with validation.holdout = 0.01")
         return ended.value.code, told.out
 
     return call
@@ -65,7 +65,7 @@ def test_it_shows_a_table_and_writes_a_picture_and_a_config_to_use(call, out, co
 
 
 @pytest.mark.parametrize(
-    ("more", "said"), [({}, "on training data"), ({"validation.dataset": "c4"}, "on held-out data")]
+    ("more", "said"), [({}, "on held-out data"), ({"validation.dataset": "stdlib"}, "on training data"), ({"validation.dataset": "c4"}, "on held-out data")]
 )
 def test_only_other_data_is_called_held_out(config, out, more, said):
     grid = make_grid(config, FLAGS | ({"validation.enable": "true", **more} if more else {}), {})

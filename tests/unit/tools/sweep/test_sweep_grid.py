@@ -88,7 +88,7 @@ def test_nothing_is_held_out_of_a_single_document(config, tmp_path):
     ("flags", "is_open"), [({"diloco.sync_every": "5,10"}, True), ({"diloco.outer_lr": "0.7,0.4"}, False)]
 )
 def test_the_recommended_config_names_the_outer_optimizer_only_if_the_user_did(config, tmp_path, flags, is_open):
-    point = make_grid(config, flags | {"training.steps": "40"}, {}).points[0]
+    point = make_grid(config, flags | {"training.steps": "500"}, {}).points[0]
     (tmp_path / "recommended.toml").write_text(config_text(point.to_use, "why", point.left_open))
 
     recommended = load_config(tmp_path / "recommended.toml", {}, {})
