@@ -65,7 +65,12 @@ def test_it_shows_a_table_and_writes_a_picture_and_a_config_to_use(call, out, co
 
 
 @pytest.mark.parametrize(
-    ("more", "said"), [({}, "on held-out data"), ({"validation.dataset": "stdlib"}, "on training data"), ({"validation.dataset": "c4"}, "on held-out data")]
+    ("more", "said"),
+    [
+        ({}, "on held-out data"),
+        ({"validation.dataset": "stdlib"}, "on training data"),
+        ({"validation.dataset": "c4"}, "on held-out data"),
+    ],
 )
 def test_only_other_data_is_called_held_out(config, out, more, said):
     grid = make_grid(config, FLAGS | ({"validation.enable": "true", **more} if more else {}), {})
