@@ -42,9 +42,9 @@ def course(losses: HeldOutLoss) -> str:
         case "stayed":
             return f"stayed at {last.loss:.4f} from {when(first)} to {when(last)}"
         case "":
-            return f"is {_at(last)}" + ("" if first is last else f", and was {_at(first)}")
+            return f"is {loss_at(last)}" + ("" if first is last else f", and was {loss_at(first)}")
         case verb:
-            return f"{verb} from {_at(first)} to {_at(last)}"
+            return f"{verb} from {loss_at(first)} to {loss_at(last)}"
 
 
 def remarks(losses: HeldOutLoss) -> list[str]:
@@ -53,7 +53,7 @@ def remarks(losses: HeldOutLoss) -> list[str]:
     if not losses.is_comparable:
         said.append("the two were measured on different held-out data")
     if losses.lowest is not losses.first and not round(losses.lowest.loss, 4) >= round(losses.last.loss, 4):
-        said.append(f"the lowest was {_at(losses.lowest)}")
+        said.append(f"the lowest was {loss_at(losses.lowest)}")
     if losses.first.outer_step:
         said.append("that of the starting weights is not known")
     return said
@@ -63,7 +63,7 @@ def when(point: LossPoint) -> str:
     return f"step {point.inner_step}" if point.outer_step else "the start"
 
 
-def _at(point: LossPoint) -> str:
+def loss_at(point: LossPoint) -> str:
     return f"{'not finite' if math.isnan(point.loss) else f'{point.loss:.4f}'} at {when(point)}"
 
 
@@ -93,5 +93,7 @@ def subject(run_state: RunState) -> str:
         parts.append(
             "from random weights" if known.weights == RANDOM_WEIGHTS else f"from the weights in {known.weights}"
         )
+    if run_state.resumed_from is not None:
+        parts.append(f"resumed at step {run_state.first_step}")
     data = [f"{role}: {name}" for role, name in (("data", known.data), ("held out", known.held_out_data)) if name]
     return printable("; ".join(filter(None, [", ".join(filter(None, parts)), *data])))

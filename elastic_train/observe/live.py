@@ -21,7 +21,7 @@ from rich.text import Text
 from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.observe import messages, table, vocabulary
+from elastic_train.observe import headline, messages, table, vocabulary
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run, read_controller, whether_alive
@@ -228,7 +228,7 @@ def step_line(record: Record, run_state: RunState) -> str:
     losses = run_state.learning.held_out
     # `watch` reads all earlier events before the first of these records.
     if losses is not None and losses.last.inner_step <= record["step"]:
-        lead.append(f"held-out loss: {losses.last.loss:.4f}")
+        lead.append(f"held-out loss at {headline.when(losses.last)}: {losses.last.loss:.4f}")
     figures = [*lead, f"replica {record['replica']}"]
     for name, form in (("loss", "8.5f"), ("grad_norm", "7.4f"), ("lr", ".2e")):
         if (value := number(record, name)) is not None:

@@ -401,12 +401,13 @@ def _validated(event: Record, run_state: RunState) -> str:
 
 
 def _run_started(event: Record, run_state: RunState) -> str:
-    return ": ".join(filter(None, [f"run started with {event['replicas']} replicas", headline.subject(run_state)]))
+    began = f"run {'resumed' if event.get('tokens_before') else 'started'} with {event['replicas']} replicas"
+    return ": ".join(filter(None, [began, headline.subject(run_state)]))
 
 
 def _run_resumed(event: Record, run_state: RunState) -> str | None:
     losses = run_state.learning.held_out
-    return None if losses is None else f"before the run was resumed, its held-out loss {headline.course(losses)}"
+    return None if losses is None else f"before the resume, the last held-out loss was {headline.loss_at(losses.last)}"
 
 
 _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {

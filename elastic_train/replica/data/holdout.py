@@ -69,7 +69,7 @@ class Holdout:
         every = max(validation.freq, config.diloco.sync_every // config.diloco.fragments)
         on_the_way = f", every {every} inner steps" if every < config.training.steps else ""
         return (
-            f"{self._described()}; the held-out loss is measured at the start{on_the_way} and at the end, on up to "
+            f"{self._described()}; the held-out loss is measured at step 0{on_the_way} and at the end, on up to "
             f"{limit} of that text"
         )
 

@@ -114,7 +114,9 @@ def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys:
         assert "Llama 3 tiny, 1,234 parameters, from the weights in " in text
         assert "data: texts" in text
     assert "<b>" not in on_report(folder)
-    assert "step 70/80  held-out loss: 5.0000" in pipe
+    assert "step 70/80  held-out loss at step 60: 5.0000" in pipe
+    assert "before the resume, the last held-out loss was " in pipe
+    assert ", resumed at step " in on_console(folder)
     wanted = {"loss": 5.0, "step": 60, "first_loss": 8.0, "first_step": 0}
     assert wanted.items() <= on_dashboard(folder)["held_out"].items()
     assert {name: scrape(folder)[f"held_out_{name}"] for name in wanted} == wanted
