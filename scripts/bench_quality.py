@@ -64,7 +64,7 @@ def bench_quality(
 ) -> int:
     """Train with `elastic-train run` for each combination of replicas, interval, steps, method and seed, and print the
     final model's loss on 5 % of the embedded corpus, which is held out. A replica trains 4 sequences of 64 tokens a
-    step. The whole grid takes about a day on two cores.
+    step. The whole grid takes days on two cores.
 
     \b
     data_parallel  one process with the sequences of all replicas
