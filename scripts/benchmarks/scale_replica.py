@@ -97,7 +97,8 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         return outcome
 
     def tell(event: str, **fields: Any) -> None:
-        log.append({"event": event, "replica": place.slot, "incarnation": place.incarnation, **took, **fields})
+        source = {"replica": place.slot, "incarnation": place.incarnation}
+        log.append({"t": time.time(), "event": event, **source, **took, **fields})
         took.clear()
 
     hooks = timed("start_s", partial(ScaleHooks, scale.numel))
