@@ -1,4 +1,4 @@
-"""Chooses the outer optimizer's settings for a config that leaves them open (docs/tuning.md has the measurements)."""
+"""Chooses the outer optimizer's settings for a config that leaves them open (docs/tuning.md explains the rule)."""
 
 from __future__ import annotations
 
