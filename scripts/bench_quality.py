@@ -162,14 +162,13 @@ def _figures(trial: Trial, seeds: Sequence[int], loss: Loss) -> dict[str, Any] |
 
 def _show(flavor: str, rows: Sequence[dict[str, Any]]) -> None:
     table = Table(title=f"Held-out loss of {flavor}: the mean of the seeds, and half their range", box=None)
-    at_a_rate = ("loss", "seeds", "to data parallel", "to averaging")
-    for name in ("steps", "replicas", "interval", "method", *at_a_rate, "best rate", *at_a_rate):
-        table.add_column(name, justify="left" if name == "method" else "right", no_wrap=name in ("method", "loss"))
-    for row in rows:
-        best = [f"{row['best']['rate']:g}", *_texts(row["best"])] if row["best"] else []
-        table.add_row(
-            *(str(row[key]) for key in ("steps", "replicas", "interval", "method")), *_texts(row["common"]), *best
-        )
+    settings = ("steps", "replicas", "interval", "method")
+    for name in (*settings, "rate", "loss", "seeds", "to data parallel", "to averaging"):
+        table.add_column(name, justify="left" if name in ("method", "rate") else "right", no_wrap=True)
+    for at, row in product(("common", "best"), rows):
+        if figures := row[at]:
+            rate = f"{figures['rate']:g}{' (best)' * (at == 'best')}"
+            table.add_row(*(str(row[key]) for key in settings), rate, *_texts(figures))
     show_table(table)
 
 

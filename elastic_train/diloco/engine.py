@@ -267,6 +267,9 @@ class TrainerHooks(Protocol):
         Only rank 0 calls it, from another thread. It may block, or raise an OSError.
         """
 
+    def spare_checkpoint(self, path: str) -> None:
+        """Keep that checkpoint from being pruned. It is called as ``checkpoint_until`` is."""
+
 
 class SyncListener(Protocol):
     """Receives the engine's events. Every rank calls each method in the same order, and rank 0 writes the log.

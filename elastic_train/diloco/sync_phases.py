@@ -39,6 +39,7 @@ from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peers import EngineSettings, PeerEndpoint, Peers
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
+from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import (
@@ -358,12 +359,22 @@ class SyncPhases:
             return
         step = self._interval.schedule.start(outer_step)
         if spike is not None:
-            self._report(spike.good_outer_step, partial(self._sync_events.loss_spiked, outer_step, step, spike))
+            self._report(spike.good_outer_step, partial(self._tell_of_spike, outer_step, step, spike))
             return
         # Damage at the end of an interval shows in the loss only in the next one, if there is one.
         least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
         if has_history and least > OUTLIER_RATIO:
             self._report(outer_step - 1, partial(self._note_large_updates, step, least))
+
+    def _tell_of_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
+        if checkpoint is None:
+            return
+        # The user may read of the spike only days later.
+        try:
+            self._hooks.spare_checkpoint(checkpoint)
+        except OSError as error:
+            self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
 
     def _note_large_updates(self, step: int, ratio: float, checkpoint: str | None) -> None:
         remedy = f"go back with --resume {checkpoint}" if checkpoint else "there is no checkpoint to go back to"

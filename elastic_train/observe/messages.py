@@ -165,6 +165,11 @@ def origin(source: str, donors: Iterable[int]) -> str:
     return f"this host's memory, confirmed by {slots(donors)}" if source == "memory" else slots(donors)
 
 
+def replica_count(count: int) -> str:
+    """`1 replica`, or `3 replicas`."""
+    return f"{count} replica{'s' * (count != 1)}"
+
+
 def slots(numbers: Iterable[int]) -> str:
     """`replica 1`, or `replicas 0 1 2`."""
     listed = [str(number) for number in dict.fromkeys(numbers)]
@@ -401,7 +406,7 @@ def _validated(event: Record, run_state: RunState) -> str:
 
 
 def _run_started(event: Record, run_state: RunState) -> str:
-    began = f"run {'resumed' if event.get('tokens_before') else 'started'} with {event['replicas']} replicas"
+    began = f"run {'resumed' if event.get('tokens_before') else 'started'} with {replica_count(event['replicas'])}"
     return ": ".join(filter(None, [began, headline.subject(run_state)]))
 
 
@@ -413,7 +418,7 @@ def _run_resumed(event: Record, run_state: RunState) -> str | None:
 _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "run_started": _run_started,
     "run_resumed": _run_resumed,
-    "run_degraded": lambda e, _: f"continuing with {e['live']} replicas",
+    "run_degraded": lambda e, _: f"continuing with {replica_count(e['live'])}",
     "run_restored": lambda e, _: f"all replicas restore the checkpoint of outer step {e['outer_step']}",
     "run_finished": lambda e, _: f"run {e['status']}",
     "lighthouse_started": lambda e, _: "the Lighthouse has restarted" if e.get("restarts") else None,

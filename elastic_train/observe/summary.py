@@ -56,7 +56,7 @@ def _outcome(run_state: RunState) -> list[str]:
         headline.held_out(run_state),
     ]
     if shown := messages.tokens_in_model(run_state):
-        lines.append(shown)
+        lines.append(shown + _skipped_steps(run_state))
     if run_state.losses is not None:
         first_loss, last_loss = run_state.losses
         since = f" since step {run_state.first_step}" if run_state.first_step else ""
@@ -64,6 +64,16 @@ def _outcome(run_state: RunState) -> list[str]:
     if figures := messages.training_figures(run_state):
         lines.append(figures)
     return [*lines, *_times(run_state)]
+
+
+def _skipped_steps(run_state: RunState) -> str:
+    """Explain why tokens are missing although nothing may have failed."""
+    step = run_state.committed_step
+    is_short = run_state.tokens_in_model < (run_state.tokens_planned_until(step) or 0)
+    on_the_way = any(run_state.first_step < each.inner_step < step for each in run_state.validations)
+    if is_short and on_the_way and len(run_state.replicas) > 1:
+        return "; a replica skips steps while it evaluates (validation.freq)"
+    return ""
 
 
 def _times(run_state: RunState) -> list[str]:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -38,7 +39,7 @@ from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, into_flat
-from elastic_train.replica.checkpoint.storage import is_resumable, step_folders, step_in_name
+from elastic_train.replica.checkpoint.storage import is_resumable, spare, step_folders, step_in_name
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan import fixes
@@ -151,6 +152,10 @@ class ElasticAdapter:
         if incarnation.resume is not None:
             paths.append(incarnation.resume.path)
         return next((str(path) for path in paths if (step_in_name(path) or 0) <= step and is_resumable(path)), None)
+
+    def spare_checkpoint(self, path: str) -> None:
+        trainer = self._trainer
+        spare(trainer.incarnation.run_dir / trainer.run_config.checkpoint.folder, Path(path))
 
 
 def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:

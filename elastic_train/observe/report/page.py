@@ -83,7 +83,10 @@ def tiles(runs: Sequence[Run]) -> list[Tile]:
         tile("training loss, mean of the last interval", lambda f: _number(f.loss, ".4f")),
         tile(RATE, lambda f: _number(f.tokens_per_s, ",.0f")),
         tile("efficiency since training began", lambda f: _number(f.shares.get("train"), ".1%")),
-        tile(f"of {replicas} replicas took part, on average", lambda f: _number(f.participants_mean, ".2f")),
+        tile(
+            f"of {messages.replica_count(replicas)} took part, on average",
+            lambda f: _number(f.participants_mean, ".2f"),
+        ),
     ]
     if mine.recovered.median_s is not None:
         back = tile(
@@ -111,7 +114,7 @@ def setup(run: Run) -> str:
     """Describe the replicas and the sync interval, as far as the run folder has them."""
     run_state, settings = run.history.run_state, run.settings
     processes = f"{run_state.procs_per_replica} {'process' if run_state.procs_per_replica == 1 else 'processes'}"
-    parts = [f"{len(run_state.replicas)} replicas of {processes}"]
+    parts = [f"{messages.replica_count(len(run_state.replicas))} of {processes}"]
     if "diloco" in settings:
         parts.append(f"a sync every {settings['diloco'].get('sync_every')} steps")
     return ", ".join(parts)

@@ -21,6 +21,7 @@ from typing import Any
 
 import xxhash
 
+from elastic_train.atomic_file import write_atomically
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
@@ -39,6 +40,7 @@ _STEP_FOLDER = re.compile(r"step-([0-9]+)")
 _FILE_NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,255}")
 _FACTS = {"step": int, "outer_step": int, "state_hash": str, "whole": bool, "origin": dict}
 _STAGING = ".writing-replica_"
+_SPARED = "before_spike.txt"
 _PIECE = 1 << 24
 _READERS = 4
 
@@ -198,6 +200,16 @@ def has_resumable(folder: Path) -> bool:
     return any(map(is_resumable, step_folders(folder)))
 
 
+def spare(folder: Path, checkpoint: Path) -> None:
+    """Exempt a checkpoint from the pruning of ``folder``, instead of the one that was exempt so far.
+
+    Raises:
+        OSError: the disk is full, or fails.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    write_atomically(folder / _SPARED, f"{checkpoint.name}\n".encode())
+
+
 def is_resumable(path: Path) -> bool:
     """Return whether a checkpoint holds the whole state. Only its manifest is read."""
     try:
@@ -272,12 +284,21 @@ def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
                 paths += step_folders(other)
                 for staging in other.glob(f"{_STAGING}*"):
                     shutil.rmtree(staging, ignore_errors=True)
+    spared = _spared([folder, *earlier])
     # Two earlier runs may share a folder.
     for path in dict.fromkeys(paths):
-        if keep <= 0:
+        if keep > 0:
+            keep -= is_resumable(path)
+        elif path.name != spared:
             shutil.rmtree(path, ignore_errors=True)
-        elif is_resumable(path):
-            keep -= 1
+
+
+def _spared(folders: Sequence[Path]) -> str:
+    """Return the checkpoint's name that ``spare`` has left in the first of these folders; empty if there is none."""
+    for folder in folders:
+        with contextlib.suppress(OSError):
+            return (folder / _SPARED).read_text(encoding="utf-8", errors="replace").strip()
+    return ""
 
 
 def _is_valid(path: Path) -> bool:

@@ -145,6 +145,7 @@ class Replica:
         self.points: list[str] = []
         self.strike: Callable[[str], None] = lambda point: None
         self.sync_events = RecordedEvents()
+        self.spared: list[str] = []
         self.followed: list[bool] = []
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
         self.seat = FakeRequest(slot, lighthouse, self.group)
@@ -199,6 +200,9 @@ class Replica:
 
     def checkpoint_until(self, outer_step: int) -> str:
         return f"checkpoint of {outer_step}"
+
+    def spare_checkpoint(self, path: str) -> None:
+        self.spared.append(path)
 
     # What a trainer does.
 
@@ -825,3 +829,4 @@ def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
         spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
         told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
         assert told == [[("loss_spiked", 5, 10, spike, checkpoint)], []]
+        assert [replica.spared for replica in run.replicas] == [[checkpoint] if checkpoint else [], []]

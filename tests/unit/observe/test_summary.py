@@ -5,7 +5,7 @@ import pytest
 from elastic_train.observe import messages
 from elastic_train.observe.summary import summary_lines
 from elastic_train.run_state import RunState
-from tests.support.walkthrough import START, event, events, metrics_records, states
+from tests.support.walkthrough import START, event, events, metrics_records, states, sync
 
 NO_EVALUATION = "no held-out loss: a run with validation.holdout = 0.01 evaluates on that share of its data"
 
@@ -36,6 +36,19 @@ def test_the_walk_through_in_words() -> None:
         "last state: outputs/tiny/last (outer step 3)",
         "to use the model: elastic-train export outputs/tiny --out DIR",
     ]
+
+
+@pytest.mark.parametrize(
+    ("evaluated", "step_tokens", "is_explained"), [(1, 11, True), (1, 10, False), (0, 11, False), (2, 11, False)]
+)
+def test_tokens_that_evaluations_cost_are_explained(evaluated, step_tokens, is_explained):
+    log = [
+        event(0.0, "run_started", replicas=2, steps=40, tokens=40 * step_tokens, step_tokens=step_tokens),
+        *(sync(outer_step, replica, outer_step, [0, 1], 0.0) for outer_step in (1, 2) for replica in (0, 1)),
+        event(3.0, "validated", 0, outer_step=evaluated, inner_step=20 * evaluated, loss=5.0),
+    ]
+    (line,) = [line for line in summary_lines(RunState.of(log)) if "are in the model" in line]
+    assert ("a replica skips steps while it evaluates" in line) == is_explained
 
 
 def test_a_run_without_failures_says_so() -> None:

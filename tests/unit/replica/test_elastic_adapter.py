@@ -12,7 +12,7 @@ from torch import nn
 
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, finish
+from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, finish, step_folders
 from elastic_train.replica.data.position import PositionTable, ShardPosition
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines import ElasticAdapter, largest_lr
@@ -126,11 +126,11 @@ def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
 
 
 def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> None:
-    def write(run: str, step: int, whole: bool = True) -> Checkpoint:
+    def write(run: str, step: int, whole: bool = True, keep: int = 0) -> Checkpoint:
         staging = tmp_path / run / "checkpoint" / "staging"
         staging.mkdir(parents=True)
         facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=whole, origin={})
-        return finish(staging, facts, keep=0)
+        return finish(staging, facts, keep=keep)
 
     resumed, _abandoned = write("before", 20), write("before", 30)
     good, _, _ = write("now", 40), write("now", 50, whole=False), write("now", 60)
@@ -144,6 +144,10 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
     assert [hooks.checkpoint_until(step) for step in (3, 4, 5)] == [str(resumed.path), str(good.path), str(good.path)]
     trainer.incarnation.resume = None
     assert hooks.checkpoint_until(3) is None
+
+    hooks.spare_checkpoint(str(good.path))
+    write("now", 70, keep=1)
+    assert [path.name for path in step_folders(good.path.parent)] == ["step-70", "step-40"]
 
 
 @pytest.mark.parametrize(("bias_step", "expected"), [(None, 3e-4), (1e-3, 1e-3)])

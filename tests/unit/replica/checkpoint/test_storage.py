@@ -14,6 +14,7 @@ from elastic_train.replica.checkpoint.storage import (
     clear_stagings,
     finish,
     newest_valid,
+    spare,
     staging_folder,
 )
 
@@ -24,12 +25,14 @@ def facts(step: int, *, whole: bool = True) -> CheckpointInfo:
     )
 
 
-def write(folder: Path, step: int, *, slot: int = 0, text: str = "tensors", keep: int = 0, whole: bool = True) -> Path:
+def write(
+    folder: Path, step: int, *, slot: int = 0, text: str = "tensors", keep: int = 0, whole: bool = True, earlier=()
+) -> Path:
     staging = staging_folder(folder, slot, 0)
     staging.mkdir(parents=True)
     (staging / "__0_0.distcp").write_text(text)
     (staging / ".metadata").write_text("what they are")
-    return finish(staging, facts(step, whole=whole), keep=keep).path
+    return finish(staging, facts(step, whole=whole), keep=keep, earlier=earlier).path
 
 
 def names(folder: Path) -> list[str]:
@@ -53,6 +56,29 @@ def test_the_newest_are_kept(keep: int, left: list[str], tmp_path: Path) -> None
         write(tmp_path, step, keep=keep)
 
     assert names(tmp_path) == left
+
+
+def test_only_the_latest_spared_one_outlasts_the_newest(tmp_path: Path) -> None:
+    spare(tmp_path, write(tmp_path, 10))
+    write(tmp_path, 20, keep=1)
+    assert names(tmp_path) == ["before_spike.txt", "step-10", "step-20"]
+
+    spare(tmp_path, tmp_path / "step-20")
+    for step in (30, 40):
+        write(tmp_path, step, keep=1)
+    assert names(tmp_path) == ["before_spike.txt", "step-20", "step-40"]
+
+
+def test_a_spared_one_outlasts_a_requeue_until_a_later_run_spares_another(tmp_path: Path) -> None:
+    first, second = tmp_path / "first", tmp_path / "second"
+    spare(first, write(first, 10))
+    write(first, 20)
+    saved = write(second, 30, keep=1, earlier=[first])
+    assert names(first) == ["before_spike.txt", "step-10"]
+
+    spare(second, saved)
+    write(second, 40, keep=1, earlier=[first])
+    assert (names(first), names(second)) == (["before_spike.txt"], ["before_spike.txt", "step-30", "step-40"])
 
 
 def test_one_that_holds_the_parameters_alone_does_not_count_as_kept(tmp_path: Path) -> None:
