@@ -74,7 +74,7 @@ def _manifests(
         loaded.config,
         name,
         resume=resume,
-        left_open=() if resume is None else inherited_keys(config, flags),
+        left_open=() if resume is None else inherited_keys(loaded),
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
     )

@@ -11,15 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from elastic_train.cli.config_flags import ConfigCommand, given, load
+from elastic_train.cli.config_flags import ConfigCommand, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, examples
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
-from elastic_train.config.load import read_file
 from elastic_train.config.outer_settings import OPEN_KEYS
-from elastic_train.config.torchtitan_names import RENAMED
 from elastic_train.process_setup import stderr_to
 
 if TYPE_CHECKING:
@@ -69,17 +67,14 @@ def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str
         raise EnvironmentProblem(f"--resume {resume} {problem}")
     # An earlier release stored a step that it ignored.
     flags = {**flags, "checkpoint__load_step": flags["checkpoint__load_step"] or "-1"}
-    return load(folder / "config.toml", flags), start_of(folder).name or folder.name
+    stored = folder / "config.toml"
+    return load(stored, flags, resumed=stored), start_of(folder).name or folder.name
 
 
-def inherited_keys(config: Path | None, flags: Mapping[str, str | None]) -> set[str]:
+def inherited_keys(loaded: Loaded) -> set[str]:
     """Return the keys that a resuming job leaves to its controller. Only that is sure to see the resumed run."""
-    # A pipe cannot be read again.
-    if config is None or not config.is_file():
-        return set()
-    named = {RENAMED[key].key if key in RENAMED else key for key in (*read_file(config).given, *given(flags))}
     # validation.enable follows from the holdout, which is always that of the resumed run.
-    return {*OPEN_KEYS, "diloco.outer_nesterov", "validation.enable"} - named
+    return {*OPEN_KEYS, "diloco.outer_nesterov", "validation.enable"} - loaded.named
 
 
 def _inherited_from(resume: Path | None) -> Path | None:
@@ -115,7 +110,7 @@ def _submit(
         click.echo(submit.describe(loaded.config, name=name, run_dir=run_dir, resume=resume), nl=False)
         return 0
     ignore_write_errors()
-    left_open = () if resume is None else inherited_keys(config, flags)
+    left_open = () if resume is None else inherited_keys(loaded)
     job, folder = submit.submit(loaded.config, name=name, run_dir=run_dir, resume=resume, left_open=left_open)
     for note in loaded.notes:
         click.echo(note)

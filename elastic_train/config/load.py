@@ -99,6 +99,8 @@ class Loaded:
     """Which settings the outer optimizer was given, or advice on those that the config names; empty: neither."""
     left_open: tuple[str, ...] = ()
     """The keys that were given those settings."""
+    named: frozenset[str] = frozenset()
+    """The keys that the file or a flag sets."""
 
 
 def load_config(
@@ -122,6 +124,7 @@ def load_config(
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
+    named = frozenset(file.given | flags.given)
     stored: dict[str, Any] | None = None if resumed is None else {}
     holdout_notes: list[str] = []
     if resumed is not None and os.path.exists(resumed):
@@ -148,7 +151,7 @@ def load_config(
         *optimizer_notes(config),
         *slurm_notes(config),
     ]
-    return replace(loaded, notes=tuple(notes))
+    return replace(loaded, notes=tuple(notes), named=named)
 
 
 def _with_holdout(file: Layer, flags: Layer, resumed: Mapping[str, Any]) -> tuple[Layer, list[str]]:

@@ -271,7 +271,7 @@ class CheckpointConfig:
 
     keep_latest_k: Count = 10
     """How many checkpoints to keep; 0: all. It counts over the requeues of one job, but never deletes from a run that
-    was named with --resume. The last good one before the latest spike of the loss stays as well."""
+    was named with --resume. Up to two from before spikes of the loss stay as well."""
 
     load_step: int = -1
     """With --resume: the step of the checkpoint to go on from; -1: the newest. It holds for this start only, and the

@@ -372,6 +372,7 @@ class ElasticEngine(OuterSync):
                 # The pseudo-gradient was measured against a corrupt anchor.
                 return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
             case MemberStatus.OUTLIER:
+                self._phases.expect_rereading()
                 return self._heal_in_place("outlier", Outlier, attempted.newest, donors, attempted.excess)
             case MemberStatus.NON_FINITE:
                 if not donors:

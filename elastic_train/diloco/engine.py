@@ -73,7 +73,7 @@ class Trained:
     """Mean over this rank's tokens, if available. An accelerator may still be computing it."""
     grad_norm: float | None = None
     lr: float = 1.0
-    """The step's largest learning rate: about the most that it moves one number of the model."""
+    """The step's largest learning rate."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -267,8 +267,8 @@ class TrainerHooks(Protocol):
         Only rank 0 calls it, from another thread. It may block, or raise an OSError.
         """
 
-    def spare_checkpoint(self, path: str) -> None:
-        """Keep that checkpoint from being pruned. It is called as ``checkpoint_until`` is."""
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        """Keep the checkpoint from before a spike, with the loss of then. It is called as ``checkpoint_until`` is."""
 
 
 class SyncListener(Protocol):

@@ -62,15 +62,19 @@ class RecentSyncs:
         """Return whether a sync of that fragment is on record."""
         return bool(self._of(fragment))
 
-    def usual_size(self, fragment: int, *, lr_sum: float, numel: int) -> tuple[float, float]:
+    def usual_size(self, fragment: int, *, lr_sum: float, numel: int, largest_step: float = 1.0) -> tuple[float, float]:
         """Return the norm and the largest element that are usual for an update of ``numel`` numbers.
 
-        Neither is below what Adam does with these learning rates. So updates that are too small set no standard.
+        Neither is below what the inner optimizer may do with these learning rates. So updates that are too small set
+        no standard.
+
+        Args:
+            largest_step: the most that an inner step moves one number, in learning rates.
         """
         entries = self._of(fragment)
         norms = [scaled_up(entry.norm, entry.lr_sum, lr_sum) for entry in entries]
         elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
-        return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([lr_sum, *elements])
+        return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([largest_step * lr_sum, *elements])
 
     def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""

@@ -108,6 +108,8 @@ class SyncPhases:
             combine=combine,
         )
         self._layout_digest = combine([row[0] for row in control.gather([_digest(fragments)])])
+        # Pipeline stages may have matrices of different sizes.
+        self._largest_step = max(float_of(row[0]) for row in control.gather([float_bits(identity.largest_step)]))
         self._request: QuorumRequest | None = None
         self._runner: AttemptRunner | None = None
         self._contribution: Contribution | None = None
@@ -120,6 +122,7 @@ class SyncPhases:
         self._join_is_due = False
         self.repeated: int | None = None
         """The outer step after which this replica, an outlier without peers, last trained an interval again."""
+        self._rereads_until = 0
 
     @property
     def request(self) -> QuorumRequest:
@@ -169,7 +172,8 @@ class SyncPhases:
         ranks = self._control.gather([fragment.numel, _bits(interval.loss), _bits(interval.grad_norm)])
         norm, largest = self._update_size(fragment)
         recent, lr_sum = self._committed_state.recent, interval.lr_sums[interval.fragment]
-        usual = recent.usual_size(interval.fragment, lr_sum=lr_sum, numel=sum(rank[0] for rank in ranks))
+        numel = sum(rank[0] for rank in ranks)
+        usual = recent.usual_size(interval.fragment, lr_sum=lr_sum, numel=numel, largest_step=self._largest_step)
         row = MemberReport(
             outer_step=self._interval.outer_step,
             tokens=interval.unsettled,
@@ -192,6 +196,7 @@ class SyncPhases:
             usual_norm=usual[0],
             usual_largest=usual[1],
             lenient=self.repeated == interval.outer_step or not recent.knows(interval.fragment),
+            rereads=interval.tokens - interval.unsettled_of(interval.fragment) < self._rereads_until,
         )
         # Step times differ between ranks, so all use the report of rank 0.
         row = MemberReport.from_ints(self._control.broadcast(row.to_ints()).wait())
@@ -290,6 +295,11 @@ class SyncPhases:
             grad_norm=weighted_mean([row.grad_norm for row in counted], tokens),
         )
 
+    def expect_rereading(self) -> None:
+        """Note, before an outlier heals, that its next tokens are those of the update that it gives up."""
+        interval = self._interval
+        self._rereads_until = interval.tokens + interval.unsettled_of(interval.fragment)
+
     def recheck(self) -> None:
         """Measure the contribution again before a retry. A stored one can only have stopped being finite."""
         mine = self._contribution
@@ -372,7 +382,7 @@ class SyncPhases:
             return
         # The user may read of the spike only days later.
         try:
-            self._hooks.spare_checkpoint(checkpoint)
+            self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
         except OSError as error:
             self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
 

@@ -20,6 +20,8 @@ _field_types: Callable[[type], dict[str, type]] = cache(get_type_hints)
 
 OUTLIER_RATIO = 5.0
 """An update is an outlier if it is more than this many times the usual size."""
+_REREAD_RATIO = 6 * OUTLIER_RATIO
+"""The limit on data that has had an outlier. No gradients make Adam exceed it, up to a beta2 of 0.999."""
 _LENIENT_RATIO = 100 * OUTLIER_RATIO
 
 
@@ -99,6 +101,8 @@ class MemberReport(IntRecord):
     """The same for ``largest``."""
     lenient: bool = False
     """The last syncs prove little: there are none, or it has trained this interval twice."""
+    rereads: bool = False
+    """It was fenced as an outlier on some of this data, which may have been the cause."""
 
 
 class MemberStatus(Enum):
@@ -186,14 +190,16 @@ def _peers_of(row: MemberReport, members: Sequence[MemberReport]) -> list[Member
     return [peer for peer in members if peer.slot != row.slot and peer.lr_sum]
 
 
+def _limit(row: MemberReport, members: Sequence[MemberReport]) -> float:
+    if row.lenient and not _peers_of(row, members):
+        return _LENIENT_RATIO
+    return _REREAD_RATIO if row.rereads else OUTLIER_RATIO
+
+
 def _outliers(members: Sequence[MemberReport]) -> set[int]:
     """Return the slots whose updates are outliers. Of several members, at least one is none."""
     ratios = {row.slot: excess(row, members).ratio for row in members}
-    found = {
-        row.slot
-        for row in members
-        if ratios[row.slot] > (_LENIENT_RATIO if row.lenient and not _peers_of(row, members) else OUTLIER_RATIO)
-    }
+    found = {row.slot for row in members if ratios[row.slot] > _limit(row, members)}
     if len(found) == len(members) > 1:
         found.remove(min(found, key=lambda slot: (ratios[slot], slot)))
     return found

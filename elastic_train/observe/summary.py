@@ -6,6 +6,7 @@ import shlex
 import statistics
 from pathlib import Path
 
+from elastic_train.learning import Earlier
 from elastic_train.observe import headline, messages, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
@@ -67,11 +68,13 @@ def _outcome(run_state: RunState) -> list[str]:
 
 
 def _skipped_steps(run_state: RunState) -> str:
-    """Explain why tokens are missing although nothing may have failed."""
+    """Explain why tokens are missing although nothing failed."""
     step = run_state.committed_step
     is_short = run_state.tokens_in_model < (run_state.tokens_planned_until(step) or 0)
     on_the_way = any(run_state.first_step < each.inner_step < step for each in run_state.validations)
-    if is_short and on_the_way and len(run_state.replicas) > 1:
+    earlier = run_state.learning.earlier or Earlier()
+    has_failed = run_state.recoveries or run_state.learning.fences or earlier.failures or earlier.fences
+    if is_short and on_the_way and len(run_state.replicas) > 1 and not has_failed:
         return "; a replica skips steps while it evaluates (validation.freq)"
     return ""
 

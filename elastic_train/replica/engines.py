@@ -39,10 +39,12 @@ from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, into_flat
+from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import is_resumable, spare, step_folders, step_in_name
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan import fixes
+from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.torchft_manager import (
     HealingHooks,
     ManagerAddress,
@@ -153,9 +155,9 @@ class ElasticAdapter:
             paths.append(incarnation.resume.path)
         return next((str(path) for path in paths if (step_in_name(path) or 0) <= step and is_resumable(path)), None)
 
-    def spare_checkpoint(self, path: str) -> None:
-        trainer = self._trainer
-        spare(trainer.incarnation.run_dir / trainer.run_config.checkpoint.folder, Path(path))
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        run_dir, folder = self._trainer.incarnation.run_dir, self._trainer.run_config.checkpoint.folder
+        spare(run_dir / folder, Path(path), loss, earlier=earlier_checkpoint_folders(run_dir))
 
 
 def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:
@@ -198,6 +200,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
             tls=tls_of(config.peer_ckpt),
             watchdog_s=config.recovery.hang_timeout_s + config.recovery.silence_timeout_s,
             quorums_before=incarnation.quorums_before,
+            largest_step=max([1.0, *(each.largest_step() for each in trainer.optimizers if isinstance(each, Muon))]),
         ),
         config=config.diloco,
         schedule=trainer.schedule,

@@ -40,7 +40,9 @@ _STEP_FOLDER = re.compile(r"step-([0-9]+)")
 _FILE_NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,255}")
 _FACTS = {"step": int, "outer_step": int, "state_hash": str, "whole": bool, "origin": dict}
 _STAGING = ".writing-replica_"
-_SPARED = "before_spike.txt"
+_SPARED = "before_spike.json"
+_RECOVERED = 1.05
+"""A loss of up to this multiple of that before a spike has recovered from it."""
 _PIECE = 1 << 24
 _READERS = 4
 
@@ -200,14 +202,22 @@ def has_resumable(folder: Path) -> bool:
     return any(map(is_resumable, step_folders(folder)))
 
 
-def spare(folder: Path, checkpoint: Path) -> None:
-    """Exempt a checkpoint from the pruning of ``folder``, instead of the one that was exempt so far.
+def spare(folder: Path, checkpoint: Path, loss: float, *, earlier: Sequence[Path] = ()) -> None:
+    """Exempt the last good checkpoint before a spike from the pruning of ``folder``.
+
+    Of those before earlier spikes, the best stays exempt if the loss has not recovered since.
+
+    Args:
+        loss: the training loss before the spike.
+        earlier: as for ``finish``.
 
     Raises:
         OSError: the disk is full, or fails.
     """
+    better = sorted((was, name) for name, was in _spared([folder, *earlier]).items() if was * _RECOVERED < loss)
+    losses = {checkpoint.name: loss} | {name: was for was, name in better[:1]}
     folder.mkdir(parents=True, exist_ok=True)
-    write_atomically(folder / _SPARED, f"{checkpoint.name}\n".encode())
+    write_atomically(folder / _SPARED, json.dumps(losses, indent=1).encode())
 
 
 def is_resumable(path: Path) -> bool:
@@ -289,16 +299,16 @@ def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
     for path in dict.fromkeys(paths):
         if keep > 0:
             keep -= is_resumable(path)
-        elif path.name != spared:
+        elif path.name not in spared:
             shutil.rmtree(path, ignore_errors=True)
 
 
-def _spared(folders: Sequence[Path]) -> str:
-    """Return the checkpoint's name that ``spare`` has left in the first of these folders; empty if there is none."""
+def _spared(folders: Sequence[Path]) -> dict[str, float]:
+    """Return the losses by checkpoint name that ``spare`` has left in the first of these folders."""
     for folder in folders:
-        with contextlib.suppress(OSError):
-            return (folder / _SPARED).read_text(encoding="utf-8", errors="replace").strip()
-    return ""
+        with contextlib.suppress(OSError, ValueError, TypeError, AttributeError, RecursionError):
+            return {name: float(loss) for name, loss in json.loads((folder / _SPARED).read_bytes()).items()}
+    return {}
 
 
 def _is_valid(path: Path) -> bool:

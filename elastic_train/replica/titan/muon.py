@@ -89,6 +89,10 @@ class Muon(torch.optim.Optimizer):
                     for weights, change in _changing(parameter, update.to(local(parameter).device), generator):
                         weights.mul_(kept).add_(change, alpha=-rate)
 
+    def largest_step(self) -> float:
+        """Return about the most that a step moves one number, in learning rates: an orthogonal matrix may hold a 1."""
+        return max(_size(parameter.shape, (1,)) for group in self.param_groups for parameter in group["params"])
+
     def _batches(self, group: dict[str, Any]) -> Iterator[tuple[Fusion, list[tuple[str, torch.Tensor]]]]:
         """Yield parameters that are alike, with a matrix for each rank if there are enough. All ranks get the same."""
         alike: dict[Any, list[tuple[str, torch.Tensor]]] = defaultdict(list)

@@ -154,6 +154,9 @@ class WorldHooks:
     def checkpoint_until(self, outer_step: int) -> str | None:
         return None
 
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        raise AssertionError("a world has no checkpoints")
+
 
 class WorldListener:
     """``SyncListener`` of a world."""

@@ -145,7 +145,7 @@ class Replica:
         self.points: list[str] = []
         self.strike: Callable[[str], None] = lambda point: None
         self.sync_events = RecordedEvents()
-        self.spared: list[str] = []
+        self.spared: list[tuple[str, float]] = []
         self.followed: list[bool] = []
         self.group = Group(connect_s=TIMEOUT_S, timeout_s=config.timeout_s)
         self.seat = FakeRequest(slot, lighthouse, self.group)
@@ -201,8 +201,8 @@ class Replica:
     def checkpoint_until(self, outer_step: int) -> str:
         return f"checkpoint of {outer_step}"
 
-    def spare_checkpoint(self, path: str) -> None:
-        self.spared.append(path)
+    def spare_checkpoint(self, path: str, loss: float) -> None:
+        self.spared.append((path, loss))
 
     # What a trainer does.
 
@@ -732,6 +732,25 @@ def test_an_outlier_among_two_leaves_no_trace_and_heals(config: DilocoConfig, in
         assert sound.sync_events.of("fenced", "retried") == []
 
 
+def test_a_large_update_that_the_data_causes_is_fenced_once_and_then_averaged() -> None:
+    with world(2) as run:
+        run.interval()
+        reader, peer = run.replicas
+
+        def sync_after(by: float) -> Sync:
+            for replica in run.replicas:
+                while not replica.engine.due:
+                    replica.train(by if replica is reader else 1.0, steps=1)
+            return run.each(Replica.sync)[0]
+
+        assert sync_after(20.0).kind is SyncKind.HEALED
+        assert sync_after(20.0).participants == (0, 1)
+        # Past that data, the limit is the usual one again.
+        assert sync_after(200.0).kind is SyncKind.HEALED
+        assert [cause for _, cause, *_ in reader.sync_events.of("fenced")] == ["outlier"] * 2
+        assert peer.sync_events.of("fenced") == []
+
+
 def test_a_corrupt_anchor_is_named_although_it_looks_like_an_outlier() -> None:
     with world(2) as run:
         run.interval()
@@ -829,4 +848,4 @@ def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
         spike = LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=3)
         told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
         assert told == [[("loss_spiked", 5, 10, spike, checkpoint)], []]
-        assert [replica.spared for replica in run.replicas] == [[checkpoint] if checkpoint else [], []]
+        assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else [], []]

@@ -12,6 +12,7 @@ from torch import nn
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.recent_syncs import WINDOW, LossSpike, RecentSyncs
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+from elastic_train.replica.titan.muon import Muon
 from tests.support.reports import ROW
 
 NUMEL = 10**9
@@ -88,6 +89,34 @@ def test_more_steps_or_a_higher_rate_explain_a_larger_update():
 
 def test_what_a_merge_kept_is_no_outlier_when_the_rate_has_decayed():
     assert outliers(after(SOUND), {"lr_sum": 1e-9}, FROZEN | {"lr_sum": 1e-9}) == []
+
+
+def test_on_data_that_it_reads_again_only_what_no_optimizer_does_is_an_outlier():
+    recent = after(SOUND)
+
+    assert outliers(recent, times(20), SOUND) == [0]
+    assert outliers(recent, times(20) | {"rereads": True}, SOUND) == []
+    assert outliers(recent, FLIPPED | {"rereads": True}, SOUND) == [0]
+
+
+def test_one_large_gradient_does_not_get_muon_fenced_on_a_wide_matrix():
+    def report(slot, spike):
+        weight, generator = nn.Parameter(torch.zeros(8, 14336)), torch.Generator().manual_seed(slot)
+        groups = [{"params": [weight], "param_names": ["w"]}]
+        muon = Muon(groups, lr=LR_SUM / 20, weight_decay=0, fusions={}, rounding_seed=None)
+        for step in range(20):
+            weight.grad = torch.randn(weight.shape, generator=generator)
+            weight.grad[0, 0] += spike * (step == 0)
+            muon.step()
+        usual = RecentSyncs(1).usual_size(0, lr_sum=LR_SUM, numel=weight.numel(), largest_step=muon.largest_step())
+        sizes = {"norm": weight.norm().item(), "largest": weight.abs().max().item()}
+        return replace(ROW, slot=slot, lr_sum=LR_SUM, usual_norm=usual[0], usual_largest=usual[1], **sizes)
+
+    rows = [report(0, 1000.0), report(1, 0.0)]
+
+    assert rows[0].largest > 5 * max(LR_SUM, rows[1].largest)
+    assert classify(rows) == [MemberStatus.OK] * 2
+    assert classify([replace(rows[0], largest=1.3), rows[1]])[0] is MemberStatus.OUTLIER
 
 
 def test_one_alone_is_judged_by_the_last_syncs_and_leniently_without_any():

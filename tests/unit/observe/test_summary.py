@@ -49,6 +49,8 @@ def test_tokens_that_evaluations_cost_are_explained(evaluated, step_tokens, is_e
     ]
     (line,) = [line for line in summary_lines(RunState.of(log)) if "are in the model" in line]
     assert ("a replica skips steps while it evaluates" in line) == is_explained
+    fenced = event(0.5, "fenced", 0, cause="outlier", outer_step=0)
+    assert "skips steps" not in "".join(summary_lines(RunState.of([log[0], fenced, *log[1:]])))
 
 
 def test_a_run_without_failures_says_so() -> None:

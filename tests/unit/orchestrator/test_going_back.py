@@ -1,6 +1,7 @@
 """``--resume`` with any checkpoint: what it finds, refuses and says, in every command that has it."""
 
 import json
+import os
 import shlex
 import shutil
 import tomllib
@@ -288,8 +289,21 @@ def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, ca
     assert (unseen["diloco"]["outer_momentum"], unseen["diloco"]["sync_every"]) == (0.25, 10)
     assert not {"outer_lr", "beta2"} & {*unseen["diloco"], *unseen["optimizer"]}
     assert "enable" not in unseen["validation"]
+    reading, writing = os.pipe()
+    with os.fdopen(reading):
+        with os.fdopen(writing, "wb") as pipe:
+            pipe.write(file.read_bytes())
+        assert "outer_lr" not in config_of(f"/dev/fd/{reading}", "--resume", tmp_path / "elsewhere")["diloco"]
     run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
     assert config_of("--resume", at(run, 10))["diloco"]["outer_lr"] == 0.321
+
+
+def test_a_resumed_run_is_not_advised_to_leave_out_what_it_would_inherit(ran, call, config):
+    run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.7, outer_momentum=0.9, outer_warmup=0))
+
+    assert "leave both keys out" in call("run", run / "config.toml", "--dry_run")[1]
+    code, text = call("run", "--dry_run", "--resume", run)
+    assert (code, "leave both keys out" in text) == (0, False)
 
 
 def test_another_config_inherits_the_outer_settings_also_from_a_copied_checkpoint(ran, call, file, config, tmp_path):

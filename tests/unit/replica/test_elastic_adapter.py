@@ -145,7 +145,7 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
     trainer.incarnation.resume = None
     assert hooks.checkpoint_until(3) is None
 
-    hooks.spare_checkpoint(str(good.path))
+    hooks.spare_checkpoint(str(good.path), 3.0)
     write("now", 70, keep=1)
     assert [path.name for path in step_folders(good.path.parent)] == ["step-70", "step-40"]
 

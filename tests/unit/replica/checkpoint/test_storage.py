@@ -58,27 +58,28 @@ def test_the_newest_are_kept(keep: int, left: list[str], tmp_path: Path) -> None
     assert names(tmp_path) == left
 
 
-def test_only_the_latest_spared_one_outlasts_the_newest(tmp_path: Path) -> None:
-    spare(tmp_path, write(tmp_path, 10))
-    write(tmp_path, 20, keep=1)
-    assert names(tmp_path) == ["before_spike.txt", "step-10", "step-20"]
+@pytest.mark.parametrize(
+    ("losses", "spared"), [([3.0], [10]), ([3.0, 3.1], [20]), ([3.0, 6.0, 8.0], [10, 30]), ([3.0, 6.0, 2.9], [30])]
+)
+@pytest.mark.parametrize("is_requeued", [False, True])
+def test_the_one_before_a_spike_stays_and_the_best_that_was_not_regained(losses, spared, is_requeued, tmp_path):
+    folders = [tmp_path / f"run-{number * is_requeued}" for number in range(len(losses) + 1)]
+    for number, loss in enumerate(losses):
+        earlier = folders[:number][::-1]
+        spare(
+            folders[number], write(folders[number], 10 * (number + 1), keep=1, earlier=earlier), loss, earlier=earlier
+        )
+    for step in (80, 90):
+        write(folders[-1], step, keep=1, earlier=folders[-2::-1])
 
-    spare(tmp_path, tmp_path / "step-20")
-    for step in (30, 40):
-        write(tmp_path, step, keep=1)
-    assert names(tmp_path) == ["before_spike.txt", "step-20", "step-40"]
+    assert sorted(path.name for path in tmp_path.glob("*/step-*")) == [f"step-{step}" for step in (*spared, 90)]
 
 
-def test_a_spared_one_outlasts_a_requeue_until_a_later_run_spares_another(tmp_path: Path) -> None:
-    first, second = tmp_path / "first", tmp_path / "second"
-    spare(first, write(first, 10))
-    write(first, 20)
-    saved = write(second, 30, keep=1, earlier=[first])
-    assert names(first) == ["before_spike.txt", "step-10"]
+@pytest.mark.parametrize("text", ["", "[1]", '{"step-10": null}', "[" * 10**5], ids=["empty", "list", "null", "deep"])
+def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path):
+    (tmp_path / "before_spike.json").write_text(text)
 
-    spare(second, saved)
-    write(second, 40, keep=1, earlier=[first])
-    assert (names(first), names(second)) == (["before_spike.txt"], ["before_spike.txt", "step-30", "step-40"])
+    assert check(write(tmp_path, 20, keep=1)).facts.step == 20
 
 
 def test_one_that_holds_the_parameters_alone_does_not_count_as_kept(tmp_path: Path) -> None:
