@@ -737,16 +737,19 @@ def test_a_large_update_that_the_data_causes_is_fenced_once_and_then_averaged() 
         run.interval()
         reader, peer = run.replicas
 
-        def sync_after(by: float) -> Sync:
-            for replica in run.replicas:
-                while not replica.engine.due:
-                    replica.train(by if replica is reader else 1.0, steps=1)
-            return run.each(Replica.sync)[0]
+        def until_both_count(by: float) -> None:
+            def train(replica: Replica) -> None:
+                # A healed replica may have to catch up with its donor's commit first.
+                while replica.until_committed(by if replica is reader else 1.0)[-1].participants != (0, 1):
+                    pass
 
-        assert sync_after(20.0).kind is SyncKind.HEALED
-        assert sync_after(20.0).participants == (0, 1)
+            run.each(train)
+
+        until_both_count(20.0)
+        assert len(reader.sync_events.of("fenced")) == 1
+        until_both_count(1.0)
         # Past that data, the limit is the usual one again.
-        assert sync_after(200.0).kind is SyncKind.HEALED
+        until_both_count(200.0)
         assert [cause for _, cause, *_ in reader.sync_events.of("fenced")] == ["outlier"] * 2
         assert peer.sync_events.of("fenced") == []
 
