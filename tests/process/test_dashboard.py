@@ -115,7 +115,9 @@ def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, r
         log.append(each | {"seq": seq})
     with dashboard(run_dir) as address:
         page.goto(address)
-        expect(page.locator("#subject")).to_contain_text("in <b>base</b>, resumed at step 40; data: texts")
+        expect(page.locator("#subject")).to_contain_text(
+            "from the weights in <b>base</b>, resumed at step 40; data: texts"
+        )
         expect(page.locator("#figures div").first).to_have_text("Held-out loss5.0000down from 8.0000 at the start")
         expect(page.locator("#figures div").last).to_contain_text("2 before the resume")
         expect(page.locator("#learning-legend")).to_contain_text("held-out loss5.0000")
