@@ -78,7 +78,7 @@ def _manifests(
         monitoring_namespace=monitoring_namespace,
         with_namespace=not existing_namespace,
     )
-    for note in manifest_notes(loaded.config):
+    for note in (*loaded.notes, *manifest_notes(loaded.config)):
         click.echo(f"note: {note}", err=True)
     if out is None:
         click.echo(to_yaml(made), nl=False)

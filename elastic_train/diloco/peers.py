@@ -120,7 +120,7 @@ class EngineSettings:
     tls: Tls | None = None
     quorums_before: int = 0
     """The highest quorum number displayed before this run attempt."""
-    largest_step: float = 1.0
+    largest_step: float
     """About the most that an inner step moves one number of the model, in learning rates."""
 
 

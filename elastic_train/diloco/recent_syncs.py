@@ -13,7 +13,7 @@ from dataclasses import astuple, dataclass
 from itertools import pairwise
 from typing import Any
 
-from elastic_train.diloco.votes_and_weights import MemberReport, scaled_up, weighted_mean
+from elastic_train.diloco.votes_and_weights import MemberReport, is_excused, scaled_up, weighted_mean
 
 WINDOW = 16
 """Syncs of each fragment that are remembered."""
@@ -26,7 +26,7 @@ _SPIKE_SHARE = 0.2
 
 @dataclass(frozen=True)
 class _Entry:
-    """One committed sync. Sizes and ``lr_sum`` are the largest among its participants."""
+    """One committed sync. Sizes and ``lr_sum`` are the largest among its participants that needed no excuse."""
 
     outer_step: int
     norm: float
@@ -62,7 +62,7 @@ class RecentSyncs:
         """Return whether a sync of that fragment is on record."""
         return bool(self._of(fragment))
 
-    def usual_size(self, fragment: int, *, lr_sum: float, numel: int, largest_step: float = 1.0) -> tuple[float, float]:
+    def usual_size(self, fragment: int, *, lr_sum: float, numel: int, largest_step: float) -> tuple[float, float]:
         """Return the norm and the largest element that are usual for an update of ``numel`` numbers.
 
         Neither is below what the inner optimizer may do with these learning rates. So updates that are too small set
@@ -81,11 +81,13 @@ class RecentSyncs:
         loss = weighted_mean([row.loss for row in participants], [row.tokens for row in participants])
         spike = None if loss is None else self._spike(loss, participants)
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
+        # A replica that stays sick must not make its own updates the usual ones.
+        sound = [row for row in participants if not is_excused(row, participants)] or participants
         entry = _Entry(
             outer_step,
-            max(row.norm for row in participants),
-            max(row.largest for row in participants),
-            max(row.lr_sum for row in participants),
+            max(row.norm for row in sound),
+            max(row.largest for row in sound),
+            max(row.lr_sum for row in sound),
             loss,
             spike is not None,
         )

@@ -48,6 +48,7 @@ from elastic_train.diloco.votes_and_weights import (
     excess,
     float_bits,
     float_of,
+    is_excused,
     steps_until_sync,
     weighted_mean,
 )
@@ -374,24 +375,29 @@ class SyncPhases:
         # Damage at the end of an interval shows in the loss only in the next one, if there is one.
         least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
         if has_history and least > OUTLIER_RATIO:
-            self._report(outer_step - 1, partial(self._note_large_updates, step, least))
+            large = f"all updates at step {step} were at least {least:.3g} times the usual size, and were averaged"
+            self._report(outer_step - 1, partial(self._note_large_updates, large))
+        elif excused := next((row for row in counted if is_excused(row, counted)), None):
+            large = (
+                f"the update of replica {excused.slot} at step {step} was {excess(excused, counted).ratio:.3g} times "
+                "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
+            )
+            self._report(outer_step - 1, partial(self._note_large_updates, large))
 
     def _tell_of_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
-        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
-        if checkpoint is None:
-            return
-        # The user may read of the spike only days later.
         try:
-            self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
+            if checkpoint is not None:
+                # The user may read of the spike only days later.
+                self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
         except OSError as error:
             self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
+        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
 
-    def _note_large_updates(self, step: int, ratio: float, checkpoint: str | None) -> None:
-        remedy = f"go back with --resume {checkpoint}" if checkpoint else "there is no checkpoint to go back to"
-        self._sync_events.note(
-            f"all updates at step {step} were at least {ratio:.3g} times the usual size, and were averaged. "
-            f"If the loss rises, {remedy}"
-        )
+    def _note_large_updates(self, what: str, checkpoint: str | None) -> None:
+        remedy = "there is no checkpoint to go back to"
+        if checkpoint:
+            remedy = f"go back before checkpoint.keep_latest_k removes the checkpoint: --resume {checkpoint}"
+        self._sync_events.note(f"{what}. If the loss rises, {remedy}")
 
     def _report(self, good_outer_step: int, tell: Callable[[str | None], None]) -> None:
         """Call ``tell`` with the last good checkpoint, on rank 0 and in a thread: no sync waits for a file system."""

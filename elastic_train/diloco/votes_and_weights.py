@@ -21,7 +21,7 @@ _field_types: Callable[[type], dict[str, type]] = cache(get_type_hints)
 OUTLIER_RATIO = 5.0
 """An update is an outlier if it is more than this many times the usual size."""
 _REREAD_RATIO = 6 * OUTLIER_RATIO
-"""The limit on data that has had an outlier. No gradients make Adam exceed it, up to a beta2 of 0.999."""
+"""The limit on data that has had an outlier. No gradients make Adam exceed it, with betas of 0.9 and 0.999."""
 _LENIENT_RATIO = 100 * OUTLIER_RATIO
 
 
@@ -183,6 +183,11 @@ def excess(row: MemberReport, members: Sequence[MemberReport]) -> Excess:
         Excess(row.largest, max(row.usual_largest, statistics.median_low(elements or [0.0]))),
         key=lambda found: found.ratio,
     )
+
+
+def is_excused(row: MemberReport, participants: Sequence[MemberReport]) -> bool:
+    """Return whether a participant's update is no outlier only because its data is read again."""
+    return row.rereads and excess(row, participants).ratio > OUTLIER_RATIO
 
 
 def _peers_of(row: MemberReport, members: Sequence[MemberReport]) -> list[MemberReport]:

@@ -208,6 +208,9 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     if not spike.checkpoint:
         return f"{text}; there is no checkpoint from before it"
     path = places.located(spike.checkpoint, run_state)
+    # Only the latest spike's checkpoint is sure to be spared.
+    if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
+        return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
     return f"{text}; to go back to the last good checkpoint: elastic-train run --resume {shlex.quote(path)}"
 
 

@@ -75,7 +75,7 @@ def _skipped_steps(run_state: RunState) -> str:
     earlier = run_state.learning.earlier or Earlier()
     has_failed = run_state.recoveries or run_state.learning.fences or earlier.failures or earlier.fences
     if is_short and on_the_way and len(run_state.replicas) > 1 and not has_failed:
-        return "; a replica skips steps while it evaluates (validation.freq)"
+        return "; a replica skips steps while it evaluates (validation.freq) or is away"
     return ""
 
 

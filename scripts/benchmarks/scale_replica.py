@@ -132,6 +132,7 @@ def _engine(scale: Scale, place: Place, hooks: ScaleHooks, memory_path: str) -> 
     events = EventWriter(scale.folder / LOG, SystemClock(), replica=place.slot, incarnation=place.incarnation)
     return ElasticEngine(
         EngineSettings(
+            largest_step=1.0,
             slot=place.slot,
             incarnation=place.incarnation,
             host=HOST,

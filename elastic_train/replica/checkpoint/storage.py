@@ -218,6 +218,8 @@ def spare(folder: Path, checkpoint: Path, loss: float, *, earlier: Sequence[Path
     losses = {checkpoint.name: loss} | {name: was for was, name in better[:1]}
     folder.mkdir(parents=True, exist_ok=True)
     write_atomically(folder / _SPARED, json.dumps(losses, indent=1).encode())
+    _sync(folder / _SPARED)
+    _sync(folder)
 
 
 def is_resumable(path: Path) -> bool:
@@ -294,7 +296,11 @@ def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
                 paths += step_folders(other)
                 for staging in other.glob(f"{_STAGING}*"):
                     shutil.rmtree(staging, ignore_errors=True)
-    spared = _spared([folder, *earlier])
+    try:
+        spared = _spared([folder, *earlier])
+    except OSError:
+        # Any of them may be spared. The next checkpoint prunes again.
+        return
     # Two earlier runs may share a folder.
     for path in dict.fromkeys(paths):
         if keep > 0:
@@ -304,9 +310,14 @@ def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
 
 
 def _spared(folders: Sequence[Path]) -> dict[str, float]:
-    """Return the losses by checkpoint name that ``spare`` has left in the first of these folders."""
+    """Return the losses by checkpoint name that ``spare`` has left in the first of these folders.
+
+    Raises:
+        OSError: the file may be there, but cannot be read now.
+    """
+    damaged = (ValueError, TypeError, AttributeError, RecursionError)
     for folder in folders:
-        with contextlib.suppress(OSError, ValueError, TypeError, AttributeError, RecursionError):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError, *damaged):
             return {name: float(loss) for name, loss in json.loads((folder / _SPARED).read_bytes()).items()}
     return {}
 
@@ -385,9 +396,9 @@ def _checksum_of(content: Any) -> str:
     return xxhash.xxh3_64(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
-def _sync(folder: Path) -> None:
-    """Flush a folder, so that new and renamed entries survive a power loss."""
-    handle = os.open(folder, os.O_RDONLY)
+def _sync(path: Path) -> None:
+    """Flush a file, or a folder's new and renamed entries, so that they survive a power loss."""
+    handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)
     finally:

@@ -102,6 +102,7 @@ class WorldRank:
         hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
         self._engine = ElasticEngine(
             EngineSettings(
+                largest_step=1.0,
                 slot=place.slot,
                 incarnation=place.incarnation,
                 host=HOST,

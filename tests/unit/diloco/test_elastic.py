@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import math
 import queue
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -138,6 +139,8 @@ class RecordedEvents:
 class Replica:
     """A trainer of one rank with its engine. Its inner steps add what the test says to each parameter."""
 
+    largest_step = 1.0
+
     def __init__(self, slot: int, lighthouse: Lighthouse, registry: str, config: DilocoConfig, steps: int) -> None:
         self.slot = slot
         self.parameters = [nn.Parameter(torch.arange(float(size))) for size in SIZES[: config.fragments]]
@@ -162,6 +165,7 @@ class Replica:
                 config_digest=0,
                 transfers=Transfers(timeout_s=TIMEOUT_S),
                 watchdog_s=TIMEOUT_S,
+                largest_step=self.largest_step,
             ),
             config=config,
             schedule=OuterSchedule(steps=steps, sync_every=config.sync_every, fragments=config.fragments),
@@ -732,6 +736,27 @@ def test_an_outlier_among_two_leaves_no_trace_and_heals(config: DilocoConfig, in
         assert sound.sync_events.of("fenced", "retried") == []
 
 
+def notes_of(replica: Replica) -> list[str]:
+    for thread in threading.enumerate():
+        if thread.name == "last good checkpoint":
+            thread.join(TIMEOUT_S)
+    return [note for _, note in replica.sync_events.of("note")]
+
+
+@pytest.mark.parametrize(("largest_step", "is_fenced"), [(1.0, True), (100.0, False)])
+def test_one_number_may_move_as_far_as_the_inner_optimizer_can_move_it(
+    largest_step: float, is_fenced: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Replica, "largest_step", largest_step)
+    monkeypatch.setattr(sys.modules[__name__], "SIZES", (10_000,))
+    with world(2) as run:
+        run.replicas[0].parameters[0].data[0] += 100
+
+        run.interval()
+
+        assert bool(run.replicas[0].sync_events.of("fenced")) == is_fenced
+
+
 def test_a_large_update_that_the_data_causes_is_fenced_once_and_then_averaged() -> None:
     with world(2) as run:
         run.interval()
@@ -745,11 +770,13 @@ def test_a_large_update_that_the_data_causes_is_fenced_once_and_then_averaged() 
 
             run.each(train)
 
-        until_both_count(20.0)
+        until_both_count(22.0)
         assert len(reader.sync_events.of("fenced")) == 1
+        (note,) = notes_of(reader)
+        assert note.startswith("the update of replica 0 at step")
         until_both_count(1.0)
-        # Past that data, the limit is the usual one again.
-        until_both_count(200.0)
+        # Past that data the limit is the usual one again, and the large update has not become the usual size.
+        until_both_count(22.0)
         assert [cause for _, cause, *_ in reader.sync_events.of("fenced")] == ["outlier"] * 2
         assert peer.sync_events.of("fenced") == []
 
@@ -786,7 +813,7 @@ def test_alone_a_large_update_that_repeats_is_averaged_and_garbage_is_not() -> N
         run.interval()
 
         assert [sync.kind for sync in replica.until_committed(20.0)] == [SyncKind.HEALED, SyncKind.COMMITTED]
-        ((_, note),) = replica.sync_events.of("note")
+        (note,) = notes_of(replica)
         assert "step 4 were at least 20 times" in note
         assert note.endswith("--resume checkpoint of 1")
 

@@ -28,7 +28,7 @@ def reports(recent, *changes, fragment=0):
     rows = []
     for slot, change in enumerate(changes):
         row = replace(ROW, **{"slot": slot, "norm": NORM, "largest": LARGEST, "lr_sum": LR_SUM, **change})
-        norm, largest = recent.usual_size(fragment, lr_sum=row.lr_sum, numel=NUMEL)
+        norm, largest = recent.usual_size(fragment, lr_sum=row.lr_sum, numel=NUMEL, largest_step=1.0)
         rows.append(replace(row, usual_norm=norm, usual_largest=largest, lenient=not recent.knows(fragment)))
     return rows
 
@@ -153,7 +153,7 @@ def test_damage_to_a_model_that_adam_trains(damage, found):
             for layer in model[:3]:
                 layer.reset_parameters()
         norm, largest = fragment.update_size()
-        usual = RecentSyncs(1).usual_size(0, lr_sum=0.02, numel=fragment.numel)
+        usual = RecentSyncs(1).usual_size(0, lr_sum=0.02, numel=fragment.numel, largest_step=1.0)
         sizes = {"norm": norm, "largest": largest, "usual_norm": usual[0], "usual_largest": usual[1]}
         rows.append(replace(ROW, slot=slot, lr_sum=0.02, **sizes))
 

@@ -45,6 +45,7 @@ class World:
         self, control: ReplicaGroup | None = None, *, incarnation: int = INCARNATION, host: str = HOST
     ) -> PeerEndpoint:
         identity = EngineSettings(
+            largest_step=1.0,
             slot=SLOT,
             incarnation=incarnation,
             host=host,

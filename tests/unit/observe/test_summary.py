@@ -53,6 +53,16 @@ def test_tokens_that_evaluations_cost_are_explained(evaluated, step_tokens, is_e
     assert "skips steps" not in "".join(summary_lines(RunState.of([log[0], fenced, *log[1:]])))
 
 
+def test_only_the_checkpoint_that_is_sure_to_stay_gets_a_command():
+    log = [event(0.0, "run_started", replicas=2)] + [
+        event(step, "loss_spiked", 0, outer_step=step, inner_step=step, loss=7.0, checkpoint=checkpoint)
+        for step, checkpoint in [(15, "/run/step-10"), (35, "/run/step-30"), (55, "")]
+    ]
+    first, second, _ = [line for line in summary_lines(RunState.of(log)) if "spiked" in line]
+    assert first.endswith("/run/step-10, which checkpoint.keep_latest_k may have removed")
+    assert second.endswith("elastic-train run --resume /run/step-30")
+
+
 def test_a_run_without_failures_says_so() -> None:
     log = [event(0.0, "run_started", replicas=1), event(2.0, "run_finished", status="succeeded")]
     assert "nothing failed" in summary_lines(RunState.of(log))

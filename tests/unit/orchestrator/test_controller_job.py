@@ -189,6 +189,7 @@ def test_the_named_step_holds_until_the_job_has_a_checkpoint(tmp_path, monkeypat
 
     def train(loaded, name, run_dir, resume, job):
         began.append((resume.name, loaded.config.checkpoint.load_step, loaded.config.diloco.outer_lr))
+        assert "as in the resumed run: diloco.outer_lr = 0.321" in "".join(loaded.notes)
         job.write(lived(run_dir))
         (run_dir / "config.toml").write_text(to_toml(loaded.config), encoding="utf-8")
         if len(began) == 2:

@@ -282,7 +282,8 @@ def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, ca
         volume = ("--scheduler.kubernetes.volumes", f'["runs:{tmp_path}"]', "--job.dump_folder", tmp_path)
         code, text = call("manifests", *words, *KUBERNETES, *volume)
         assert code == 0, text
-        (config_map,) = (each for each in yaml.safe_load_all(text) if each["kind"] == "ConfigMap")
+        documents = yaml.safe_load_all(text.partition("\nnote: ")[0])
+        (config_map,) = (each for each in documents if each["kind"] == "ConfigMap")
         return tomllib.loads(config_map["data"]["run.toml"])
 
     unseen = config_of(file, "--resume", at(tmp_path / "elsewhere", 10), "--diloco.outer_momentum", 0.25)
@@ -296,6 +297,15 @@ def test_manifests_leave_the_outer_settings_to_the_run_that_the_pods_see(ran, ca
         assert "outer_lr" not in config_of(f"/dev/fd/{reading}", "--resume", tmp_path / "elsewhere")["diloco"]
     run = ran("run", [10], config=changed(config, "diloco", outer_lr=0.321))
     assert config_of("--resume", at(run, 10))["diloco"]["outer_lr"] == 0.321
+
+
+def test_manifests_say_which_outer_settings_they_write(call, tmp_path):
+    (tmp_path / "open.toml").write_text("")
+
+    code, text = call("manifests", tmp_path / "open.toml", *KUBERNETES)
+
+    assert code == 0, text
+    assert "note: chosen for " in text
 
 
 def test_a_resumed_run_is_not_advised_to_leave_out_what_it_would_inherit(ran, call, config):

@@ -82,6 +82,21 @@ def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path):
     assert check(write(tmp_path, 20, keep=1)).facts.step == 20
 
 
+def test_nothing_is_pruned_while_the_list_of_spared_ones_cannot_be_read(tmp_path):
+    spare(tmp_path, write(tmp_path, 10, keep=1), 3.0)
+    listed = tmp_path / "before_spike.json"
+    aside = listed.rename(tmp_path / "aside")
+    listed.mkdir()
+    for step in (20, 30):
+        write(tmp_path, step, keep=1)
+    assert sorted(path.name for path in tmp_path.glob("step-*")) == ["step-10", "step-20", "step-30"]
+
+    listed.rmdir()
+    aside.rename(listed)
+    write(tmp_path, 40, keep=1)
+    assert sorted(path.name for path in tmp_path.glob("step-*")) == ["step-10", "step-40"]
+
+
 def test_one_that_holds_the_parameters_alone_does_not_count_as_kept(tmp_path: Path) -> None:
     for step in (70, 80):
         write(tmp_path, step)
