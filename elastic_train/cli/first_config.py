@@ -163,12 +163,14 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     yield _Entry(
         "validation.holdout", 0.01, "Share of the documents that are kept out of training, for the held-out loss."
     )
-    yield _Entry("validation.freq", max(interval, min(500, steps // 3)))
+    # Evaluations and checkpoints follow syncs.
+    every = max(1, min(500, steps // 3) // interval) * interval
+    yield _Entry("validation.freq", every)
     shared = "" if answers.scheduler == "local" else " All hosts must see job.dump_folder."
     yield _Entry(
         "checkpoint.enable", True, f"For --resume, also after the end, and in case all replicas fail together.{shared}"
     )
-    yield _Entry("checkpoint.interval", max(1, min(500, steps // 3)))
+    yield _Entry("checkpoint.interval", every)
     yield _Entry("checkpoint.last_save_model_only", False)
 
 

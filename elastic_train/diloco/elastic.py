@@ -41,6 +41,7 @@ from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, PeerEndpoint, Peers, PeerState
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
+from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.sync_phases import SyncPhases
@@ -77,6 +78,7 @@ class ElasticEngine(OuterSync):
         hooks: TrainerHooks,
         sync_events: SyncListener,
         memory: SharedMemory | None = None,
+        recent: RecentSyncs | None = None,
     ) -> None:
         """
         Args:
@@ -84,6 +86,7 @@ class ElasticEngine(OuterSync):
             group: the reconfigurable group that ``make_quorum_request``'s manager configures.
             make_quorum_request: creates the manager. From then on the replica sends heartbeats, and peers wait for it.
             memory: holds ``fragments`` and the snapshots for the next incarnation. None: use ordinary memory.
+            recent: the syncs before the checkpoint that it starts from.
         """
         self._identity = identity
         self._config = config
@@ -93,6 +96,8 @@ class ElasticEngine(OuterSync):
         self._sync_events = sync_events
         self._interval = Interval(schedule)
         self._committed_state = CommittedState(fragments, control, quorums_before=identity.quorums_before)
+        if recent is not None:
+            self._committed_state.recent = recent
         registry, attempt_log = RegistryClient(identity.registry, identity.token, tls=identity.tls), AttemptLog()
         self._peers = Peers(
             identity.slot,
@@ -226,6 +231,9 @@ class ElasticEngine(OuterSync):
 
     def anchor(self) -> dict[str, torch.Tensor]:
         return {str(index): fragment.committed.anchor for index, fragment in enumerate(self._committed_state.fragments)}
+
+    def recent_losses(self) -> list[float]:
+        return self._committed_state.recent.losses()
 
     def momentum(self) -> dict[str, torch.Tensor]:
         return {

@@ -197,6 +197,10 @@ class OuterSync(ABC):
     def momentum(self) -> Mapping[str, torch.Tensor]:
         """Return views of this rank's outer momentum shards by name; possibly none before the first outer step."""
 
+    def recent_losses(self) -> list[float]:
+        """Return the losses of the last syncs, if the engine compares new ones with them."""
+        return []
+
     @abstractmethod
     def write_anchor(self) -> None:
         """Overwrite the parameters with the anchor."""

@@ -1,7 +1,7 @@
 """What the last syncs were like: the usual size of an update, and the usual loss.
 
 The record belongs to the run, not to a replica. Every participant adds the same entry at a commit, and a joiner
-receives the record with the state. A checkpoint does not store it.
+receives the record with the state. A checkpoint stores only its losses.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from itertools import pairwise
-from typing import Any
+from typing import Any, Self
 
 from elastic_train.diloco.votes_and_weights import MemberReport, is_excused, scaled_up, weighted_mean
 
@@ -34,6 +34,8 @@ class _Entry:
     lr_sum: float
     loss: float | None
     spiked: bool
+    is_from_checkpoint: bool = False
+    """Then only its loss is known."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,6 +55,19 @@ class RecentSyncs:
         """``entries`` come from ``to_list``."""
         self._fragments = fragments
         self._entries = [_Entry(*entry) for entry in entries]
+
+    @classmethod
+    def resumed(cls, fragments: int, outer_step: int, losses: Sequence[float]) -> Self:
+        """Return the record of a checkpoint of ``outer_step`` that stored these ``losses``."""
+        steps = enumerate(losses, outer_step - len(losses) + 1)
+        return cls(fragments, [(step, 0.0, 0.0, 0.0, loss, False, True) for step, loss in steps])
+
+    def losses(self) -> list[float]:
+        """Return the last losses, for a checkpoint; none after a spike, which a resumed run would report again."""
+        entries = self._entries[-WINDOW:]
+        if any(entry.spiked for entry in entries):
+            return []
+        return [entry.loss for entry in entries if entry.loss is not None]
 
     def to_list(self) -> list[list[Any]]:
         """Return the record as JSON values."""
@@ -95,7 +110,8 @@ class RecentSyncs:
         return None if is_known else spike
 
     def _of(self, fragment: int) -> list[_Entry]:
-        return [entry for entry in self._entries if (entry.outer_step - 1) % self._fragments == fragment]
+        measured = (entry for entry in self._entries if not entry.is_from_checkpoint)
+        return [entry for entry in measured if (entry.outer_step - 1) % self._fragments == fragment]
 
     def _spike(self, loss: float, participants: Sequence[MemberReport]) -> LossSpike | None:
         losses = {entry.outer_step: entry.loss for entry in self._entries[-WINDOW:] if entry.loss is not None}
@@ -108,4 +124,6 @@ class RecentSyncs:
             return None
         # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.
         calm = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
-        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)
+        # If that was the last one before a resume, the likely cause is what changed with the resume.
+        is_resume = calm == max((entry.outer_step for entry in self._entries if entry.is_from_checkpoint), default=None)
+        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm if is_resume else calm - 1)

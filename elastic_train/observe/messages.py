@@ -206,12 +206,15 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     if spike.is_undone:
         return f"{text}; the run has since gone back to a checkpoint before it"
     if not spike.checkpoint:
-        return f"{text}; there is no checkpoint from before it"
+        return f"{text}; no checkpoint was written before the rise began, or checkpoint.keep_latest_k has removed it"
     path = places.located(spike.checkpoint, run_state)
     # Only the latest spike's checkpoint is sure to be spared.
     if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
-    return f"{text}; to go back to the last good checkpoint: elastic-train run --resume {shlex.quote(path)}"
+    return (
+        f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
+        f"elastic-train run --resume {shlex.quote(path)}"
+    )
 
 
 def incidents(run_state: RunState, latest: int) -> list[str]:

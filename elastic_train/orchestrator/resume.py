@@ -144,8 +144,8 @@ def _named_checkpoint(config: RunConfig, resume: Path) -> Checkpoint:
 
 def _only_weights(path: Path) -> str:
     return (
-        f"{path.name} holds only the weights (checkpoint.last_save_model_only): to train them further, replace "
-        f"--resume by --checkpoint.initial_load_path {quote(str(path))}"
+        f"{path.name} holds only the weights (checkpoint.last_save_model_only): to train them further, run its "
+        f"CONFIG with --checkpoint.initial_load_path {quote(str(path))}"
     )
 
 

@@ -211,6 +211,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         hooks=hooks,
         sync_events=trainer.sync_events,
         memory=memory,
+        recent=None if trainer.restored is None else trainer.restored.recent,
     )
 
 

@@ -1,4 +1,4 @@
-"""A weight that turns into finite garbage in one rank of one of two replicas stays out of the shared model."""
+"""Finite garbage in one rank stays out of the shared model, and a spike of the loss is reported."""
 
 from elastic_train.replica.fault_injection import GARBAGE
 from tests.process.conftest import Launch
@@ -18,3 +18,19 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
     assert fenced["usual_norm"] < 1 < 0.9 * GARBAGE < fenced["norm"]
     participants = {event["outer_step"]: event["participants"] for event in named(run, "sync_committed")}
     assert (participants[2], participants[20]) == ([1], [0, 1])
+
+
+def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Launch) -> None:
+    flags = ["--orchestrator.replicas", "1", "--diloco.sync_every", "4", "--debug.min_step_s", "0", "--validation.enable", "false"]
+    flags += ["--checkpoint.last_save_model_only", "false"]
+    first = launch("llama3_tiny.toml", *flags, "--training.steps", "20", name="first")
+    assert first.wait(120) == 0, first.tail()
+    second = launch(
+        "llama3_tiny.toml", *flags, "--training.steps", "60", "--optimizer.lr", "3", "--resume", str(first.run_dir),
+        name="second",
+    )  # fmt: skip
+    assert second.wait(120) == 0, second.tail()
+
+    (spike,) = named(second, "loss_spiked")
+    assert (spike["inner_step"], spike["checkpoint"]) == (24, str(first.run_dir / "checkpoint" / "step-20"))
+    assert f"elastic-train run --resume {spike['checkpoint']}" in second.tail()

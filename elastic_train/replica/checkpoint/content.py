@@ -30,6 +30,7 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 from elastic_train.config import ConfigError
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
+from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.data.position import MORE_POSITIONS, PositionTable
@@ -56,6 +57,7 @@ class OuterContent:
     momentum: Mapping[str, torch.Tensor]
     anchor: Mapping[str, torch.Tensor] | None
     """None: the parameters are the anchor."""
+    recent: RecentSyncs
 
 
 def whole_state(trainer: RankTrainer) -> dict[str, Any]:
@@ -151,7 +153,11 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     trainer.dataloader.restore(table)
     trainer.step = checkpoint.facts.step
     set_lr_step(trainer.lr_schedulers, trainer.step)
-    return OuterContent(momentum=momentum, anchor=anchor)
+    facts, diloco = checkpoint.facts, trainer.run_config.diloco
+    # The mean loss of a shorter interval varies more, which could look like a spike.
+    is_alike = facts.origin.get("diloco.sync_every") == diloco.sync_every
+    recent = RecentSyncs.resumed(diloco.fragments, facts.outer_step, facts.losses if is_alike else ())
+    return OuterContent(momentum=momentum, anchor=anchor, recent=recent)
 
 
 def by_parameter(model_parts: Sequence[nn.Module], fragments: int, flat: Flat) -> dict[str, torch.Tensor]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import math
 import os
 import re
 import shutil
@@ -83,6 +84,8 @@ class CheckpointInfo:
     """The ``training_identity`` of the run that wrote it."""
     tokens: int | None = None
     """Tokens in the model, from step 0 on; None if the checkpoint does not say."""
+    losses: tuple[float, ...] = ()
+    """The training losses of the last syncs, by which a resumed run notices a spike."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -350,6 +353,9 @@ def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
             _require_fields('"facts"', content["facts"], _FACTS)
             if content["facts"].get("tokens") is not None:
                 _require_fields('"facts"', content["facts"], {"tokens": int})
+            losses = content["facts"].get("losses", [])
+            if type(losses) is not list or not all(type(loss) is float and math.isfinite(loss) for loss in losses):
+                raise ValueError('"losses" is not a list of losses')
             for name, entry in content["files"].items():
                 if not _FILE_NAME.fullmatch(name):
                     raise ValueError(f"{name[:80]!r} is not the name of a file in this folder")
@@ -360,7 +366,8 @@ def _manifest(path: Path) -> tuple[CheckpointInfo, dict[str, dict[str, Any]]]:
         raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
     if not intact:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
-    return CheckpointInfo(**{name: content["facts"].get(name) for name in (*_FACTS, "tokens")}), content["files"]
+    facts = {name: content["facts"].get(name) for name in (*_FACTS, "tokens")}
+    return CheckpointInfo(**facts, losses=tuple(losses)), content["files"]
 
 
 def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> None:

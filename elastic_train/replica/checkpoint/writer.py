@@ -251,6 +251,7 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
             whole=whole,
             origin=training_identity(trainer.run_config),
             tokens=_committed_tokens(trainer),
+            losses=tuple(trainer.engine.recent_losses()),
         )
         # Keep only one copy on the host at a time.
         writer.join()

@@ -66,11 +66,14 @@ class Holdout:
             return self._described()
         steps = validation.steps
         limit = f"about {SEQUENCES} sequences" if steps == -1 else f"{steps} batch{'es' * (steps > 1)} per rank"
-        every = max(validation.freq, config.diloco.sync_every // config.diloco.fragments)
-        on_the_way = f", every {every} inner steps" if every < config.training.steps else ""
+        interval = config.diloco.sync_every // config.diloco.fragments
+        every = max(validation.freq, interval)
+        # Evaluations follow syncs.
+        about = "about " * bool(every % interval)
+        on_the_way = f", {about}every {every} inner steps" if every < config.training.steps else ""
         return (
-            f"{self._described()}; the held-out loss is measured at step 0{on_the_way} and at the end, on up to "
-            f"{limit} of that text"
+            f"{self._described()}; the held-out loss is measured for the starting weights{on_the_way} and at the end, "
+            f"on up to {limit} of that text"
         )
 
     def _described(self) -> str:

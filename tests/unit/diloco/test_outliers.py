@@ -91,6 +91,20 @@ def test_what_a_merge_kept_is_no_outlier_when_the_rate_has_decayed():
     assert outliers(after(SOUND), {"lr_sum": 1e-9}, FROZEN | {"lr_sum": 1e-9}) == []
 
 
+def test_a_resumed_run_knows_the_usual_loss_and_no_sizes():
+    def resumed(losses):
+        return RecentSyncs(1, RecentSyncs.resumed(1, 30, losses).to_list())
+
+    stored = after(*[{"loss": 3.0}] * 5).losses()
+    recent = resumed(stored)
+
+    assert not recent.knows(0)
+    assert recent.add(31, reports(recent, {"loss": 7.0})) == LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=30)
+    assert recent.losses() == []
+    # The rise began before this checkpoint.
+    assert resumed([*stored, 3.5]).add(31, reports(recent, {"loss": 7.0})).good_outer_step == 28
+
+
 def test_on_data_that_it_reads_again_only_what_no_optimizer_does_is_an_outlier():
     recent = after(SOUND)
 

@@ -154,7 +154,7 @@ FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usua
         (
             SPIKE,
             "loss_spikes_total",
-            "spiked at step 60, from 3.2500 to 7.2500; to go back to the last good checkpoint",
+            "spiked at step 60, from 3.2500 to 7.2500; the same optimizer.lr and data may cause it again; to go back",
         ),
     ],
 )
@@ -177,7 +177,7 @@ def test_the_way_back_from_a_spike() -> None:
 
     command = told(SPIKE, SPIKE | {"replica": 1}).rpartition(": ")[2]
     assert shlex.split(command) == ["elastic-train", "run", "--resume", "a b/step-40"]
-    assert told(SPIKE | {"checkpoint": ""}).endswith("there is no checkpoint from before it")
+    assert told(SPIKE | {"checkpoint": ""}).endswith("or checkpoint.keep_latest_k has removed it")
     assert told(SPIKE, event(11.0, "run_restored", outer_step=2)).endswith("gone back to a checkpoint before it")
 
 

@@ -64,7 +64,7 @@ def test_without_one_it_says_what_to_do(tmp_path: Path) -> None:
 
 def test_weights_alone_are_refused_or_passed_over_with_the_way_on(tmp_path: Path) -> None:
     weights = left_by_a_run(tmp_path, step=40, outer_step=2, whole=False)
-    way_on = f"replace --resume by --checkpoint.initial_load_path {weights}"
+    way_on = f"run its CONFIG with --checkpoint.initial_load_path {weights}"
 
     for named in (tmp_path, weights):
         with pytest.raises(EnvironmentProblem, match=re.escape(way_on)) as refusal:

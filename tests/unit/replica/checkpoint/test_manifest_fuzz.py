@@ -64,7 +64,9 @@ def refusal(path: Path, manifest: bytes) -> str | None:
             bool,
             dict,
             int,
+            tuple,
         ]
+        assert all(type(loss) is float for loss in facts.losses)
         assert min(facts.step, facts.outer_step, tokens) >= 0
         return None
     assert text.startswith(str(path.parent))

@@ -65,7 +65,7 @@ def test_a_replica_that_resumes_from_an_anchor_starts_at_it(fragments: int) -> N
     filled = flatten(split([target], fragments), device=torch.device("cpu"), pin_memory=False)
 
     trainer = SimpleNamespace(model_parts=[target])
-    _fill(filled, trainer, OuterContent(momentum=momentum, anchor=anchor))  # type: ignore[arg-type]
+    _fill(filled, trainer, OuterContent(momentum=momentum, anchor=anchor, recent=None))  # type: ignore[arg-type]
 
     assert all(torch.equal(p, anchor[name]) for name, p in target.named_parameters())
     wanted = flats(source, fragments)

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,17 @@ def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path):
     (tmp_path / "before_spike.json").write_text(text)
 
     assert check(write(tmp_path, 20, keep=1)).facts.step == 20
+
+
+def test_the_last_losses_come_back_from_the_manifest(tmp_path):
+    def stored(step, losses):
+        staging = staging_folder(tmp_path, 0, 0)
+        staging.mkdir()
+        return check(finish(staging, replace(facts(step), losses=losses), keep=0).path).facts.losses
+
+    assert stored(10, (3.5, 3.0)) == (3.5, 3.0)
+    with pytest.raises(CorruptCheckpoint, match="not a list of losses"):
+        stored(20, ("3.5",))
 
 
 def test_nothing_is_pruned_while_the_list_of_spared_ones_cannot_be_read(tmp_path):

@@ -321,7 +321,7 @@ class Saving(SimpleNamespace):
             run_config=RunConfig(),
             dataloader=SimpleNamespace(committed=PositionTable.start(SHARDS)),
             heartbeat=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
-            engine=SimpleNamespace(anchor_hash=lambda gather: "00ff"),
+            engine=SimpleNamespace(anchor_hash=lambda gather: "00ff", recent_losses=list),
             control=ReplicaGroup(END_S),
             sync_events=SimpleNamespace(note=self.notes.append),
             _writer=SimpleNamespace(
