@@ -21,8 +21,10 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
 
 
 def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Launch) -> None:
-    flags = ["--orchestrator.replicas", "1", "--diloco.sync_every", "4", "--debug.min_step_s", "0", "--validation.enable", "false"]
-    flags += ["--checkpoint.last_save_model_only", "false"]
+    flags = [
+        *("--orchestrator.replicas", "1", "--diloco.sync_every", "4", "--debug.min_step_s", "0"),
+        *("--validation.enable", "false", "--checkpoint.last_save_model_only", "false"),
+    ]
     first = launch("llama3_tiny.toml", *flags, "--training.steps", "20", name="first")
     assert first.wait(120) == 0, first.tail()
     second = launch(

@@ -56,6 +56,13 @@ def test_the_run_shows_its_learning_and_can_be_trained_further(call):
     assert config.diloco.outer_warmup > 0
 
 
+def test_evaluations_and_checkpoints_fall_on_syncs(call):
+    assert call("init", "--steps", "80")[0] == 0
+
+    config = written()
+    assert (config.diloco.sync_every, config.validation.freq, config.checkpoint.interval) == (10, 20, 20)
+
+
 def test_nothing_is_held_out_of_a_single_document(call):
     code, out, _ = call("init", "--data", texts())
 
