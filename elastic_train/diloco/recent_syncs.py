@@ -34,8 +34,8 @@ class _Entry:
     lr_sum: float
     loss: float | None
     spiked: bool
-    is_from_checkpoint: bool = False
-    """Then only its loss is known."""
+    has_sizes: bool
+    """False if it is from a checkpoint, or if every update needed an excuse."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,7 +60,7 @@ class RecentSyncs:
     def resumed(cls, fragments: int, outer_step: int, losses: Sequence[float]) -> Self:
         """Return the record of a checkpoint of ``outer_step`` that stored these ``losses``."""
         steps = enumerate(losses, outer_step - len(losses) + 1)
-        return cls(fragments, [(step, 0.0, 0.0, 0.0, loss, False, True) for step, loss in steps])
+        return cls(fragments, [(step, 0.0, 0.0, 0.0, loss, False, False) for step, loss in steps])
 
     def losses(self) -> list[float]:
         """Return the last losses, for a checkpoint; none after a spike, which a resumed run would report again."""
@@ -97,20 +97,21 @@ class RecentSyncs:
         spike = None if loss is None else self._spike(loss, participants)
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
         # A replica that stays sick must not make its own updates the usual ones.
-        sound = [row for row in participants if not is_excused(row, participants)] or participants
+        sound = [row for row in participants if not is_excused(row, participants)]
         entry = _Entry(
             outer_step,
-            max(row.norm for row in sound),
-            max(row.largest for row in sound),
-            max(row.lr_sum for row in sound),
+            max((row.norm for row in sound), default=0.0),
+            max((row.largest for row in sound), default=0.0),
+            max((row.lr_sum for row in sound), default=0.0),
             loss,
             spike is not None,
+            bool(sound),
         )
         self._entries = [*self._entries, entry][-WINDOW * self._fragments :]
         return None if is_known else spike
 
     def _of(self, fragment: int) -> list[_Entry]:
-        measured = (entry for entry in self._entries if not entry.is_from_checkpoint)
+        measured = (entry for entry in self._entries if entry.has_sizes)
         return [entry for entry in measured if (entry.outer_step - 1) % self._fragments == fragment]
 
     def _spike(self, loss: float, participants: Sequence[MemberReport]) -> LossSpike | None:
@@ -124,6 +125,4 @@ class RecentSyncs:
             return None
         # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.
         calm = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
-        # If that was the last one before a resume, the likely cause is what changed with the resume.
-        is_resume = calm == max((entry.outer_step for entry in self._entries if entry.is_from_checkpoint), default=None)
-        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm if is_resume else calm - 1)
+        return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)

@@ -370,28 +370,32 @@ class SyncPhases:
             return
         step = self._interval.schedule.start(outer_step)
         if spike is not None:
-            self._report(spike.good_outer_step, partial(self._tell_of_spike, outer_step, step, spike))
+            # The state after the last usual interval is not proven, but the best if no earlier one is left.
+            good = (spike.good_outer_step, spike.good_outer_step + 1)
+            self._report(good, partial(self._tell_of_spike, outer_step, step, spike))
             return
         # Damage at the end of an interval shows in the loss only in the next one, if there is one.
         least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
         if has_history and least > OUTLIER_RATIO:
             large = f"all updates at step {step} were at least {least:.3g} times the usual size, and were averaged"
-            self._report(outer_step - 1, partial(self._note_large_updates, large))
+            self._report([outer_step - 1], partial(self._note_large_updates, large))
         elif excused := next((row for row in counted if is_excused(row, counted)), None):
             large = (
                 f"the update of replica {excused.slot} at step {step} was {excess(excused, counted).ratio:.3g} times "
                 "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
             )
-            self._report(outer_step - 1, partial(self._note_large_updates, large))
+            self._report([outer_step - 1], partial(self._note_large_updates, large))
 
     def _tell_of_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
+        # First, since the disk may be slow.
+        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
+        if checkpoint is None:
+            return
+        # The user may read of the spike only days later.
         try:
-            if checkpoint is not None:
-                # The user may read of the spike only days later.
-                self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
+            self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
         except OSError as error:
             self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
-        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
 
     def _note_large_updates(self, what: str, checkpoint: str | None) -> None:
         remedy = "there is no checkpoint to go back to"
@@ -399,13 +403,16 @@ class SyncPhases:
             remedy = f"go back before checkpoint.keep_latest_k removes the checkpoint: --resume {checkpoint}"
         self._sync_events.note(f"{what}. If the loss rises, {remedy}")
 
-    def _report(self, good_outer_step: int, tell: Callable[[str | None], None]) -> None:
-        """Call ``tell`` with the last good checkpoint, on rank 0 and in a thread: no sync waits for a file system."""
+    def _report(self, good_outer_steps: Sequence[int], tell: Callable[[str | None], None]) -> None:
+        """Call ``tell`` with the newest checkpoint up to the first of these outer steps that has one.
+
+        Rank 0 does it in a thread: no sync waits for a file system.
+        """
 
         def look_up() -> None:
             checkpoint = None
             try:
-                checkpoint = self._hooks.checkpoint_until(good_outer_step)
+                checkpoint = next(filter(None, map(self._hooks.checkpoint_until, good_outer_steps)), None)
             except OSError as error:
                 logger.warning("the last good checkpoint is unknown: %s", error)
             tell(checkpoint)

@@ -206,7 +206,7 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     if spike.is_undone:
         return f"{text}; the run has since gone back to a checkpoint before it"
     if not spike.checkpoint:
-        return f"{text}; no checkpoint was written before the rise began, or checkpoint.keep_latest_k has removed it"
+        return f"{text}; no checkpoint from before the rise was found: checkpoint.keep_latest_k may have removed it"
     path = places.located(spike.checkpoint, run_state)
     # Only the latest spike's checkpoint is sure to be spared.
     if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):

@@ -151,8 +151,11 @@ class ElasticAdapter:
         trainer = self._trainer
         incarnation, step = trainer.incarnation, trainer.schedule.start(outer_step)
         paths = step_folders(incarnation.run_dir / trainer.run_config.checkpoint.folder)
-        if incarnation.resume is not None:
-            paths.append(incarnation.resume.path)
+        if (resume := incarnation.resume) is not None:
+            # The losses that a checkpoint stores reach back before it. Later ones beside it were abandoned.
+            folders = [resume.path.parent, *earlier_checkpoint_folders(incarnation.run_dir)]
+            before = (path for folder in folders for path in step_folders(folder))
+            paths += [resume.path, *(path for path in before if (step_in_name(path) or 0) < resume.facts.step)]
         return next((str(path) for path in paths if (step_in_name(path) or 0) <= step and is_resumable(path)), None)
 
     def spare_checkpoint(self, path: str, loss: float) -> None:

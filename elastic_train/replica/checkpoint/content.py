@@ -153,10 +153,8 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     trainer.dataloader.restore(table)
     trainer.step = checkpoint.facts.step
     set_lr_step(trainer.lr_schedulers, trainer.step)
-    facts, diloco = checkpoint.facts, trainer.run_config.diloco
-    # The mean loss of a shorter interval varies more, which could look like a spike.
-    is_alike = facts.origin.get("diloco.sync_every") == diloco.sync_every
-    recent = RecentSyncs.resumed(diloco.fragments, facts.outer_step, facts.losses if is_alike else ())
+    facts = checkpoint.facts
+    recent = RecentSyncs.resumed(trainer.run_config.diloco.fragments, facts.outer_step, facts.losses)
     return OuterContent(momentum=momentum, anchor=anchor, recent=recent)
 
 

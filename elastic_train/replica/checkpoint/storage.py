@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import logging
 import math
 import os
 import re
@@ -28,6 +29,8 @@ from elastic_train.config.keys import value_of
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.config.optimizer_checks import optimizer_identity
 from elastic_train.config.path_keys import is_same_value
+
+logger = logging.getLogger(__name__)
 
 MANIFEST = "MANIFEST.json"
 MANIFEST_LIMIT = 8 << 20
@@ -291,18 +294,19 @@ def _model_differences(origin: Mapping[str, Any], config: RunConfig) -> list[str
 
 def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
     """Remove all checkpoints older than the newest ``keep`` resumable ones, and what earlier runs left half written."""
-    paths = step_folders(folder)
+    paths, listed = step_folders(folder), [folder]
     for other in earlier:
         # An earlier run's folder must not fail the checkpoint that was just written.
         with contextlib.suppress(OSError):
             if not other.samefile(folder):
                 paths += step_folders(other)
+                listed.append(other)
                 for staging in other.glob(f"{_STAGING}*"):
                     shutil.rmtree(staging, ignore_errors=True)
     try:
-        spared = _spared([folder, *earlier])
-    except OSError:
-        # Any of them may be spared. The next checkpoint prunes again.
+        spared = _spared(listed)
+    except OSError as error:
+        logger.warning("no old checkpoint is removed this time, since any may be the one before a spike: %s", error)
         return
     # Two earlier runs may share a folder.
     for path in dict.fromkeys(paths):

@@ -99,10 +99,18 @@ def test_a_resumed_run_knows_the_usual_loss_and_no_sizes():
     recent = resumed(stored)
 
     assert not recent.knows(0)
-    assert recent.add(31, reports(recent, {"loss": 7.0})) == LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=30)
+    assert recent.add(31, reports(recent, {"loss": 7.0})) == LossSpike(loss=7.0, usual_loss=3.0, good_outer_step=29)
     assert recent.losses() == []
     # The rise began before this checkpoint.
     assert resumed([*stored, 3.5]).add(31, reports(recent, {"loss": 7.0})).good_outer_step == 28
+
+
+@pytest.mark.parametrize("peers", [[], [SOUND]], ids=["alone", "with a peer"])
+def test_an_update_that_passed_on_data_read_again_sets_no_standard(peers):
+    recent = after(SOUND)
+    recent.add(2, reports(recent, times(20) | {"rereads": True}, *peers))
+
+    assert outliers(recent, times(20), SOUND) == [0]
 
 
 def test_on_data_that_it_reads_again_only_what_no_optimizer_does_is_an_outlier():

@@ -132,7 +132,7 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
         facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=whole, origin={})
         return finish(staging, facts, keep=keep)
 
-    resumed, _abandoned = write("before", 20), write("before", 30)
+    older, resumed, _abandoned = write("before", 10), write("before", 20), write("before", 30)
     good, _, _ = write("now", 40), write("now", 50, whole=False), write("now", 60)
     trainer = Trainer(
         incarnation=SimpleNamespace(run_dir=tmp_path / "now", resume=resumed),
@@ -142,6 +142,7 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
     hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
     assert [hooks.checkpoint_until(step) for step in (3, 4, 5)] == [str(resumed.path), str(good.path), str(good.path)]
+    assert [hooks.checkpoint_until(step) for step in (0, 1)] == [None, str(older.path)]
     trainer.incarnation.resume = None
     assert hooks.checkpoint_until(3) is None
 

@@ -94,6 +94,14 @@ def test_the_last_losses_come_back_from_the_manifest(tmp_path):
         stored(20, ("3.5",))
 
 
+def test_an_earlier_folder_that_cannot_be_read_stops_no_pruning(tmp_path):
+    (tmp_path / "loop").symlink_to(tmp_path / "loop")
+    for step in (10, 20):
+        write(tmp_path / "run", step, keep=1, earlier=[tmp_path / "loop"])
+
+    assert names(tmp_path / "run") == ["step-20"]
+
+
 def test_nothing_is_pruned_while_the_list_of_spared_ones_cannot_be_read(tmp_path):
     spare(tmp_path, write(tmp_path, 10, keep=1), 3.0)
     listed = tmp_path / "before_spike.json"

@@ -198,6 +198,10 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
     note = held_out_of(settle(config).training).holdout.note(config)
     assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
     assert note in input_notes(config)
+    for freq, told in [(30, ", every 30 inner"), (35, ", about every 35 inner")]:
+        diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)
+        changed = replace(config, diloco=diloco, validation=validation, training=replace(config.training, steps=100))
+        assert told in held_out_of(settle(config).training).holdout.note(changed)
     assert note in [finding.text for finding in judge_data(config)]
 
 
