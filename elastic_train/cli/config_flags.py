@@ -160,7 +160,7 @@ def load(
     """
     loaded = load_config(config, given(flags), os.environ, is_users=is_users, resumed=resumed)
     of_device = notes_on_cpu(loaded.config) if _on_cpu(loaded.config) else ()
-    return replace(loaded, notes=(*loaded.notes, *of_device, *filter(None, [loaded.outer_note])))
+    return replace(loaded, notes=(*loaded.notes, *of_device)).with_outer_note()
 
 
 def _on_cpu(config: RunConfig) -> bool:

@@ -140,8 +140,7 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
         if loaded.config.checkpoint.last_save_in_hf and not (finished / "hf").exists():
             click.echo("\n".join(_write_hf(finished)))
         return 0
-    loaded = load_config(config, {}, os.environ, resumed=_inherited_from(job_run.resume))
-    loaded = replace(loaded, notes=(*loaded.notes, *filter(None, [loaded.outer_note])))
+    loaded = load_config(config, {}, os.environ, resumed=_inherited_from(job_run.resume)).with_outer_note()
     if job_run.resumes_own:
         # The step is one of the run that the user named, and the job has trained beyond it.
         loaded = replace(loaded, config=without_load_step(loaded.config))

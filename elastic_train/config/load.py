@@ -102,6 +102,10 @@ class Loaded:
     named: frozenset[str] = frozenset()
     """The keys that the file or a flag sets."""
 
+    def with_outer_note(self) -> Loaded:
+        """Return it with the note on the outer optimizer as the last of its notes."""
+        return replace(self, notes=(*self.notes, self.outer_note)) if self.outer_note else self
+
 
 def load_config(
     path: Path,

@@ -94,7 +94,7 @@ def make_grid(path: Path, flags: Mapping[str, str], environ: Mapping[str, str]) 
         except ConfigError as error:
             problems |= dict.fromkeys(str(error).split("\n"))
             continue
-        notes |= dict.fromkeys(filter(None, [*loaded.notes, loaded.outer_note]))
+        notes |= dict.fromkeys(loaded.with_outer_note().notes)
         ours = {key: chosen[key] for key in swept}
         name = _folder_name(len(points) + 1, ours)
         points.append(

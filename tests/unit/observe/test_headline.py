@@ -154,7 +154,8 @@ FENCE = event(10.2, "fenced", 0, cause="outlier", outer_step=3, norm=500.0, usua
         (
             SPIKE,
             "loss_spikes_total",
-            "spiked at step 60, from 3.2500 to 7.2500; the same optimizer.lr and data may cause it again; to go back",
+            "spiked at step 60, from 3.2500 to 7.2500; the same optimizer.lr and data may cause it again; "
+            "to go back to the last good checkpoint",
         ),
     ],
 )
