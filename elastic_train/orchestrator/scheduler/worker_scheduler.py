@@ -30,6 +30,9 @@ from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
 _LOG_TAIL_BYTES = 400
 """Bytes at the end of the program's log that may explain its exit."""
 
+_LOGOUT_S = 5.0
+"""How long the program may go on after it has closed its output."""
+
 _PAUSE_MAX_S = 30.0
 _MARK_BYTES = 4
 
@@ -120,6 +123,11 @@ class RemoteWorker:
         if process is None or link is None:
             return True
         await link.end()
+        if link.is_over:
+            # An ssh that is killed while it logs out may reset its connection. A reset is sent only once: if the
+            # network loses it, the session stays on the host until TCP's keepalive, two hours later.
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), _LOGOUT_S)
         # Kill the whole process group: a remote shell may be a script.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

@@ -1,12 +1,14 @@
 """One worker by a remote shell: here a shell of this machine."""
 
 import asyncio
+import shlex
 import sys
 from pathlib import Path
 
 import psutil
 import pytest
 
+from elastic_train.orchestrator.scheduler import worker_scheduler
 from elastic_train.orchestrator.scheduler.interface import HostFailed
 from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
 
@@ -23,6 +25,27 @@ def test_it_tells_where_it_listens_and_ends_with_its_input(tmp_path: Path) -> No
         return await worker.start(TIMEOUT_S), await worker.end()
 
     assert asyncio.run(scene()) == (4711, True)
+
+
+@pytest.mark.parametrize("confirms", [True, False])
+@pytest.mark.parametrize(
+    ("logout", "limit_s", "how"),
+    [(shlex.join([sys.executable, "-c", "pass"]), TIMEOUT_S, "with code 0"), ("tail -f /dev/null", 0.1, "by signal 9")],
+    ids=["slow", "never"],
+)
+def test_the_shell_gets_a_limited_time_to_log_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirms: bool, logout: str, limit_s: float, how: str
+) -> None:
+    monkeypatch.setattr(worker_scheduler, "_LOGOUT_S", limit_s)
+    # Like ssh, it closes its output before it is done.
+    script = f"echo listening 1; cat > /dev/null; {'echo ended;' if confirms else ''} exec > /dev/null; {logout}"
+
+    async def scene() -> tuple[bool, str]:
+        worker = worker_of(script, tmp_path / "a.log")
+        await worker.start(TIMEOUT_S)
+        return await worker.end(), await worker.lost()
+
+    assert asyncio.run(scene()) == (confirms, f"its remote shell ended {how}")
 
 
 def test_it_is_told_all_the_time_that_it_is_wanted(tmp_path: Path) -> None:
