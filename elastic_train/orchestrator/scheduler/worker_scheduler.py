@@ -123,14 +123,16 @@ class RemoteWorker:
         if process is None or link is None:
             return True
         await link.end()
-        if link.is_over:
-            # An ssh that is killed while it logs out may reset its connection. A reset is sent only once: if the
-            # network loses it, the session stays on the host until TCP's keepalive, two hours later.
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), _LOGOUT_S)
-        # Kill the whole process group: a remote shell may be a script.
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        try:
+            if link.is_over:
+                # An ssh that is killed while it logs out may reset its connection. A reset is sent only once: if the
+                # network loses it, the session stays on the host until TCP's keepalive, two hours later.
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), _LOGOUT_S)
+        finally:
+            # Kill the whole process group: a remote shell may be a script.
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
         await process.wait()
         return link.has_ended
 

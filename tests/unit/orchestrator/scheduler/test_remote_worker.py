@@ -48,6 +48,25 @@ def test_the_shell_gets_a_limited_time_to_log_out(
     assert asyncio.run(scene()) == (confirms, f"its remote shell ended {how}")
 
 
+def test_a_shell_that_hangs_in_its_logout_is_killed_when_the_wait_is_cancelled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_scheduler, "_LOGOUT_S", 2 * TIMEOUT_S)
+
+    async def scene() -> str:
+        worker = worker_of(f"echo listening 1; cat > /dev/null; exec sleep {TIMEOUT_S:g} >&-", tmp_path / "a.log")
+        await worker.start(TIMEOUT_S)
+        ending = asyncio.ensure_future(worker.end())
+        close = worker._link.close
+        # The wait for the logout is the next after this call.
+        monkeypatch.setattr(worker._link, "close", lambda: (close(), ending.cancel()))
+        with pytest.raises(asyncio.CancelledError):
+            await ending
+        return await worker.lost()
+
+    assert asyncio.run(scene()) == "its remote shell ended by signal 9"
+
+
 def test_it_is_told_all_the_time_that_it_is_wanted(tmp_path: Path) -> None:
     async def scene() -> str:
         worker = worker_of("echo listening 1; read first; read second; exit 7", tmp_path / "a.log")
