@@ -16,7 +16,7 @@ from typing import Any
 from elastic_train.events import read_records
 from elastic_train.lineage import owning_run
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
-from elastic_train.replica.checkpoint.storage import CONFIG_FILE, MANIFEST, step_folders, step_in_name
+from elastic_train.replica.checkpoint.storage import CONFIG_FILE, MANIFEST, Checkpoint, step_folders, step_in_name
 
 _LISTED = 20
 """How many steps a message lists."""
@@ -83,6 +83,15 @@ def history(resume: Path, folder_name: str) -> Iterator[Path]:
     # An earlier run's folder may be closed to this user.
     with contextlib.suppress(OSError):
         yield from _before(run)
+
+
+def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Path], ...]:
+    """Return the steps and folders of a checkpoint and of those that led to it, newest first."""
+    path, step = checkpoint.path, checkpoint.facts.step
+    # The neighbors of a copy may be of any run.
+    is_copy = resumed_run(path) in (None, path.resolve())
+    others = [] if is_copy else [(step_in_name(other) or 0, other) for other in history(path, path.parent.name)]
+    return ((step, path), *((earlier, other) for earlier, other in others if earlier < step))
 
 
 def _before(run_dir: Path | None) -> Iterator[Path]:

@@ -21,6 +21,7 @@ from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
+from elastic_train.orchestrator.checkpoint_history import leading_to
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.resume import (
     continued,
@@ -225,6 +226,7 @@ async def _run(
     context = RunContext(
         config=config,
         data=data,
+        earlier_checkpoints=() if checkpoint is None else leading_to(checkpoint),
         folder=folder,
         log=log,
         metrics=LineFile(folder.metrics),

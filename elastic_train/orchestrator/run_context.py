@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
@@ -39,6 +40,8 @@ class RunContext:
     """Called with every record of metrics.jsonl."""
     data: RunData | None = None
     """The run's data, fixed when the run began."""
+    earlier_checkpoints: tuple[tuple[int, Path], ...] = ()
+    """As in ``Incarnation``."""
     lighthouse: str = ""
     """The Lighthouse's address, once it is known."""
     registry: str = ""

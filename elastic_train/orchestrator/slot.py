@@ -277,6 +277,7 @@ class ReplicaSlot:
             registry=run.registry,
             token=run.token,
             resume=run_attempt.checkpoint,
+            earlier_checkpoints=run.earlier_checkpoints,
             restores=run_attempt.number,
             quorums_before=run_attempt.quorums_before,
             environment=self._hosts.environment() if allocation.is_here else (),

@@ -150,13 +150,10 @@ class ElasticAdapter:
     def checkpoint_until(self, outer_step: int) -> str | None:
         trainer = self._trainer
         incarnation, step = trainer.incarnation, trainer.schedule.start(outer_step)
-        paths = step_folders(incarnation.run_dir / trainer.run_config.checkpoint.folder)
-        if (resume := incarnation.resume) is not None:
-            # The losses that a checkpoint stores reach back before it. Later ones beside it were abandoned.
-            folders = [resume.path.parent, *earlier_checkpoint_folders(incarnation.run_dir)]
-            before = (path for folder in folders for path in step_folders(folder))
-            paths += [resume.path, *(path for path in before if (step_in_name(path) or 0) < resume.facts.step)]
-        return next((str(path) for path in paths if (step_in_name(path) or 0) <= step and is_resumable(path)), None)
+        own = step_folders(incarnation.run_dir / trainer.run_config.checkpoint.folder)
+        # The losses that a checkpoint stores reach back before it, and so may a rise.
+        found = [*((step_in_name(path) or 0, path) for path in own), *incarnation.earlier_checkpoints]
+        return next((str(path) for its_step, path in found if its_step <= step and is_resumable(path)), None)
 
     def spare_checkpoint(self, path: str, loss: float) -> None:
         run_dir, folder = self._trainer.incarnation.run_dir, self._trainer.run_config.checkpoint.folder

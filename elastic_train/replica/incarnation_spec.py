@@ -44,6 +44,8 @@ class Incarnation:
     """The run's secret, required in requests to the registry and to peers. Never write it to a log or file."""
     resume: Checkpoint | None = None
     """The checkpoint that the run starts from, if any. A joiner still gets its state from a donor."""
+    earlier_checkpoints: tuple[tuple[int, Path], ...] = ()
+    """Steps and folders of the checkpoint that ``--resume`` found and of those that led to it, newest first."""
     restores: int = 0
     """How often this run was restored from a checkpoint."""
     quorums_before: int = 0

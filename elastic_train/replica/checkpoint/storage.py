@@ -223,9 +223,11 @@ def spare(folder: Path, checkpoint: Path, loss: float, *, earlier: Sequence[Path
     better = sorted((was, name) for name, was in _spared([folder, *earlier]).items() if was * _RECOVERED < loss)
     losses = {checkpoint.name: loss} | {name: was for was, name in better[:1]}
     folder.mkdir(parents=True, exist_ok=True)
-    write_atomically(folder / _SPARED, json.dumps(losses, indent=1).encode())
-    _sync(folder / _SPARED)
-    _sync(folder)
+    _write_spared(folder, losses)
+    # A later run may fail to reach this folder, and still prune the earlier ones.
+    for other in earlier:
+        with contextlib.suppress(OSError):
+            _write_spared(other, losses)
 
 
 def is_resumable(path: Path) -> bool:
@@ -316,16 +318,26 @@ def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
             shutil.rmtree(path, ignore_errors=True)
 
 
+def _write_spared(folder: Path, losses: Mapping[str, float]) -> None:
+    write_atomically(folder / _SPARED, json.dumps(losses, indent=1).encode())
+    _sync(folder / _SPARED)
+    _sync(folder)
+
+
 def _spared(folders: Sequence[Path]) -> dict[str, float]:
     """Return the losses by checkpoint name that ``spare`` has left in the first of these folders.
 
     Raises:
         OSError: the file may be there, but cannot be read now.
     """
-    damaged = (ValueError, TypeError, AttributeError, RecursionError)
     for folder in folders:
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError, *damaged):
+        try:
             return {name: float(loss) for name, loss in json.loads((folder / _SPARED).read_bytes()).items()}
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+            # It will not mend itself, and without pruning the disk would fill.
+            logger.warning("%s is damaged, and keeps no checkpoint: %s", folder / _SPARED, error)
     return {}
 
 

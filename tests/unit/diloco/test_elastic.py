@@ -853,18 +853,18 @@ def test_one_that_is_sick_again_and_again_gives_up(
         assert ("was fenced 3 times" in str(last)) == gives_up
 
 
-@pytest.mark.parametrize("checkpoint", ["checkpoint of 3", None])
+@pytest.mark.parametrize("checkpoint", ["checkpoint of 3", "checkpoint of 4", None])
 def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
     monkeypatch: pytest.MonkeyPatch, checkpoint: str | None
 ) -> None:
     synced, lookups = threading.Event(), queue.SimpleQueue[threading.Thread]()
 
-    def checkpoint_until(_: Replica, outer_step: int) -> str:
+    def checkpoint_until(_: Replica, outer_step: int) -> str | None:
         lookups.put(threading.current_thread())
         assert synced.wait(TIMEOUT_S)
         if checkpoint is None:
             raise OSError("Stale file handle")
-        return f"checkpoint of {outer_step}"
+        return checkpoint if outer_step >= int(checkpoint[-1]) else None
 
     monkeypatch.setattr(Replica, "checkpoint_until", checkpoint_until)
     with world(2) as run:

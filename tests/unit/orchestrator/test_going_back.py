@@ -13,11 +13,11 @@ import yaml
 
 from elastic_train import cli
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config, to_toml
-from elastic_train.orchestrator.checkpoint_history import listed, resumed_run
+from elastic_train.orchestrator.checkpoint_history import leading_to, listed, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import find_checkpoint, resumption, with_own_checkpoints
 from elastic_train.orchestrator.scheduler import slurm_commands
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish, training_identity
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, finish, training_identity
 
 TEXT = """
 [model]
@@ -133,6 +133,18 @@ def test_a_named_checkpoint_is_never_replaced(ran, config, step, problem):
 
 def test_a_long_list_keeps_its_first_and_its_newest_steps():
     assert listed(Path(f"step-{step}") for step in range(100)) == f"0, ..., {', '.join(map(str, range(81, 100)))}"
+
+
+def test_what_led_to_a_checkpoint_spans_resumes_and_has_no_strangers(ran, tmp_path):
+    first = ran("first", [10, 20, 30])
+    second = ran("second", [30, 40, 50], began=at(first, 20), t=2.0)
+
+    way = ((40, at(second, 40)), (30, at(second, 30)), (20, at(first, 20)), (10, at(first, 10)))
+    assert leading_to(check(at(second, 40))) == way
+    shutil.copytree(at(ran("stranger", [10]), 10), tmp_path / "backup" / "step-10")
+    for name in ("step-40", "best"):
+        copy = shutil.copytree(at(second, 40), tmp_path / "backup" / name)
+        assert leading_to(check(copy)) == ((40, copy),)
 
 
 def test_the_abandoned_future_is_no_part_of_a_runs_history(ran, config):

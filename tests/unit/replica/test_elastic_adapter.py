@@ -132,10 +132,11 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
         facts = CheckpointInfo(step=step, outer_step=step // 10, state_hash="", whole=whole, origin={})
         return finish(staging, facts, keep=keep)
 
-    older, resumed, _abandoned = write("before", 10), write("before", 20), write("before", 30)
+    older, resumed = write("before", 10), write("before", 20)
+    earlier = ((20, resumed.path), (10, older.path))
     good, _, _ = write("now", 40), write("now", 50, whole=False), write("now", 60)
     trainer = Trainer(
-        incarnation=SimpleNamespace(run_dir=tmp_path / "now", resume=resumed),
+        incarnation=SimpleNamespace(run_dir=tmp_path / "now", earlier_checkpoints=earlier),
         schedule=OuterSchedule(steps=100, sync_every=10, first=2, first_step=20),
         run_config=SimpleNamespace(checkpoint=SimpleNamespace(folder="checkpoint")),
     )
@@ -143,7 +144,7 @@ def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> 
 
     assert [hooks.checkpoint_until(step) for step in (3, 4, 5)] == [str(resumed.path), str(good.path), str(good.path)]
     assert [hooks.checkpoint_until(step) for step in (0, 1)] == [None, str(older.path)]
-    trainer.incarnation.resume = None
+    trainer.incarnation.earlier_checkpoints = ()
     assert hooks.checkpoint_until(3) is None
 
     hooks.spare_checkpoint(str(good.path), 3.0)

@@ -77,10 +77,22 @@ def test_the_one_before_a_spike_stays_and_the_best_that_was_not_regained(losses,
 
 
 @pytest.mark.parametrize("text", ["", "[1]", '{"step-10": null}', "[" * 10**5], ids=["empty", "list", "null", "deep"])
-def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path):
+def test_a_damaged_list_of_spared_ones_fails_no_checkpoint(text, tmp_path, caplog):
     (tmp_path / "before_spike.json").write_text(text)
 
     assert check(write(tmp_path, 20, keep=1)).facts.step == 20
+    assert "before_spike.json is damaged" in caplog.text
+
+
+def test_a_spared_one_stays_while_the_run_that_spared_it_is_out_of_reach(tmp_path):
+    first, second, third = (tmp_path / name for name in ("first", "second", "third"))
+    write(first, 5)
+    spare(second, write(first, 10), 3.0, earlier=[tmp_path / "deleted", first])
+    second.rename(tmp_path / "away")
+    write(third, 30, keep=1, earlier=[second, first])
+
+    assert [path.name for path in first.glob("step-*")] == ["step-10"]
+    assert not (tmp_path / "deleted").exists()
 
 
 def test_the_last_losses_come_back_from_the_manifest(tmp_path):
