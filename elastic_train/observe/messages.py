@@ -6,6 +6,7 @@ import math
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
+from pathlib import PurePath
 
 from elastic_train.events import Record
 from elastic_train.learning import FenceRecord, Spike
@@ -211,9 +212,12 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     # Only the latest spike's checkpoint is sure to be spared.
     if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
+    # Without CONFIG, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
+    folder = places.folder(run_state)
+    config = [f"{folder}/config.toml"] if folder and not PurePath(path).is_relative_to(folder) else []
     return (
         f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
-        f"elastic-train run --resume {shlex.quote(path)}"
+        f"elastic-train run {shlex.join([*config, '--resume', path])}"
     )
 
 

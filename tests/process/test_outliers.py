@@ -1,5 +1,7 @@
 """Finite garbage in one rank stays out of the shared model, and a spike of the loss is reported."""
 
+import shlex
+
 from elastic_train.replica.fault_injection import GARBAGE
 from tests.process.conftest import Launch
 from tests.process.logs import check_the_states, named
@@ -35,4 +37,9 @@ def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Laun
 
     (spike,) = named(second, "loss_spiked")
     assert (spike["inner_step"], spike["checkpoint"]) == (24, str(first.run_dir / "checkpoint" / "step-20"))
-    assert f"elastic-train run --resume {spike['checkpoint']}" in second.tail()
+    # The first run's own config has no step left to train.
+    words = [str(second.run_dir / "config.toml"), "--resume", spike["checkpoint"]]
+    assert f"elastic-train run {shlex.join(words)}" in second.tail()
+    third = launch(*words, name="third")
+    assert third.wait(120) == 0, third.tail()
+    assert named(third, "run_started")[0]["steps"] == 60

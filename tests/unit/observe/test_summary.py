@@ -63,6 +63,16 @@ def test_only_the_checkpoint_that_is_sure_to_stay_gets_a_command():
     assert second.endswith("elastic-train run --resume /run/step-30")
 
 
+def test_the_command_names_the_config_only_for_a_checkpoint_of_another_run():
+    for checkpoint, words in [("/my run/step-9", "--resume '/my run/step-9'"), ("/a", "'/my run/config.toml' --resume /a")]:
+        log = [
+            event(0.0, "run_started", replicas=2, run_dir="/my run"),
+            event(1.0, "loss_spiked", 0, outer_step=3, inner_step=15, checkpoint=checkpoint),
+        ]
+        (line,) = [line for line in summary_lines(RunState.of(log)) if "spiked" in line]
+        assert line.endswith(f"elastic-train run {words}")
+
+
 def test_a_run_without_failures_says_so() -> None:
     log = [event(0.0, "run_started", replicas=1), event(2.0, "run_finished", status="succeeded")]
     assert "nothing failed" in summary_lines(RunState.of(log))
