@@ -64,7 +64,10 @@ def test_only_the_checkpoint_that_is_sure_to_stay_gets_a_command():
 
 
 def test_the_command_names_the_config_only_for_a_checkpoint_of_another_run():
-    for checkpoint, words in [("/my run/step-9", "--resume '/my run/step-9'"), ("/a", "'/my run/config.toml' --resume /a")]:
+    for checkpoint, words in [
+        ("/my run/step-9", "--resume '/my run/step-9'"),
+        ("/a", "'/my run/config.toml' --resume /a"),
+    ]:
         log = [
             event(0.0, "run_started", replicas=2, run_dir="/my run"),
             event(1.0, "loss_spiked", 0, outer_step=3, inner_step=15, checkpoint=checkpoint),
