@@ -113,20 +113,25 @@ class LighthouseProcess:
         """Wait until the process is gone. Return how it ended, according to the kernel or Monarch."""
         serving, watch = asyncio.ensure_future(result(self._actor.serve.call_one())), self._watch
         try:
-            while not serving.done() and not (watch is not None and watch.ended):
+            while not serving.done() and not self.is_gone:
                 await asyncio.wait({serving}, timeout=_POLL_S)
             for _ in range(round(TOLD_S / _POLL_S)):
                 if watch is not None and (status := watch.status()) is not None:
                     return of_status(status)
                 if serving.done() and (end := of_process(str(serving.exception()))):
                     return end
-                if serving.done() and not (watch is not None and watch.ended):
+                if serving.done() and not self.is_gone:
                     break
                 await asyncio.sleep(_POLL_S)
             reason = str(serving.exception()) if serving.done() else "its process is gone, with an unknown exit status"
             return ProcessEnd(cause="exception", error=reason)
         finally:
             serving.cancel()
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the process has ended. ``ended`` may still wait for its exit status."""
+        return self._watch is not None and self._watch.ended
 
     def kill(self) -> None:
         """Kill the process."""
@@ -137,7 +142,7 @@ class LighthouseProcess:
         """Stop the process if it is alive, and close its watch."""
         if self._reporting is not None:
             self._reporting.cancel()
-        if self._watch is None or not self._watch.ended:
+        if not self.is_gone:
             await within(_STOP_S, self._actor.shut_down.call_one(), "the Lighthouse does not stop")
         await within(_STOP_S, self._mesh.stop("it is done with"), "the Lighthouse's process does not end")
         self.kill()
@@ -151,6 +156,9 @@ class ServiceProcess(Protocol):
     async def start(self, ports: Ports, membership: Membership) -> Listening: ...
 
     async def ended(self) -> ProcessEnd: ...
+
+    @property
+    def is_gone(self) -> bool: ...
 
     def kill(self) -> None: ...
 
@@ -262,8 +270,8 @@ class LighthouseSupervisor:
         ended, silent = asyncio.ensure_future(process.ended()), asyncio.ensure_future(self._silence())
         try:
             await asyncio.wait({ended, silent}, return_when=asyncio.FIRST_COMPLETED)
-            if ended.done():
-                return ended.result()
+            if ended.done() or process.is_gone:
+                return await ended
             process.kill()
             await asyncio.wait({ended}, timeout=_GONE_S)
             return ProcessEnd(cause="hang", error=f"it did not answer for {silent.result():.1f} s")

@@ -49,6 +49,10 @@ class Life:
     async def ended(self) -> ProcessEnd:
         return await asyncio.shield(self.over)
 
+    @property
+    def is_gone(self) -> bool:
+        return self.over.done()
+
     def kill(self) -> None:
         self.killed = True
         self.end(KILLED)
@@ -256,6 +260,26 @@ def test_what_does_not_answer_is_ended_and_replaced(world: Callable[..., World])
         assert lost[0]["error"].startswith("it did not answer for ")
 
     asyncio.run(scene(world(silence_timeout_s=10.0)))
+
+
+def test_a_dead_process_whose_exit_status_is_late_did_not_hang(world: Callable[..., World]) -> None:
+    async def scene(world: World) -> None:
+        async def silence() -> float:
+            return 10.0 if len(world.lives) == 1 else await asyncio.Future()
+
+        def is_gone(life: Life) -> bool:
+            # The status comes only after the silence has been judged.
+            asyncio.get_running_loop().call_soon(life.end, KILLED)
+            return True
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(world.keeper, "_silence", silence)
+            patch.setattr(Life, "is_gone", property(is_gone))
+            async with world.kept():
+                await until(lives_begun(world, 2))
+        assert [(lost["cause"], lost["signal"]) for lost in world.told("lighthouse_lost")] == [("signal", "SIGKILL")]
+
+    asyncio.run(scene(world()))
 
 
 def test_a_controller_that_was_stopped_itself_asks_again_first(world: Callable[..., World]) -> None:
