@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -212,13 +213,20 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     # Only the latest spike's checkpoint is sure to be spared.
     if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
-    # Without CONFIG, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
-    folder = places.folder(run_state)
-    config = [f"{folder}/config.toml"] if folder and not PurePath(path).is_relative_to(folder) else []
     return (
         f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
-        f"elastic-train run {shlex.join([*config, '--resume', path])}"
+        f"elastic-train run {shlex.join(_way_back(PurePath(path), places.folder(run_state)))}"
     )
+
+
+def _way_back(checkpoint: PurePath, folder: str) -> list[str]:
+    """Return the arguments that resume from a checkpoint with the config of the run in ``folder``."""
+    if not folder or checkpoint.is_relative_to(folder):
+        return ["--resume", str(checkpoint)]
+    # By itself, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
+    if step := re.fullmatch(r"step-([0-9]+)", checkpoint.name):
+        return ["--resume", folder, "--checkpoint.load_step", step[1]]
+    return [f"{folder}/config.toml", "--resume", str(checkpoint)]
 
 
 def incidents(run_state: RunState, latest: int) -> list[str]:

@@ -123,6 +123,7 @@ os.uname = lambda: os.uname_result((*names[:2], "5.15.0", *names[3:]))
 """
 
 
+@pytest.mark.timeout(3 * END_S)
 def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,7 +141,10 @@ def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
     # Monarch loses the exit status of a process that dies during one of its polls. A test cannot avoid those.
     for name in ("first", "second", "third"):
         lost = losses(name)
-        if not any(e["error"].endswith(("unknown exit status", "its process has ended")) for e in lost):
+        if not any(
+            e["error"].endswith(("is gone, with an unknown exit status", "ReplicaActor failed: its process has ended"))
+            for e in lost
+        ):
             break
     signals = {e.get("replica"): e.get("signal") for e in lost}
     assert signals == {0: "SIGSEGV", 1: "SIGKILL", None: "SIGKILL"}

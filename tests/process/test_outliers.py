@@ -1,8 +1,14 @@
 """Finite garbage in one rank stays out of the shared model, and a spike of the loss is reported."""
 
 import shlex
+import sys
+from pathlib import Path
 
+import pytest
+
+from elastic_train.events import read_all
 from elastic_train.replica.fault_injection import GARBAGE
+from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import Launch
 from tests.process.logs import check_the_states, named
 
@@ -22,7 +28,8 @@ def test_garbage_in_one_rank_is_fenced_and_its_replica_heals(launch: Launch) -> 
     assert (participants[2], participants[20]) == ([1], [0, 1])
 
 
-def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Launch) -> None:
+@pytest.mark.timeout(600)
+def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Launch, tmp_path: Path) -> None:
     flags = [
         *("--orchestrator.replicas", "1", "--diloco.sync_every", "4", "--debug.min_step_s", "0"),
         *("--validation.enable", "false", "--checkpoint.last_save_model_only", "false"),
@@ -38,8 +45,11 @@ def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Laun
     (spike,) = named(second, "loss_spiked")
     assert (spike["inner_step"], spike["checkpoint"]) == (24, str(first.run_dir / "checkpoint" / "step-20"))
     # The first run's own config has no step left to train.
-    words = [str(second.run_dir / "config.toml"), "--resume", spike["checkpoint"]]
+    words = ["--resume", str(second.run_dir), "--checkpoint.load_step", "20"]
     assert f"elastic-train run {shlex.join(words)}" in second.tail()
-    third = launch(*words, name="third")
-    assert third.wait(120) == 0, third.tail()
-    assert named(third, "run_started")[0]["steps"] == 60
+    third = tmp_path / "third"
+    command = [sys.executable, "-m", "elastic_train", "run", *words, "--run_dir", str(third)]
+    with MarkedProcess(command, tmp_path / "third.console") as process:
+        assert process.wait(120) == 0, process.tail()
+    started, restored = (e for e in read_all(third / "events.jsonl") if e["event"] in ("run_started", "run_restored"))
+    assert (started["name"], started["steps"], restored["path"]) == ("llama3_tiny", 60, spike["checkpoint"])

@@ -63,9 +63,10 @@ def test_only_the_checkpoint_that_is_sure_to_stay_gets_a_command():
     assert second.endswith("elastic-train run --resume /run/step-30")
 
 
-def test_the_command_names_the_config_only_for_a_checkpoint_of_another_run():
+def test_the_command_keeps_the_config_wherever_the_checkpoint_is():
     for checkpoint, words in [
         ("/my run/step-9", "--resume '/my run/step-9'"),
+        ("/earlier/step-9", "--resume '/my run' --checkpoint.load_step 9"),
         ("/a", "'/my run/config.toml' --resume /a"),
     ]:
         log = [
