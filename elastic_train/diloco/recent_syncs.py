@@ -13,12 +13,16 @@ from dataclasses import astuple, dataclass
 from itertools import pairwise
 from typing import Any, Self
 
-from elastic_train.diloco.votes_and_weights import MemberReport, is_excused, scaled_up, weighted_mean
+from elastic_train.diloco.votes_and_weights import MemberReport, is_excused, scaled_up, size_of_peers, weighted_mean
 
 WINDOW = 16
 """Syncs of each fragment that are remembered."""
 _USUAL_RMS = 0.25
 """The root mean square of Adam's step, in learning rates. It is 1 only if all gradients keep their sign."""
+_ABOVE_PEERS = 2.0
+"""An update is recorded as at most this many times its peers'. Else one that grows would raise its own limit."""
+_AT_REST = 1e-12
+"""The least usual size. With a learning rate of 0 updates are 0, which would mean that no size is known."""
 _FEWEST_LOSSES = 4
 _SPIKE_SHARE = 0.2
 """A spike lifts the loss by this share of the usual one, and by twice its largest recent rise on top."""
@@ -89,7 +93,8 @@ class RecentSyncs:
         entries = self._of(fragment)
         norms = [scaled_up(entry.norm, entry.lr_sum, lr_sum) for entry in entries]
         elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
-        return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([largest_step * lr_sum, *elements])
+        least = _AT_REST if entries else 0.0
+        return max(least, _USUAL_RMS * lr_sum * math.sqrt(numel), *norms), max(least, largest_step * lr_sum, *elements)
 
     def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""
@@ -98,10 +103,11 @@ class RecentSyncs:
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
         # A replica that stays sick must not make its own updates the usual ones.
         sound = [row for row in participants if not is_excused(row, participants)]
+        sizes = [_recorded_size(row, participants) for row in sound]
         entry = _Entry(
             outer_step,
-            max((row.norm for row in sound), default=0.0),
-            max((row.largest for row in sound), default=0.0),
+            max((norm for norm, _ in sizes), default=0.0),
+            max((largest for _, largest in sizes), default=0.0),
             max((row.lr_sum for row in sound), default=0.0),
             loss,
             spike is not None,
@@ -126,3 +132,8 @@ class RecentSyncs:
         # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.
         calm = max(step for step, value in losses.items() if value <= usual * (1 + _SPIKE_SHARE / 4))
         return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)
+
+
+def _recorded_size(row: MemberReport, participants: Sequence[MemberReport]) -> tuple[float, float]:
+    norm, largest = size_of_peers(row, participants) or (math.inf, math.inf)
+    return min(row.norm, _ABOVE_PEERS * norm), min(row.largest, _ABOVE_PEERS * largest)

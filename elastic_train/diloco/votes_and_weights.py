@@ -174,14 +174,23 @@ def scaled_up(size: float, lr_sum: float, to_lr_sum: float) -> float:
 
 def excess(row: MemberReport, members: Sequence[MemberReport]) -> Excess:
     """Compare an update with the last syncs and with the median of the other ``members``, whichever is larger."""
-    peers = _peers_of(row, members)
-    norms = [scaled_up(peer.norm, peer.lr_sum, row.lr_sum) for peer in peers]
-    elements = [scaled_up(peer.largest, peer.lr_sum, row.lr_sum) for peer in peers]
-    # The lower median: of two peers, a sick one must not cover for this one.
+    norm, largest = size_of_peers(row, members) or (0.0, 0.0)
     return max(
-        Excess(row.norm, max(row.usual_norm, statistics.median_low(norms or [0.0]))),
-        Excess(row.largest, max(row.usual_largest, statistics.median_low(elements or [0.0]))),
+        Excess(row.norm, max(row.usual_norm, norm)),
+        Excess(row.largest, max(row.usual_largest, largest)),
         key=lambda found: found.ratio,
+    )
+
+
+def size_of_peers(row: MemberReport, members: Sequence[MemberReport]) -> tuple[float, float] | None:
+    """Return the median norm and largest element of the other members' updates; None if none has trained."""
+    peers = _peers_of(row, members)
+    if not peers:
+        return None
+    # The lower median: of two peers, a sick one must not cover for this one.
+    return (
+        statistics.median_low(scaled_up(peer.norm, peer.lr_sum, row.lr_sum) for peer in peers),
+        statistics.median_low(scaled_up(peer.largest, peer.lr_sum, row.lr_sum) for peer in peers),
     )
 
 

@@ -72,6 +72,30 @@ def test_an_update_must_be_far_from_both_the_peers_and_the_last_syncs():
     assert outliers(after(SOUND), times(30), SOUND) == [0]
 
 
+@pytest.mark.parametrize("peers", [1, 3])
+@pytest.mark.parametrize("growth", [1.1, 4])
+@pytest.mark.parametrize("size", ["norm", "largest"])
+def test_an_update_that_grows_from_sync_to_sync_does_not_raise_its_own_limit(size, growth, peers):
+    recent = after(SOUND)
+    for outer_step in range(1, 40):
+        factor = growth**outer_step
+        changes = [{size: times(factor)[size]}, *[SOUND] * peers]
+        if found := outliers(recent, *changes):
+            break
+        recent.add(outer_step + 1, reports(recent, *changes))
+
+    assert found == [0]
+    assert factor / growth <= 10 < factor
+
+
+def test_at_a_learning_rate_of_zero_any_update_is_an_outlier():
+    rest = {"norm": 0.0, "largest": 0.0, "lr_sum": 0.0}
+    recent = after(*[rest] * WINDOW)
+
+    assert outliers(recent, rest, rest) == []
+    assert outliers(recent, FLIPPED | {"lr_sum": 0.0}, rest) == [0]
+
+
 def test_a_large_update_is_forgotten_and_counts_for_its_fragment_only():
     assert outliers(after(times(20), *[SOUND] * WINDOW), times(30), SOUND) == [0]
     recent = after(times(20), SOUND, fragments=2)
