@@ -14,7 +14,15 @@ import click
 from rich.table import Table
 
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
-from scripts.benchmarks.quality_trials import AVERAGING, DATA_PARALLEL, METHODS, Results, Trial, TrialFailed
+from scripts.benchmarks.quality_trials import (
+    AVERAGING,
+    DATA_PARALLEL,
+    METHODS,
+    Results,
+    Trial,
+    TrialDiverged,
+    TrialFailed,
+)
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 Loss = Callable[[Trial], float | None]
@@ -48,6 +56,14 @@ def _methods(context: click.Context, option: click.Parameter, text: str) -> list
     help="Keeps each run's result, so that an interrupted benchmark goes on. Remove it after a change of the code.",
 )
 @click.option("--known", is_flag=True, help="Train nothing, and print what --results has.")
+@click.option(
+    "--set",
+    "overrides",
+    type=(str, str),
+    multiple=True,
+    metavar="KEY VALUE",
+    help="A config key for all methods, such as --set optimizer.beta2 0.95.",
+)
 @JSON
 def bench_quality(
     replicas: list[int],
@@ -60,6 +76,7 @@ def bench_quality(
     search: bool,
     results: Path,
     known: bool,
+    overrides: tuple[tuple[str, str], ...],
     as_json: bool,
 ) -> int:
     """Train with `elastic-train run` for each combination of replicas, interval, steps, method and seed, and print the
@@ -76,8 +93,9 @@ def bench_quality(
     All methods run at --rate. The search then doubles or halves each method's rate while the first seed's loss falls.
 
     With --json the last line has rows: replicas, interval, steps, method, and for `common` and `best` the rate, the
-    losses by seed, their mean loss, and its distance in percent to data_parallel and to averaging. Exit code 0:
-    measured; 1: a run failed, or did not train all its tokens.
+    losses by seed, their mean loss, and its distance in percent to data_parallel and to averaging, over the seeds
+    that both have. Exit code 0: measured; 1: a run failed, or did not train all its tokens. A rate of the search that
+    diverges only counts as worse.
     """
     results.parent.mkdir(parents=True, exist_ok=True)
     kept = Results(results)
@@ -93,7 +111,14 @@ def bench_quality(
         with ForkSupervisor({"OMP_NUM_THREADS": "1"}, accelerators=False):
             for length, count, interval in product(steps, replicas, intervals):
                 first = Trial(
-                    method="", flavor=flavor, replicas=count, interval=interval, steps=length, rate=rate, seed=0
+                    method="",
+                    flavor=flavor,
+                    replicas=count,
+                    interval=interval,
+                    steps=length,
+                    rate=rate,
+                    seed=0,
+                    overrides=overrides,
                 )
                 rows += cell(first, methods, seeds, loss, search=search)
     except TrialFailed as error:
@@ -126,8 +151,7 @@ def cell(
         }
     for row, at, other in product(rows.values(), ("common", "best"), (DATA_PARALLEL, AVERAGING)):
         if row[at] is not None:
-            reference = rows.get(other, {}).get(at)
-            row[at][f"above_{other}_pct"] = reference and round(100 * (row[at]["loss"] / reference["loss"] - 1), 2)
+            row[at][f"above_{other}_pct"] = _percent_above(row[at], rows.get(other, {}).get(at))
     return list(rows.values())
 
 
@@ -139,8 +163,7 @@ def best_rate(trial: Trial, loss: Loss) -> float | None:
             neighbour = replace(trial, rate=trial.rate * factor)
             try:
                 there = loss(neighbour)
-            except TrialFailed as error:
-                # A rate that is far too high diverges, or gets replicas fenced.
+            except TrialDiverged as error:
                 click.echo(f"counted as worse: {error}", err=True)
                 continue
             if here is None or there is None:
@@ -158,6 +181,14 @@ def _figures(trial: Trial, seeds: Sequence[int], loss: Loss) -> dict[str, Any] |
     return (
         {"rate": trial.rate, "losses": losses, "loss": round(statistics.mean(losses.values()), 4)} if losses else None
     )
+
+
+def _percent_above(figures: dict[str, Any], reference: dict[str, Any] | None) -> float | None:
+    """Compare the mean losses of the seeds that both have."""
+    if reference is None or not (seeds := figures["losses"].keys() & reference["losses"].keys()):
+        return None
+    loss, other = (sum(each["losses"][seed] for seed in seeds) for each in (figures, reference))
+    return float(round(100 * (loss / other - 1), 2))
 
 
 def _show(flavor: str, rows: Sequence[dict[str, Any]]) -> None:

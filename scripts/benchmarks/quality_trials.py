@@ -38,6 +38,10 @@ class TrialFailed(RuntimeError):
     """A run did not train all its tokens, so its loss cannot be compared."""
 
 
+class TrialDiverged(TrialFailed):
+    """A run's updates were excluded from the average, or its loss is not finite. Another try would end the same."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Trial:
     """One run."""
@@ -50,6 +54,8 @@ class Trial:
     rate: float
     """The inner optimizer's peak learning rate."""
     seed: int
+    overrides: tuple[tuple[str, str], ...] = ()
+    """Further config keys, and their values."""
 
     def canonical(self) -> Trial:
         """Return the trial without the settings that its method ignores, so that cells of the grid share it."""
@@ -77,7 +83,7 @@ class Trial:
             # A replica that evaluates on the way skips steps.
             "validation.freq": self.steps + 1,
         }
-        return {key: str(value) for key, value in values.items()} | dict(METHODS[self.method])
+        return {key: str(value) for key, value in values.items()} | dict(METHODS[self.method]) | dict(self.overrides)
 
 
 class Results:
@@ -91,7 +97,8 @@ class Results:
         """Return the held-out loss at the trial's end; None if it is not known and is not to be ``run``.
 
         Raises:
-            TrialFailed: the message has the end of its console.
+            TrialDiverged: this is kept as a result.
+            TrialFailed: for any other reason. The message has the end of its console.
         """
         trial = trial.canonical()
         config = load_config(config_path(_CONFIG), trial.flags(), {}).config
@@ -107,7 +114,11 @@ class Results:
             with self._file.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(record) + "\n")
             self._known[key] = record
-        return float(self._known[key]["loss"]) if key in self._known else None
+        if key not in self._known:
+            return None
+        if (loss := self._known[key]["loss"]) is None:
+            raise TrialDiverged(f"{trial} diverged")
+        return float(loss)
 
 
 def _train(trial: Trial, tokens: int) -> dict[str, Any]:
@@ -118,6 +129,9 @@ def _train(trial: Trial, tokens: int) -> dict[str, Any]:
             code, events = run.wait(_RUN_S), run.events()
             state = RunState.of(events)
             last = [event for event in events if event["event"] == "validated" and event["inner_step"] == trial.steps]
-            if code or not last or last[-1].get("loss") is None or state.tokens_in_model != tokens:
+            is_fenced = any(fence.cause in ("outlier", "non_finite") for fence in state.learning.fences)
+            if is_fenced or (last and last[-1].get("loss") is None):
+                return {"loss": None}
+            if code or not last or state.tokens_in_model != tokens:
                 raise TrialFailed(f"{trial} trained {state.tokens_in_model} of {tokens} tokens:\n{run.tail()}")
     return {"loss": round(last[-1]["loss"], 4), "tokens": tokens, "held_out_tokens": last[-1]["tokens"]}

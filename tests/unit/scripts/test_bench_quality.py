@@ -1,6 +1,7 @@
 import json
 import math
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -8,7 +9,7 @@ from elastic_train.config import load_config
 from elastic_train.config.derived import tokens_of_step
 from scripts.bench_quality import best_rate, cell
 from scripts.benchmarks import quality_trials
-from scripts.benchmarks.quality_trials import METHODS, Results, Trial, TrialFailed
+from scripts.benchmarks.quality_trials import METHODS, Results, Trial, TrialDiverged, TrialFailed
 from scripts.testbed.launched_run import config_path
 
 TRIAL = Trial(method="ours", flavor="tiny", replicas=4, interval=20, steps=600, rate=0.006, seed=1)
@@ -38,13 +39,42 @@ def test_no_rate_is_the_best_unless_both_neighbours_are_worse():
     assert best_rate(TRIAL, lambda trial: {0.006: 4.0, 0.012: 4.1}.get(trial.rate)) is None
 
 
-def test_a_rate_at_which_the_run_fails_is_worse():
-    def loss(trial):
-        if trial.rate > 0.012:
-            raise TrialFailed("it diverged")
-        return lowest_at(100)(trial)
+def test_a_rate_that_diverges_is_worse_and_is_trained_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        quality_trials, "_train", lambda trial, tokens: {"loss": None if trial.rate > 0.012 else lowest_at(100)(trial)}
+    )
+    file = tmp_path / "results.jsonl"
 
-    assert best_rate(TRIAL, loss) == 0.012
+    for run in (True, False):
+        assert best_rate(TRIAL, partial(Results(file).loss, run=run)) == 0.012
+    with pytest.raises(TrialDiverged):
+        Results(file).loss(replace(TRIAL, rate=0.024), run=False)
+
+
+def test_a_run_that_fails_for_another_reason_ends_the_search():
+    def loss(trial):
+        if trial.rate == 0.012:
+            raise TrialFailed("a replica died")
+        return lowest_at(0.024)(trial)
+
+    with pytest.raises(TrialFailed):
+        best_rate(TRIAL, loss)
+
+
+def test_methods_are_compared_on_the_seeds_that_both_have():
+    def loss(trial):
+        return {"data_parallel": {1: 4.0, 2: 8.0}, "ours": {1: 5.0}}[trial.method].get(trial.seed)
+
+    _, ours = cell(TRIAL, ["data_parallel", "ours"], [1, 2], loss, search=False)
+
+    assert ours["common"]["above_data_parallel_pct"] == 25
+
+
+def test_a_key_that_is_set_replaces_only_that_one_of_the_chosen():
+    trial = replace(TRIAL, overrides=(("optimizer.beta2", "0.95"),))
+    config = load_config(config_path("llama3_tiny.toml"), trial.flags(), {}).config
+
+    assert (config.optimizer.beta2, config.diloco.outer_momentum) == (0.95, 0.67)
 
 
 def test_methods_are_compared_at_the_common_rate_and_each_at_its_best():
