@@ -12,6 +12,8 @@ from types import MappingProxyType
 
 REPLICA_LIMIT = 1 << 14
 """Replicas of a run. Readers of its log keep a record for each."""
+IMPORT_WAIT = "PyTorch to be imported"
+"""The ``what`` of the wait that is part of every start on a host with a fork server. It is no trouble."""
 
 
 @dataclass(frozen=True)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import PurePath
 
+from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import Record
 from elastic_train.learning import FenceRecord, Spike
 from elastic_train.observe import headline, places
@@ -36,9 +36,6 @@ _CAUSES: Mapping[str, str] = {
     "data_error": "the data cannot be read",
     "config_error": "the configuration is wrong",
 }
-
-_IMPORTS = "PyTorch to be imported"
-"""The wait that is part of every start on a host with a fork server. It is no trouble, so it gets one line."""
 
 _NAMED = 8
 """Above this number, replicas are counted instead of listed."""
@@ -208,25 +205,21 @@ def spike_message(spike: Spike, run_state: RunState) -> str:
     if spike.is_undone:
         return f"{text}; the run has since gone back to a checkpoint before it"
     if not spike.checkpoint:
-        return f"{text}; no checkpoint from before the rise was found: checkpoint.keep_latest_k may have removed it"
+        return (
+            f"{text}; no checkpoint from before the rise was found: none was written (checkpoint.enable, "
+            "checkpoint.interval), or checkpoint.keep_latest_k has removed it"
+        )
     path = places.located(spike.checkpoint, run_state)
     # Only the latest spike's checkpoint is sure to be spared.
     if spike.checkpoint != next(each.checkpoint for each in reversed(run_state.learning.spikes) if each.checkpoint):
         return f"{text}; the last good checkpoint was {path}, which checkpoint.keep_latest_k may have removed"
+    # Without CONFIG, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
+    folder = places.folder(run_state)
+    config = [f"{folder}/config.toml"] if folder and not PurePath(path).is_relative_to(folder) else []
     return (
         f"{text}; the same optimizer.lr and data may cause it again; to go back to the last good checkpoint: "
-        f"elastic-train run {shlex.join(_way_back(PurePath(path), places.folder(run_state)))}"
+        f"elastic-train run {shlex.join([*config, '--resume', path])}"
     )
-
-
-def _way_back(checkpoint: PurePath, folder: str) -> list[str]:
-    """Return the arguments that resume from a checkpoint with the config of the run in ``folder``."""
-    if not folder or checkpoint.is_relative_to(folder):
-        return ["--resume", str(checkpoint)]
-    # By itself, an earlier run's checkpoint would bring that run's settings, such as a length that is reached.
-    if step := re.fullmatch(r"step-([0-9]+)", checkpoint.name):
-        return ["--resume", folder, "--checkpoint.load_step", step[1]]
-    return [f"{folder}/config.toml", "--resume", str(checkpoint)]
 
 
 def incidents(run_state: RunState, latest: int) -> list[str]:
@@ -270,15 +263,15 @@ def _failure_detected(event: Record, run_state: RunState) -> str:
 
 
 def _wait_started(event: Record, run_state: RunState) -> str | None:
-    if event["what"] == _IMPORTS:
-        waiting = sum(wait.what == _IMPORTS for view in run_state.replicas.values() for wait in view.waits)
+    if event["what"] == IMPORT_WAIT:
+        waiting = sum(wait.what == IMPORT_WAIT for view in run_state.replicas.values() for wait in view.waits)
         return "PyTorch is still being imported" if waiting == 1 else None
     why = f": {event['reason']}" if event.get("reason") else ""
     return f"replica {event['replica']} waits for {event['what']}{why}"
 
 
 def _wait_ended(event: Record, run_state: RunState) -> str | None:
-    if event["what"] == _IMPORTS:
+    if event["what"] == IMPORT_WAIT:
         return None
     took = f" after {seconds(event['duration_s'])}" if "duration_s" in event else ""
     return f"replica {event['replica']} no longer waits for {event['what']}{took}"
@@ -307,7 +300,7 @@ def waited(run_state: RunState) -> list[str]:
         f"replicas waited for {what} {'once' if wait.times == 1 else f'{wait.times} times'}, "
         f"{seconds(wait.seconds)} in all, {seconds(wait.longest_s)} at worst"
         for what, wait in run_state.waited.items()
-        if what != _IMPORTS
+        if what != IMPORT_WAIT
     ]
 
 
@@ -323,7 +316,7 @@ def _procs_started(event: Record, run_state: RunState) -> str | None:
     if (after := _since_failure(event, run_state)) is None:
         view = run_state.replicas[event["replica"]]
         where = f" on {places.listed(view.hosts)}" if view.hosts else ""
-        imports = "" if _IMPORTS in run_state.waited else "imports PyTorch and "
+        imports = "" if IMPORT_WAIT in run_state.waited else "imports PyTorch and "
         doing = "" if event.get("standby") else f": it {imports}builds the model"
         return f"replica {view.slot} is starting{where}, pid {places.listed(view.pids)}{doing}"
     how = "switches to its standby" if event.get("standby") else "has processes again"

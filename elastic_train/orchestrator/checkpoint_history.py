@@ -14,9 +14,16 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.events import read_records
-from elastic_train.lineage import owning_run
+from elastic_train.lineage import owner_of, owning_run
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
-from elastic_train.replica.checkpoint.storage import CONFIG_FILE, MANIFEST, Checkpoint, step_folders, step_in_name
+from elastic_train.replica.checkpoint.storage import (
+    CONFIG_FILE,
+    MANIFEST,
+    Checkpoint,
+    step_folders,
+    step_in_name,
+    step_of,
+)
 
 _LISTED = 20
 """How many steps a message lists."""
@@ -67,8 +74,10 @@ def checkpoint_folder(run_dir: Path, otherwise: str) -> Path:
     return run_dir / (stored if isinstance(stored, str) and (run_dir / stored).is_dir() else otherwise)
 
 
-def history(resume: Path, folder_name: str) -> Iterator[Path]:
-    """Yield the checkpoints in the history of a ``--resume`` argument, newest first. None of them is verified.
+def history(resume: Path, folder_name: str) -> Iterator[tuple[int, Path]]:
+    """Yield the steps and folders of the checkpoints in the history of a ``--resume`` argument, newest first.
+
+    None of them is verified.
 
     Args:
         folder_name: ``checkpoint.folder``, for a run whose config does not say.
@@ -77,24 +86,32 @@ def history(resume: Path, folder_name: str) -> Iterator[Path]:
     resume = resume.resolve()
     run = resumed_run(resume)
     if is_checkpoint(resume):
-        yield from step_folders(resume.parent)
+        yield from in_folder(resume.parent)
     else:
-        yield from step_folders(resume) or step_folders(checkpoint_folder(run or resume, folder_name))
+        yield from in_folder(resume) or in_folder(checkpoint_folder(run or resume, folder_name))
     # An earlier run's folder may be closed to this user.
     with contextlib.suppress(OSError):
         yield from _before(run)
 
 
+def in_folder(folder: Path) -> list[tuple[int, Path]]:
+    """Return the steps and folders of the checkpoints in a folder, newest first."""
+    return [(step_in_name(path) or 0, path) for path in step_folders(folder)]
+
+
 def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Path], ...]:
     """Return the steps and folders of a checkpoint and of those that led to it, newest first."""
     path, step = checkpoint.path, checkpoint.facts.step
-    # The neighbors of a copy may be of any run.
-    is_copy = resumed_run(path) in (None, path.resolve())
-    others = [] if is_copy else [(step_in_name(other) or 0, other) for other in history(path, path.parent.name)]
+    others = () if _is_copy(path) else history(path, path.parent.name)
     return ((step, path), *((earlier, other) for earlier, other in others if earlier < step))
 
 
-def _before(run_dir: Path | None) -> Iterator[Path]:
+def _is_copy(checkpoint: Path) -> bool:
+    """Return whether a checkpoint lies in a folder that no run owns. Its neighbors may then be of any run."""
+    return owner_of(checkpoint.parent) is None and resumed_run(checkpoint) in (None, checkpoint.resolve())
+
+
+def _before(run_dir: Path | None) -> Iterator[tuple[int, Path]]:
     """Yield the checkpoint that a run began from, and those that led to it."""
     start, seen = start_of(run_dir), set[Path]()
     while start.checkpoint is not None and start.checkpoint not in seen:
@@ -103,16 +120,20 @@ def _before(run_dir: Path | None) -> Iterator[Path]:
         if earlier.t > start.t:
             # The earlier run was deleted, and a newer one has its path.
             return
-        yield from (path for path in step_folders(start.checkpoint.parent) if (step_in_name(path) or 0) <= start.step)
+        # A copy such as "best" may have been replaced since.
+        if step_of(start.checkpoint) == start.step:
+            yield start.step, start.checkpoint
+        if not _is_copy(start.checkpoint):
+            yield from ((step, path) for step, path in in_folder(start.checkpoint.parent) if step < start.step)
         start = earlier
 
 
-def listed(checkpoints: Iterable[Path]) -> str:
-    """Return the steps of checkpoint folders for a message, oldest first."""
-    steps = [str(step) for step in sorted({step_in_name(path) or 0 for path in checkpoints})]
-    if len(steps) > _LISTED:
-        steps[1 : 1 - _LISTED] = ["..."]
-    return ", ".join(steps) or "none"
+def listed(steps: Iterable[int]) -> str:
+    """Return the steps of checkpoints for a message, oldest first."""
+    words = [str(step) for step in sorted(set(steps))]
+    if len(words) > _LISTED:
+        words[1 : 1 - _LISTED] = ["..."]
+    return ", ".join(words) or "none"
 
 
 def start_of(run_dir: Path | None) -> RunStart:

@@ -10,7 +10,7 @@ from shlex import quote
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.optimizer_checks import resumed_optimizer
-from elastic_train.lineage import FolderOwner, take_folder
+from elastic_train.lineage import FolderOwner, owner_of, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
 from elastic_train.replica.checkpoint.storage import (
@@ -20,7 +20,6 @@ from elastic_train.replica.checkpoint.storage import (
     differences,
     is_resumable,
     step_folders,
-    step_in_name,
 )
 from elastic_train.replica.data.run_data import (
     DATA_FILE,
@@ -72,7 +71,7 @@ def find_checkpoint(config: RunConfig, resume: Path) -> tuple[Checkpoint, list[s
     if config.diloco.engine != "elastic":
         raise ConfigError(f'--resume needs diloco.engine = "elastic", not "{config.diloco.engine}"')
     if not names_checkpoint(config, resume):
-        return newest_checkpoint(config, resume, history(resume, config.checkpoint.folder))
+        return newest_checkpoint(config, resume, (path for _, path in history(resume, config.checkpoint.folder)))
     checkpoint = _named_checkpoint(config, resume)
     _check_fit(checkpoint, config)
     return checkpoint, []
@@ -120,7 +119,7 @@ def _named_checkpoint(config: RunConfig, resume: Path) -> Checkpoint:
     if is_checkpoint(resume):
         path: Path | None = resume.resolve()
     else:
-        path = next((each for each in there if step_in_name(each) == step), None)
+        path = next((each for its_step, each in there if its_step == step), None)
     if path is None or not path.exists():
         problem = f"{resume} has no checkpoint of step {step}" if path is None else f"there is no checkpoint {path}"
     else:
@@ -137,9 +136,8 @@ def _named_checkpoint(config: RunConfig, resume: Path) -> Checkpoint:
             if checkpoint.facts.whole:
                 return checkpoint
             problem = _only_weights(path)
-    raise EnvironmentProblem(
-        f"{problem}; steps to resume from: {listed(p for p in there if p != path and is_resumable(p))}"
-    )
+    others = listed(its_step for its_step, each in there if each != path and is_resumable(each))
+    raise EnvironmentProblem(f"{problem}; steps to resume from: {others}")
 
 
 def _only_weights(path: Path) -> str:
@@ -198,8 +196,10 @@ def with_own_checkpoints(
     if takes(wanted):
         return config, []
     earlier = resumed_run(resume) if resume is not None else None
-    # The folders of several resumes lie side by side.
-    parent = wanted.parent if earlier is not None and wanted.name == earlier.name else wanted
+    # The folders of several resumes lie side by side. A user may have named the outermost after its run, too.
+    above = (run_dir / wanted).parent
+    is_nested = earlier is not None and wanted.name == earlier.name and (owner_of(above) or step_folders(above))
+    parent = wanted.parent if is_nested else wanted
     names = (run_dir.name if number == 1 else f"{run_dir.name}-{number}" for number in count(1))
     own = next(parent / name for name in names if not (run_dir / parent / name).exists() and takes(parent / name))
     note = f"{run_dir / wanted} is the checkpoint folder of another run: this run writes its own to {run_dir / own}"

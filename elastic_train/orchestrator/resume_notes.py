@@ -9,7 +9,7 @@ from pathlib import Path
 from elastic_train.config import RunConfig
 from elastic_train.config.learning_rate import learning_rate
 from elastic_train.lineage import config_in
-from elastic_train.orchestrator.checkpoint_history import history, listed, resumed_run
+from elastic_train.orchestrator.checkpoint_history import history, in_folder, listed, resumed_run
 from elastic_train.replica.checkpoint.disk_space import megabytes
 from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
 
@@ -19,7 +19,8 @@ _NAMED = 3
 
 def resume_notes(config: RunConfig, resume: Path, checkpoint: Checkpoint, pruned: Collection[Path]) -> list[str]:
     """Return the notes of a run that goes on from ``checkpoint``. ``resume.resumption`` has the arguments."""
-    folders = dict.fromkeys(path.parent for path in (checkpoint.path, *history(resume, config.checkpoint.folder)))
+    earlier = (path.parent for _, path in history(resume, config.checkpoint.folder))
+    folders = dict.fromkeys((checkpoint.path.parent, *earlier))
     own = {folder.resolve() for folder in pruned}
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})",
@@ -57,8 +58,9 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
 
 def _staying_notes(folders: list[Path]) -> Iterator[str]:
     for folder in folders[:_NAMED]:
+        steps = listed(step for step, _ in in_folder(folder))
         yield (
-            f"{folder} keeps its checkpoints (step {listed(step_folders(folder))}; {megabytes(_size(folder))}): "
+            f"{folder} keeps its checkpoints (step {steps}; {megabytes(_size(folder))}): "
             "checkpoint.keep_latest_k does not count them, so delete them once you no longer need them"
         )
     if others := folders[_NAMED:]:

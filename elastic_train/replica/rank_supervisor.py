@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_train.clock import SystemClock
+from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import EventWriter, read_all, read_records
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
@@ -210,7 +211,7 @@ class RankSupervisor:
         """Wait for the fork server. Monarch gives a process 30 s to come up, and a cold file system takes minutes."""
         if not is_importing():
             return
-        with WaitLog(self.events(incarnation), SystemClock()).waiting("PyTorch to be imported"):
+        with WaitLog(self.events(incarnation), SystemClock()).waiting(IMPORT_WAIT):
             while is_importing():
                 await asyncio.sleep(_IMPORT_POLL_S)
 

@@ -135,7 +135,9 @@ def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, r
             log.append(each | {"seq": seq})
         log.close()
         expect(page.locator("#held-out")).to_contain_text("Held-out loss rose from 8.0000 at the start to 9.0000")
-        expect(page.locator("#incidents li").first).to_contain_text("--checkpoint.load_step 40")
+        expect(page.locator("#incidents li").first).to_contain_text(
+            f"elastic-train run {run_dir}/config.toml --resume a/step-40"
+        )
         expect(page.locator("#feed li", has_text="% of")).to_have_text([re.compile("has 75 % of")])
         expect(page.locator("main")).not_to_contain_text("Nothing has failed")
 

@@ -45,7 +45,7 @@ def test_a_spike_in_the_first_sync_of_a_resume_names_its_checkpoint(launch: Laun
     (spike,) = named(second, "loss_spiked")
     assert (spike["inner_step"], spike["checkpoint"]) == (24, str(first.run_dir / "checkpoint" / "step-20"))
     # The first run's own config has no step left to train.
-    words = ["--resume", str(second.run_dir), "--checkpoint.load_step", "20"]
+    words = [str(second.run_dir / "config.toml"), "--resume", spike["checkpoint"]]
     assert f"elastic-train run {shlex.join(words)}" in second.tail()
     third = tmp_path / "third"
     command = [sys.executable, "-m", "elastic_train", "run", *words, "--run_dir", str(third)]

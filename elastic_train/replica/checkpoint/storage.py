@@ -252,6 +252,14 @@ def step_in_name(path: Path) -> int | None:
     return int(match[1]) if match else None
 
 
+def step_of(path: Path) -> int | None:
+    """Return a checkpoint's step by its manifest, or by its name if that is damaged; None if neither tells."""
+    try:
+        return _manifest(path)[0].step
+    except CorruptCheckpoint:
+        return step_in_name(path) if path.is_dir() else None
+
+
 def training_identity(config: RunConfig) -> dict[str, Any]:
     """Return the config values that must not change when a run resumes from a checkpoint."""
     sizes = {f"model.{key}": size for key in SIZE_KEYS if (size := getattr(config.model, key)) is not None}

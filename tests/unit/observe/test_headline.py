@@ -178,7 +178,9 @@ def test_the_way_back_from_a_spike() -> None:
 
     command = told(SPIKE, SPIKE | {"replica": 1}).rpartition(": ")[2]
     assert shlex.split(command) == ["elastic-train", "run", "--resume", "a b/step-40"]
-    assert told(SPIKE | {"checkpoint": ""}).endswith("was found: checkpoint.keep_latest_k may have removed it")
+    assert told(SPIKE | {"checkpoint": ""}).endswith(
+        "none was written (checkpoint.enable, checkpoint.interval), or checkpoint.keep_latest_k has removed it"
+    )
     assert told(SPIKE, event(11.0, "run_restored", outer_step=2)).endswith("gone back to a checkpoint before it")
 
 

@@ -1,7 +1,6 @@
 """The live view shows the run, gives the terminal back and never harms what it shows."""
 
 import errno
-import inspect
 import io
 import logging
 import os
@@ -11,11 +10,11 @@ import pytest
 from rich.console import Console
 
 from elastic_train.clock import ManualClock
+from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import Record
 from elastic_train.observe import messages, table
 from elastic_train.observe.live import LiveView, step_line
 from elastic_train.observe.summary import summary_lines
-from elastic_train.replica import rank_supervisor
 from elastic_train.run_state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
@@ -93,12 +92,10 @@ def test_steps_that_a_restore_repeats_are_shown_again() -> None:
 
 
 def test_the_imports_take_one_line() -> None:
-    what = "PyTorch to be imported"
-    assert f'waiting("{what}")' in inspect.getsource(rank_supervisor)
     view = LiveView(console=plain_console())
     for name in ("wait_started", "wait_ended", "procs_started"):
         for slot in range(3):
-            view.on_event(event(1.0, name, slot, what=what, duration_s=8.0, pids=[1]))
+            view.on_event(event(1.0, name, slot, what=IMPORT_WAIT, duration_s=8.0, pids=[1]))
     view.conclude(summary_lines(view.run_state))
     assert output(view.console).count("PyTorch") == 1
 

@@ -17,7 +17,14 @@ from elastic_train.orchestrator.checkpoint_history import leading_to, listed, re
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import find_checkpoint, resumption, with_own_checkpoints
 from elastic_train.orchestrator.scheduler import slurm_commands
-from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, finish, training_identity
+from elastic_train.replica.checkpoint.storage import (
+    CheckpointInfo,
+    check,
+    finish,
+    step_in_name,
+    step_of,
+    training_identity,
+)
 
 TEXT = """
 [model]
@@ -57,7 +64,7 @@ def ran(tmp_path, config):
         (run / "config.toml").write_text(to_toml(config))
         events = [{"event": "run_started", "replicas": 2, "name": "story"}]
         if began is not None:
-            step = int(began.name.removeprefix("step-"))
+            step = step_of(began) or step_in_name(began)
             events.append({"event": "run_restored", "path": str(began), "outer_step": step // 10, "inner_step": step})
         lines = (json.dumps({"t": t, "seq": seq} | event) + "\n" for seq, event in enumerate(events, 1))
         (run / "events.jsonl").write_text("".join(lines))
@@ -132,7 +139,7 @@ def test_a_named_checkpoint_is_never_replaced(ran, config, step, problem):
 
 
 def test_a_long_list_keeps_its_first_and_its_newest_steps():
-    assert listed(Path(f"step-{step}") for step in range(100)) == f"0, ..., {', '.join(map(str, range(81, 100)))}"
+    assert listed(range(100)) == f"0, ..., {', '.join(map(str, range(81, 100)))}"
 
 
 def test_what_led_to_a_checkpoint_spans_resumes_and_has_no_strangers(ran, tmp_path):
@@ -145,6 +152,31 @@ def test_what_led_to_a_checkpoint_spans_resumes_and_has_no_strangers(ran, tmp_pa
     for name in ("step-40", "best"):
         copy = shutil.copytree(at(second, 40), tmp_path / "backup" / name)
         assert leading_to(check(copy)) == ((40, copy),)
+
+
+@pytest.mark.parametrize("name", ["step-40", "best"])
+def test_a_run_that_began_from_a_copy_goes_back_to_it_and_never_to_its_neighbors(ran, config, tmp_path, name):
+    first = ran("first", [40, 90])
+    shutil.copytree(at(ran("stranger", [10]), 10), tmp_path / "backup" / "step-10")
+    copy = shutil.copytree(at(first, 40), tmp_path / "backup" / name)
+    second, third = ran("second", [], began=copy, t=2.0), ran("third", [50], began=copy, t=3.0)
+
+    assert found(config, second) == found(config, third, 40) == copy
+    assert leading_to(check(at(third, 50))) == ((50, at(third, 50)), (40, copy))
+    with pytest.raises(EnvironmentProblem, match=r"steps to resume from: 40, 50$"):
+        found(config, third, 10)
+    shutil.copytree(at(first, 90), copy, dirs_exist_ok=True)
+    with pytest.raises(EnvironmentProblem, match="holds no checkpoint"):
+        found(config, second)
+
+
+def test_a_resume_with_a_stored_config_keeps_the_name_of_its_run(ran, call, file):
+    first, second = ran("first", [10]), ran("second", [], t=2.0)
+    own = shutil.copy(file, file.with_name("config.toml"))
+
+    for given, name in [(second / "config.toml", "story"), (file, "mine"), (own, "config")]:
+        code, script = call("submit", given, "--print", "--scheduler.kind", "slurm", "--resume", at(first, 10))
+        assert (code, f"/{name}.toml" in script.splitlines()[-1]) == (0, True), script
 
 
 def test_the_abandoned_future_is_no_part_of_a_runs_history(ran, config):
@@ -203,6 +235,15 @@ def test_runs_with_one_absolute_folder_get_their_own_below_it(ran, config, tmp_p
     assert with_own_checkpoints(own, tmp_path / "third", second)[0].checkpoint.folder == str(
         tmp_path / "scratch" / "third"
     )
+
+
+def test_a_folder_that_is_named_after_its_run_is_not_left(ran, config, tmp_path):
+    shared = changed(config, "checkpoint", folder=str(tmp_path / "mount" / "first"))
+    first = ran("first", [10], config=shared)
+
+    own, _ = with_own_checkpoints(shared, tmp_path / "second", first)
+
+    assert own.checkpoint.folder == str(tmp_path / "mount" / "first" / "second")
 
 
 def test_the_history_goes_back_through_runs_with_an_absolute_folder(ran, config, tmp_path):
