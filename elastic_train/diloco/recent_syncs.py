@@ -21,8 +21,6 @@ _USUAL_RMS = 0.25
 """The root mean square of Adam's step, in learning rates. It is 1 only if all gradients keep their sign."""
 _ABOVE_PEERS = 2.0
 """An update is recorded as at most this many times its peers'. Else one that grows would raise its own limit."""
-_AT_REST = 1e-12
-"""The least usual size. With a learning rate of 0 updates are 0, which would mean that no size is known."""
 _FEWEST_LOSSES = 4
 _SPIKE_SHARE = 0.2
 """A spike lifts the loss by this share of the usual one, and by twice its largest recent rise on top."""
@@ -93,8 +91,7 @@ class RecentSyncs:
         entries = self._of(fragment)
         norms = [scaled_up(entry.norm, entry.lr_sum, lr_sum) for entry in entries]
         elements = [scaled_up(entry.largest, entry.lr_sum, lr_sum) for entry in entries]
-        least = _AT_REST if entries else 0.0
-        return max(least, _USUAL_RMS * lr_sum * math.sqrt(numel), *norms), max(least, largest_step * lr_sum, *elements)
+        return max([_USUAL_RMS * lr_sum * math.sqrt(numel), *norms]), max([largest_step * lr_sum, *elements])
 
     def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""

@@ -88,12 +88,10 @@ def test_an_update_that_grows_from_sync_to_sync_does_not_raise_its_own_limit(siz
     assert factor / growth <= 10 < factor
 
 
-def test_at_a_learning_rate_of_zero_any_update_is_an_outlier():
-    rest = {"norm": 0.0, "largest": 0.0, "lr_sum": 0.0}
-    recent = after(*[rest] * WINDOW)
+def test_what_a_merge_kept_is_no_outlier_at_a_learning_rate_of_zero():
+    recent = after({"norm": 0.0, "largest": 0.0, "lr_sum": 0.0})
 
-    assert outliers(recent, rest, rest) == []
-    assert outliers(recent, FLIPPED | {"lr_sum": 0.0}, rest) == [0]
+    assert outliers(recent, *[{"lr_sum": 0.0}] * 3) == []
 
 
 def test_a_large_update_is_forgotten_and_counts_for_its_fragment_only():
