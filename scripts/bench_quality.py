@@ -94,8 +94,8 @@ def bench_quality(
 
     With --json the last line has rows: replicas, interval, steps, method, and for `common` and `best` the rate, the
     losses by seed, their mean loss, and its distance in percent to data_parallel and to averaging, over the seeds
-    that both have. Exit code 0: measured; 1: a run failed, or did not train all its tokens. A rate of the search that
-    diverges only counts as worse.
+    that both have. Exit code 0: measured; 1: a run failed, or did not train all its tokens. A rate that diverges counts
+    as worse in the search, and gets no figure.
     """
     results.parent.mkdir(parents=True, exist_ok=True)
     kept = Results(results)
@@ -177,7 +177,12 @@ def best_rate(trial: Trial, loss: Loss) -> float | None:
 
 
 def _figures(trial: Trial, seeds: Sequence[int], loss: Loss) -> dict[str, Any] | None:
-    losses = {seed: found for seed in seeds if (found := loss(replace(trial, seed=seed))) is not None}
+    try:
+        losses = {seed: found for seed in seeds if (found := loss(replace(trial, seed=seed))) is not None}
+    except TrialDiverged as error:
+        # The mean of the other seeds would flatter the method.
+        click.echo(f"no figure: {error}", err=True)
+        return None
     return (
         {"rate": trial.rate, "losses": losses, "loss": round(statistics.mean(losses.values()), 4)} if losses else None
     )

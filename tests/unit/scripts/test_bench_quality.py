@@ -61,6 +61,17 @@ def test_a_run_that_fails_for_another_reason_ends_the_search():
         best_rate(TRIAL, loss)
 
 
+def test_a_rate_at_which_one_seed_diverges_gets_no_figure():
+    def loss(trial):
+        if (trial.rate, trial.seed) == (0.012, 2):
+            raise TrialDiverged("it diverged")
+        return lowest_at(0.012)(trial)
+
+    (ours,) = cell(TRIAL, ["ours"], [1, 2], loss, search=True)
+
+    assert (ours["common"]["loss"], ours["best"]) == (5, None)
+
+
 def test_methods_are_compared_on_the_seeds_that_both_have():
     def loss(trial):
         return {"data_parallel": {1: 4.0, 2: 8.0}, "ours": {1: 5.0}}[trial.method].get(trial.seed)
