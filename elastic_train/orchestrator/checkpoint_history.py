@@ -102,11 +102,11 @@ def in_folder(folder: Path) -> list[tuple[int, Path]]:
 def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Path], ...]:
     """Return the steps and folders of a checkpoint and of those that led to it, newest first."""
     path, step = checkpoint.path, checkpoint.facts.step
-    others = () if _is_copy(path) else history(path, path.parent.name)
+    others = () if is_copy(path) else history(path, path.parent.name)
     return ((step, path), *((earlier, other) for earlier, other in others if earlier < step))
 
 
-def _is_copy(checkpoint: Path) -> bool:
+def is_copy(checkpoint: Path) -> bool:
     """Return whether a checkpoint lies in a folder that no run owns. Its neighbors may then be of any run."""
     return owner_of(checkpoint.parent) is None and resumed_run(checkpoint) in (None, checkpoint.resolve())
 
@@ -123,7 +123,7 @@ def _before(run_dir: Path | None) -> Iterator[tuple[int, Path]]:
         # A copy such as "best" may have been replaced since.
         if step_of(start.checkpoint) == start.step:
             yield start.step, start.checkpoint
-        if not _is_copy(start.checkpoint):
+        if not is_copy(start.checkpoint):
             yield from ((step, path) for step, path in in_folder(start.checkpoint.parent) if step < start.step)
         start = earlier
 

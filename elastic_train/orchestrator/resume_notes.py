@@ -9,7 +9,14 @@ from pathlib import Path
 from elastic_train.config import RunConfig
 from elastic_train.config.learning_rate import learning_rate
 from elastic_train.lineage import config_in
-from elastic_train.orchestrator.checkpoint_history import history, in_folder, listed, resumed_run
+from elastic_train.orchestrator.checkpoint_history import (
+    checkpoint_folder,
+    history,
+    in_folder,
+    is_copy,
+    listed,
+    resumed_run,
+)
 from elastic_train.replica.checkpoint.disk_space import megabytes
 from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
 
@@ -19,8 +26,12 @@ _NAMED = 3
 
 def resume_notes(config: RunConfig, resume: Path, checkpoint: Checkpoint, pruned: Collection[Path]) -> list[str]:
     """Return the notes of a run that goes on from ``checkpoint``. ``resume.resumption`` has the arguments."""
-    earlier = (path.parent for _, path in history(resume, config.checkpoint.folder))
-    folders = dict.fromkeys((checkpoint.path.parent, *earlier))
+    run = resumed_run(resume)
+    its_folder = None if run is None else checkpoint_folder(run, config.checkpoint.folder)
+    paths = (checkpoint.path, *(path for _, path in history(resume, config.checkpoint.folder)))
+    one_of_each = {path.parent: path for path in paths}
+    # What lies beside a copy is not this run's to comment on.
+    folders = [folder for folder, path in one_of_each.items() if folder == its_folder or not is_copy(path)]
     own = {folder.resolve() for folder in pruned}
     return [
         f"the run goes on from {checkpoint.path} (step {checkpoint.facts.step} of {config.training.steps})",

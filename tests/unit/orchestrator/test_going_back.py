@@ -162,6 +162,7 @@ def test_a_run_that_began_from_a_copy_goes_back_to_it_and_never_to_its_neighbors
     second, third = ran("second", [], began=copy, t=2.0), ran("third", [50], began=copy, t=3.0)
 
     assert found(config, second) == found(config, third, 40) == copy
+    assert not any("keeps its checkpoints" in note for run in (copy, second) for note in resumption(config, run)[2])
     assert leading_to(check(at(third, 50))) == ((50, at(third, 50)), (40, copy))
     with pytest.raises(EnvironmentProblem, match=r"steps to resume from: 40, 50$"):
         found(config, third, 10)
@@ -243,6 +244,7 @@ def test_a_folder_that_is_named_after_its_run_is_not_left(ran, config, tmp_path)
 
     own, _ = with_own_checkpoints(shared, tmp_path / "second", first)
 
+    assert f"{tmp_path / 'mount' / 'first'} keeps its checkpoints (step 10;" in resumption(own, first)[2][-1]
     assert own.checkpoint.folder == str(tmp_path / "mount" / "first" / "second")
 
 
