@@ -32,7 +32,8 @@ def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) ->
 def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
     launch: Launch, request: pytest.FixtureRequest
 ) -> None:
-    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=200, heartbeat_timeout_ms=60_000)
+    # Shorter than the 5 s before a wait is logged, and longer than an attempt that the guard stops.
+    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=2000, heartbeat_timeout_ms=60_000)
     request.addfinalizer(server.shutdown)
     impatient = ("--lighthouse.address", f"http://127.0.0.1:{server.address().rpartition(':')[2]}")
     short = ("--training.steps", "10", "--diloco.sync_every", "10", "--orchestrator.procs_per_replica", "2")
