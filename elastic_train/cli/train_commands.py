@@ -54,16 +54,18 @@ def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str
         ConfigError: the config is wrong.
         EnvironmentProblem: what is to be resumed has no config.
     """
-    if config is not None and (resume is None or config.name != "config.toml"):
-        return load(config, flags, resumed=_inherited_from(resume)), config.stem
     if resume is None:
-        raise click.UsageError("name a CONFIG, or with --resume a run whose config to take")
+        if config is None:
+            raise click.UsageError("name a CONFIG, or with --resume a run whose config to take")
+        return load(config, flags), config.stem
 
     from elastic_train.orchestrator.checkpoint_history import resumed_run, start_of
 
     if config is not None:
+        loaded = load(config, flags, resumed=_inherited_from(resume))
         # A run's stored config does not have its name.
-        return load(config, flags, resumed=_inherited_from(resume)), start_of(config.parent).name or config.stem
+        run_name = start_of(config.parent).name if config.name == "config.toml" else ""
+        return loaded, run_name or config.stem
     folder = resumed_run(resume)
     if folder is None:
         problem = "belongs to no run with a config.toml: name CONFIG as well" if resume.exists() else "does not exist"

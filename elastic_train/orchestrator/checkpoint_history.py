@@ -20,6 +20,7 @@ from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
     MANIFEST,
     Checkpoint,
+    checkpoints_in,
     step_folders,
     step_in_name,
     step_of,
@@ -86,17 +87,12 @@ def history(resume: Path, folder_name: str) -> Iterator[tuple[int, Path]]:
     resume = resume.resolve()
     run = resumed_run(resume)
     if is_checkpoint(resume):
-        yield from in_folder(resume.parent)
+        yield from checkpoints_in(resume.parent)
     else:
-        yield from in_folder(resume) or in_folder(checkpoint_folder(run or resume, folder_name))
+        yield from checkpoints_in(resume) or checkpoints_in(checkpoint_folder(run or resume, folder_name))
     # An earlier run's folder may be closed to this user.
     with contextlib.suppress(OSError):
         yield from _before(run)
-
-
-def in_folder(folder: Path) -> list[tuple[int, Path]]:
-    """Return the steps and folders of the checkpoints in a folder, newest first."""
-    return [(step_in_name(path) or 0, path) for path in step_folders(folder)]
 
 
 def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Path], ...]:
@@ -124,7 +120,7 @@ def _before(run_dir: Path | None) -> Iterator[tuple[int, Path]]:
         if step_of(start.checkpoint) == start.step:
             yield start.step, start.checkpoint
         if not is_copy(start.checkpoint):
-            yield from ((step, path) for step, path in in_folder(start.checkpoint.parent) if step < start.step)
+            yield from ((step, path) for step, path in checkpoints_in(start.checkpoint.parent) if step < start.step)
         start = earlier
 
 

@@ -12,13 +12,12 @@ from elastic_train.lineage import config_in
 from elastic_train.orchestrator.checkpoint_history import (
     checkpoint_folder,
     history,
-    in_folder,
     is_copy,
     listed,
     resumed_run,
 )
 from elastic_train.replica.checkpoint.disk_space import megabytes
-from elastic_train.replica.checkpoint.storage import Checkpoint, step_folders
+from elastic_train.replica.checkpoint.storage import Checkpoint, checkpoints_in, step_folders
 
 _NAMED = 3
 """How many folders get a note of their own."""
@@ -69,7 +68,7 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
 
 def _staying_notes(folders: list[Path]) -> Iterator[str]:
     for folder in folders[:_NAMED]:
-        steps = listed(step for step, _ in in_folder(folder))
+        steps = listed(step for step, _ in checkpoints_in(folder))
         yield (
             f"{folder} keeps its checkpoints (step {steps}; {megabytes(_size(folder))}): "
             "checkpoint.keep_latest_k does not count them, so delete them once you no longer need them"

@@ -40,7 +40,7 @@ from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, into_flat
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
-from elastic_train.replica.checkpoint.storage import is_resumable, spare, step_folders, step_in_name
+from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, spare
 from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan import fixes
@@ -150,9 +150,9 @@ class ElasticAdapter:
     def checkpoint_until(self, outer_step: int) -> str | None:
         trainer = self._trainer
         incarnation, step = trainer.incarnation, trainer.schedule.start(outer_step)
-        own = step_folders(incarnation.run_dir / trainer.run_config.checkpoint.folder)
+        own = checkpoints_in(incarnation.run_dir / trainer.run_config.checkpoint.folder)
         # The losses that a checkpoint stores reach back before it, and so may a rise.
-        found = [*((step_in_name(path) or 0, path) for path in own), *incarnation.earlier_checkpoints]
+        found = [*own, *incarnation.earlier_checkpoints]
         return next((str(path) for its_step, path in found if its_step <= step and is_resumable(path)), None)
 
     def spare_checkpoint(self, path: str, loss: float) -> None:

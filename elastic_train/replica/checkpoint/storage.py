@@ -240,10 +240,15 @@ def is_resumable(path: Path) -> bool:
 
 def step_folders(folder: Path) -> list[Path]:
     """Return the checkpoint folders in ``folder``, newest first."""
+    return [path for _, path in checkpoints_in(folder)]
+
+
+def checkpoints_in(folder: Path) -> list[tuple[int, Path]]:
+    """Return the steps and folders of the checkpoints in ``folder``, newest first."""
     if not folder.is_dir():
         return []
     steps = {step: path for path in folder.iterdir() if (step := step_in_name(path)) is not None}
-    return [steps[step] for step in sorted(steps, reverse=True)]
+    return sorted(steps.items(), reverse=True)
 
 
 def step_in_name(path: Path) -> int | None:

@@ -67,6 +67,7 @@ def test_the_command_keeps_the_config_wherever_the_checkpoint_is():
     for checkpoint, words in [
         ("/my run/step-9", "--resume '/my run/step-9'"),
         ("/earlier/step-9", "'/my run/config.toml' --resume /earlier/step-9"),
+        ("/a", "'/my run/config.toml' --resume /a"),
     ]:
         log = [
             event(0.0, "run_started", replicas=2, run_dir="/my run"),
