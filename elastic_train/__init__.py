@@ -5,6 +5,7 @@
 - ``config``: the schema of a run's config; loading and checking it
 - ``orchestrator``: the controller, which gets hosts and starts and restarts replicas
 - ``replica``: the processes of one replica, and the training loop
+- ``data``: finding, preparing and reading the training data
 - ``diloco``: the outer sync, which averages the replicas
 - ``lighthouse``: torchft's quorum server, and the registry that chooses donors
 - ``peer_ckpt``: snapshots in memory, and their transfer from donors to a joiner
@@ -21,6 +22,7 @@
 - ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint
 - ``timeline``: where a replica's time goes, and the time left
 - ``device``: access to the CPU or accelerator
+- ``titan_fixes``: patches torchtitan for the installed torch and device; import it first
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
 - ``atomic_file``: atomic file writes

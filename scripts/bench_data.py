@@ -24,9 +24,9 @@ _PREPARE = r"""
 import json, re, resource, sys, time
 import pyarrow.compute, pyarrow.parquet
 from elastic_train.config import RunConfig, TrainingConfig
-from elastic_train.replica.data.corpus import ensure_corpus
-from elastic_train.replica.data.preparation import prepare
-from elastic_train.replica.data.run_data import settle
+from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.preparation import prepare
+from elastic_train.data.run_data import settle
 config = RunConfig(training=TrainingConfig(dataset=sys.argv[1]))
 ensure_corpus()
 began = time.monotonic()
@@ -41,8 +41,8 @@ print(json.dumps({"settle_s": settled - began, "convert_s": done - settled, "pea
 """
 _OPEN = """
 import json, sys, time
-from elastic_train.replica.data.documents import open_documents
-from elastic_train.replica.data.sources import Source
+from elastic_train.data.documents import open_documents
+from elastic_train.data.sources import Source
 source = Source(kind=sys.argv[2], name="data", path=sys.argv[1], key=sys.argv[3])
 began = time.monotonic()
 documents = open_documents(source, 64)

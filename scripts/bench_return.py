@@ -16,15 +16,15 @@ from typing import Any
 
 import click
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import datasets
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.data.position import ShardPosition
-from elastic_train.replica.data.stream import PIECE_CHARS, ShardStream
-from elastic_train.replica.data.virtual_shards import Documents
+from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.position import ShardPosition
+from elastic_train.data.stream import PIECE_CHARS, ShardStream
+from elastic_train.data.virtual_shards import Documents
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
 
 _WORDS = "a text of some words that returns, "

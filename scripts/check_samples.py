@@ -14,8 +14,8 @@ from typing import Any
 import click
 
 from elastic_train.config import ConfigError, load_config
+from elastic_train.data.sample_log import sample_files
 from elastic_train.events import Record, read_all
-from elastic_train.replica.data.sample_log import sample_files
 from scripts.testbed.command_line import CONTEXT, FAILED, PASSED, main
 
 _FIELDS = {"replica": int, "incarnation": int, "reader": int, "shard": int, "index": int, "hash": str}
@@ -40,7 +40,7 @@ class SampledRun:
     committed: Sequence[int]
     """Of each shard the samples that are in the last checkpoint."""
     draws: Sequence[Record]
-    """The lines of its readers (``replica.data.sample_log``)."""
+    """The lines of its readers (``data.sample_log``)."""
     events: Sequence[Record]
 
     @property

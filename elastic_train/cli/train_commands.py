@@ -233,9 +233,9 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int
 
 def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, list[str]]:
     """Refuse a resume that the run would refuse, and return the config and the notes that it would have."""
+    from elastic_train.data.run_data import settle
     from elastic_train.orchestrator.resume import continued, refuse_step_without_run, resumption
     from elastic_train.orchestrator.run_folder import refuse_taken
-    from elastic_train.replica.data.run_data import settle
 
     if resume is None:
         refuse_step_without_run(config)

@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.data.run_data import RunData
 from elastic_train.futures import T, cancel_all, first_of
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
-from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 from elastic_train.replica.segments import Offsets, SegmentPart

@@ -14,11 +14,11 @@ from monarch.actor import ActorError, Channel, PortReceiver
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
+from elastic_train.data.run_data import RunData
 from elastic_train.futures import Endpoint, P, T, first_of, result, within
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
-from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import TOLD_S, ProcessEnd, ReplicaFailure, of_process, of_status
 from elastic_train.replica.health.process_watch import ProcessWatch
 from elastic_train.replica.incarnation_spec import Incarnation

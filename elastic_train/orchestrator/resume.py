@@ -10,6 +10,16 @@ from shlex import quote
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.optimizer_checks import resumed_optimizer
+from elastic_train.data.run_data import (
+    DATA_FILE,
+    RunData,
+    as_first_release,
+    data_of,
+    selection_changes,
+    with_files,
+)
+from elastic_train.data.sources import DataFile
+from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.lineage import FolderOwner, owner_of, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
@@ -21,16 +31,6 @@ from elastic_train.replica.checkpoint.storage import (
     is_resumable,
     step_folders,
 )
-from elastic_train.replica.data.run_data import (
-    DATA_FILE,
-    RunData,
-    as_first_release,
-    data_of,
-    selection_changes,
-    with_files,
-)
-from elastic_train.replica.data.sources import DataFile
-from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
 
 _NAMED = 3
 """How many files a message names."""

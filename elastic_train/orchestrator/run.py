@@ -16,6 +16,12 @@ from typing import Protocol
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import lacking
+from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.preparation import mended_notes, prepare
+from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
+from elastic_train.data.sources import check_inputs
+from elastic_train.data.tokenizer import FOLDER as TOKENIZER
+from elastic_train.data.tokenizer import copy_tokenizer
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
@@ -36,15 +42,9 @@ from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to, usable_cores
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.data.preparation import mended_notes, prepare
-from elastic_train.replica.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
-from elastic_train.replica.data.sources import check_inputs
 from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
-from elastic_train.replica.weights.tokenizer import FOLDER as TOKENIZER
-from elastic_train.replica.weights.tokenizer import copy_tokenizer
 
 logger = logging.getLogger(__name__)
 

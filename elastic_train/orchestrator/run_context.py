@@ -10,6 +10,7 @@ from pathlib import Path
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
+from elastic_train.data.run_data import RunData
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.orchestrator.evaluations import Evaluations
@@ -21,7 +22,6 @@ from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
 from elastic_train.orchestrator.standbys import StandbyGate
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.replica.data.run_data import RunData
 
 
 @dataclass(kw_only=True)

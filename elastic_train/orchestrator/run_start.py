@@ -9,10 +9,10 @@ from pathlib import Path
 from elastic_train import lineage
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import tokens_of_step
+from elastic_train.data.run_data import RunData
 from elastic_train.learning import Earlier, Subject
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.data.run_data import RunData
 from elastic_train.run_state import RunState
 
 

@@ -13,6 +13,7 @@
 - ``segments``: carries events and metrics to the controller, also on a full disk
 - ``resource_use``: measures the memory, load and disk of a host
 - ``evaluation``: the held-out loss
+- ``held_out``: the batches of an evaluation
 - ``evaluation_turns``: which replica evaluates a commit
 - ``drain_request``: a request to leave the run, with its deadline
 - ``fault_injection``: injects faults into a rank
@@ -20,8 +21,6 @@
 - ``lease``: fences a host that has lost the controller
 - ``checkpoint``: writes and reads checkpoints
 - ``memory_files``: shared memory that outlives a rank
-- ``data``: prepares and reads datasets
-- ``data_process``: prepares data on a remote host
 - ``data_gate``: a barrier after each batch from a data hub
 - ``titan``: config, models and metrics for torchtitan
 - ``weights``: initial weights, export and text generation

@@ -21,9 +21,9 @@ import psutil
 from monarch.actor import Actor, MeshFailure, Port
 
 from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.data.run_data import RunData
 from elastic_train.futures import T
 from elastic_train.process_setup import redirect_output
-from elastic_train.replica.data.run_data import RunData
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.incarnation_spec import (

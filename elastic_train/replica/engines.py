@@ -21,8 +21,10 @@ import xxhash
 from torch import nn
 from torchft.manager import MANAGER_ADDR_KEY
 
+from elastic_train import titan_fixes
 from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
+from elastic_train.data.position import PositionTable
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
@@ -41,9 +43,7 @@ from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, into_flat
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, spare
-from elastic_train.replica.data.position import PositionTable
 from elastic_train.replica.health.heartbeat import Phase
-from elastic_train.replica.titan import fixes
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.torchft_manager import (
     HealingHooks,
@@ -81,9 +81,9 @@ def make_peer_group(trainer: RankTrainer) -> Group:
     config, incarnation = trainer.run_config, trainer.incarnation
     if config.diloco.engine == "torchft":
         # This engine's replicas do not register, so the registry cannot see that one has returned.
-        return make_group(config.diloco, fixes.DEVICE, trainer.device)
+        return make_group(config.diloco, titan_fixes.DEVICE, trainer.device)
     registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
-    return make_group(config.diloco, fixes.DEVICE, trainer.device, registry.vacant)
+    return make_group(config.diloco, titan_fixes.DEVICE, trainer.device, registry.vacant)
 
 
 def make_store(trainer: RankTrainer) -> dist.TCPStore:
@@ -166,18 +166,18 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
     anchor_device = trainer.device if config.diloco.anchor_device == "device" else torch.device("cpu")
     place = trainer.rank - incarnation.ranks.start
     path = incarnation.memory[place] if incarnation.memory else ""
-    memory = open_memory(path, pin=fixes.DEVICE.pins_memory, node=numa_node_of(trainer.device))
+    memory = open_memory(path, pin=titan_fixes.DEVICE.pins_memory, node=numa_node_of(trainer.device))
     fragments = flatten(
         split(trainer.model_parts, config.diloco.fragments),
         device=anchor_device,
-        pin_memory=fixes.DEVICE.pins_memory,
+        pin_memory=titan_fixes.DEVICE.pins_memory,
         allocate=memory.allocate if memory is not None else None,
         blank=incarnation.joining,
         from_rounded=rounds_stochastically(config),
     )
     if trainer.restored is not None:
         _fill(fragments, trainer, trainer.restored)
-    rounding = rounding_of(config.diloco, fixes.DEVICE)
+    rounding = rounding_of(config.diloco, titan_fixes.DEVICE)
     logger.info("all replicas must have the same device and versions; this one has %s", rounding)
     hooks = ElasticAdapter(trainer)
 
@@ -372,6 +372,6 @@ def make_torchft_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         trainer.optimizers,
         config.diloco,
         trainer.schedule,
-        pin_memory=fixes.DEVICE.pins_memory,
+        pin_memory=titan_fixes.DEVICE.pins_memory,
         hooks=hooks.hooks,
     )

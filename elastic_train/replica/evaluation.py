@@ -18,9 +18,9 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
-from elastic_train.replica.data.held_out import GivenUp, HeldOutData
 from elastic_train.replica.evaluation_turns import evaluator, is_due
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
+from elastic_train.replica.held_out import GivenUp, HeldOutData
 from elastic_train.replica.trainer_state import RankTrainer
 
 _TIMEOUT_FRACTION = 0.8

@@ -7,8 +7,8 @@ from enum import Enum
 from pathlib import Path
 
 from elastic_train.config import RunConfig
+from elastic_train.data.run_data import RunData
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.data.run_data import RunData
 
 
 @dataclass(frozen=True, kw_only=True)

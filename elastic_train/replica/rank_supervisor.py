@@ -11,6 +11,8 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_train.clock import SystemClock
+from elastic_train.data.data_process import DataNotReady, prepare_in_subprocess
+from elastic_train.data.run_data import RunData
 from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import EventWriter, read_all, read_records
 from elastic_train.futures import T, cancel_all, first_of, result
@@ -18,8 +20,6 @@ from elastic_train.lighthouse.gate import gate_tls
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.peer_ckpt.tls import tls_of
-from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.data_process import DataNotReady, prepare_in_subprocess
 from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector, one_line
 from elastic_train.replica.health.process_watch import ProcessId, end_all

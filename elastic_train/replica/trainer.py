@@ -14,7 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import torch
 from torchtitan.components.dataloader import DataloaderExhaustedError
@@ -22,6 +22,9 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ConfigError
+from elastic_train.data.documents import held_out_of
+from elastic_train.data.loader import DataError
+from elastic_train.data.sample_log import SampleLog
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
@@ -29,9 +32,6 @@ from elastic_train.events import EventWriter, LineFile
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
-from elastic_train.replica.data.documents import held_out_of
-from elastic_train.replica.data.loader import DataError
-from elastic_train.replica.data.sample_log import SampleLog
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines import largest_lr, make_engine, make_peer_group, make_store
@@ -80,7 +80,7 @@ class ElasticTrainer(Trainer):
         drain_request: DrainRequest,
     ) -> None:
         config = incarnation.config
-        require_accelerator(config, fixes.DEVICE, os.environ)
+        require_accelerator(config, titan_fixes.DEVICE, os.environ)
         log = rank_log_path(incarnation.run_dir, incarnation.slot, int(os.environ["RANK"]))
         self._memory_need = MemoryNeed(log.with_suffix(".device_memory"))
         if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
@@ -150,7 +150,7 @@ class ElasticTrainer(Trainer):
                 f"{self.model_config.vocab_size}: raise model.vocab_size, or set model.hf_assets_path to one that fits"
             )
         if (incarnation.slot, incarnation.number, self.rank) == (0, 0, 0):
-            if fixes.DEVICE.kind == "cpu":
+            if titan_fixes.DEVICE.kind == "cpu":
                 events.emit("note", text=_ON_CPU)
             elif config.diloco.backend == "auto":
                 events.emit("note", text=_AUTO_IS_GLOO)
@@ -346,7 +346,7 @@ class ElasticTrainer(Trainer):
         if not self.first_step_done:
             self.first_step_done = True
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
-            if fixes.DEVICE.kind != "cpu":
+            if titan_fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))
             self.sync_events.first_step(self.step)
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.

@@ -24,11 +24,11 @@ from monarch.actor import Actor, current_rank
 from elastic_train.clock import SystemClock
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.load import VARIABLES
+from elastic_train.data import read_monitor
 from elastic_train.futures import Endpoint, P, T
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.checkpoint.storage import NotWritten
-from elastic_train.replica.data import read_monitor
 from elastic_train.replica.evaluation_turns import MAKE_UP
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId

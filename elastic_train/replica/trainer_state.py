@@ -14,6 +14,7 @@ import torch
 import xxhash
 
 from elastic_train.config import RunConfig
+from elastic_train.data.loader import PositionTable
 from elastic_train.diloco.engine import OuterSync
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -28,7 +29,6 @@ from elastic_train.peer_ckpt.shards import (
     local,
     raw_bytes,
 )
-from elastic_train.replica.data.loader import PositionTable
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat

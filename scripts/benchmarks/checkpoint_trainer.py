@@ -17,15 +17,15 @@ from typing import Any
 
 import click
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
+from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.events import LineFile
-from elastic_train.replica.data.loader import ElasticDataLoader
 from elastic_train.replica.titan.translate import translate
 from scripts.benchmarks.checkpoint_progress import RESUMED, SAVED, TRAINED, progress_path
 from scripts.faults.faulted_run import make_target

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before torchtitan)
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -12,9 +12,9 @@ from torch.nn import functional
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from elastic_train.config import RunConfig
-from elastic_train.replica.data.corpus import ensure_corpus
-from elastic_train.replica.data.loader import ElasticDataLoader
-from elastic_train.replica.data.position import PositionTable, ShardPosition
+from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.loader import ElasticDataLoader
+from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.replica.titan.translate import translate
 
 _ROWS = 16

@@ -146,6 +146,7 @@ class _Stage:
         import torch
         import torch.distributed as dist
 
+        from elastic_train import titan_fixes
         from elastic_train.clock import SystemClock
         from elastic_train.events import EventWriter, LineFile
         from elastic_train.replica.drain_request import DrainRequest
@@ -153,7 +154,6 @@ class _Stage:
         from elastic_train.replica.fault_injection import FaultPlan
         from elastic_train.replica.health.heartbeat import Heartbeat
         from elastic_train.replica.incarnation_spec import Incarnation, SegmentPaths, heartbeat_path
-        from elastic_train.replica.titan import fixes
         from elastic_train.replica.torchft_manager import make_group
         from elastic_train.replica.trainer import ElasticTrainer
 
@@ -182,7 +182,7 @@ class _Stage:
         ours = self._trainer.engine
         self._trainer.incarnation = replace(incarnation, lighthouse=lighthouses[1])
         self._store = dist.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)
-        group = make_group(config.diloco, fixes.DEVICE, self._trainer.device)
+        group = make_group(config.diloco, titan_fixes.DEVICE, self._trainer.device)
         torchft = make_torchft_engine(self._trainer, group, self._store)
         self._engines: dict[str, OuterSync] = {ELASTIC: ours, STOCK: torchft, PLAIN: _alone(self._trainer.schedule)}
         self._batches = self._trainer.batch_generator(self._trainer.dataloader)

@@ -138,7 +138,7 @@ class KubernetesTestbed:
         Args:
             restricted: the namespace enforces Pod Security ``restricted``. Pods get claims, and do not run as root.
         """
-        from elastic_train.replica.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus
+        from elastic_train.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus
 
         ensure_corpus()
         self.make_namespace(namespace)

@@ -33,11 +33,11 @@ import made_up_driver, torch
 torch._C._cuda_getDeviceCount = made_up_driver.count
 
 def run_module(*arguments, **options):
-    from elastic_train.replica.titan import fixes
+    from elastic_train import titan_fixes
     from torchtitan.tools import utils
     # Parallel work would wait for ever for threads that the fork has not got.
     total = torch.ones(1 << 20).sum().item()
-    print(json.dumps([os.getpid(), made_up_driver.asked, fixes.DEVICE.kind, utils.device_type, total]))
+    print(json.dumps([os.getpid(), made_up_driver.asked, titan_fixes.DEVICE.kind, utils.device_type, total]))
 
 runpy.run_module = run_module
 """

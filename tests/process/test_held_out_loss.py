@@ -9,8 +9,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from elastic_train.replica.data import holdout_files
-from elastic_train.replica.data.run_data import data_of
+from elastic_train.data import holdout_files
+from elastic_train.data.run_data import data_of
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
 from tests.process.logs import check_the_states, named

@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
+from elastic_train.data.corpus import ensure_corpus
 from elastic_train.observe.invariants import violations
-from elastic_train.replica.data.corpus import ensure_corpus
 
 END_S = 240
 LR, DECAY = 2e-3, 1.0

@@ -88,7 +88,7 @@ def test_a_run_goes_on_with_other_replicas_and_ranks(launch: Launch) -> None:
 RANK = """
 import sys
 from pathlib import Path
-from elastic_train.replica.titan import fixes
+from elastic_train import titan_fixes
 import torch
 import torch.distributed as dist
 from elastic_train.diloco.replica_group import ReplicaGroup

@@ -12,7 +12,7 @@ Persistent buffers count as parameters here. They are in the same sections, unde
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,12 +28,12 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError
+from elastic_train.data.position import MORE_POSITIONS, PositionTable
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.storage import Checkpoint
-from elastic_train.replica.data.position import MORE_POSITIONS, PositionTable
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.steps import set_lr_step
 

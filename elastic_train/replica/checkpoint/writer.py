@@ -6,7 +6,7 @@ replicas still hold the state.
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import contextlib
 import logging
@@ -24,6 +24,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torchtitan.config import TORCH_DTYPE_MAP
 
+from elastic_train.data.run_data import DATA_FILE
 from elastic_train.device import side_stream
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
@@ -41,7 +42,6 @@ from elastic_train.replica.checkpoint.storage import (
     staging_folder,
     training_identity,
 )
-from elastic_train.replica.data.run_data import DATA_FILE
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer_state import RankTrainer, anchor_hash
 

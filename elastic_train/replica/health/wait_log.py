@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from elastic_train.clock import Clock
+from elastic_train.data.read_monitor import ReadMonitor
 from elastic_train.events import EventWriter
-from elastic_train.replica.data.read_monitor import ReadMonitor
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 
 _LOG_AFTER_S = 5.0

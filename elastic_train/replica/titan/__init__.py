@@ -1,6 +1,5 @@
 """Adapts torchtitan to this package.
 
-- ``fixes``: patches for the installed torch and device; import it before torchtitan
 - ``translate``: converts a run's config to torchtitan's
 - ``families``: torchtitan's config of a model, from its shape
 - ``cpu_kernels``: attention and experts that train on a CPU

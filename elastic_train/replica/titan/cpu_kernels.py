@@ -9,7 +9,7 @@ bfloat16, which is slow there. The parameters and their names stay the same.
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import dataclasses
 import math

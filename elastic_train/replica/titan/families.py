@@ -5,7 +5,7 @@ torchtitan's flavors are functions with fixed sizes, so these call the builders 
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import math
 from collections.abc import Callable

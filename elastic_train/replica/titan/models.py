@@ -6,7 +6,7 @@ the same on any device and in any sharding, and each rank draws only its own sha
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import dataclasses
 import inspect
@@ -50,7 +50,7 @@ def model_spec(shape: Shape, *, seed: int | None = 0) -> ModelSpec:
         seed: for the initial weights; None: they are NaN until weights are loaded.
     """
     spec = family_spec(shape)
-    if fixes.DEVICE.kind == "cpu":
+    if titan_fixes.DEVICE.kind == "cpu":
         use_cpu_kernels(spec.model)
     return dataclasses.replace(spec, parallelize_fn=_adapted(spec.parallelize_fn, seed))
 
@@ -65,7 +65,7 @@ def _adapted(parallelize: Callable[..., nn.Module], seed: int | None) -> Callabl
         else:
             draw_by_place(model, seed)
         # gloo has no PREMUL_SUM, which FSDP uses to average: sum and divide instead.
-        if fixes.DEVICE.backend == "gloo":
+        if titan_fixes.DEVICE.backend == "gloo":
             for module in model.modules():
                 if isinstance(module, FSDPModule):
                     module.set_force_sum_reduction_for_comms(True)

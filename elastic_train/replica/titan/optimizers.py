@@ -6,7 +6,7 @@ closed list.
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -5,7 +5,7 @@ The throw-away step compiles and allocates before any peer waits for this replic
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import torch
 from torchtitan.components.optimizer import LRSchedulersContainer
@@ -19,7 +19,7 @@ _LARGE_NUMEL = 10_000_000
 def needs_warm_up(trainer: Trainer) -> bool:
     """Return False for a small model on a CPU. Its first step is fast, so a warm-up would only delay recovery."""
     numel = sum(local(p.detach()).numel() for part in trainer.model_parts for p in part.parameters())
-    return fixes.DEVICE.kind != "cpu" or trainer.config.compile.enable or numel >= _LARGE_NUMEL
+    return titan_fixes.DEVICE.kind != "cpu" or trainer.config.compile.enable or numel >= _LARGE_NUMEL
 
 
 def throw_away_step(trainer: Trainer) -> None:

@@ -5,7 +5,7 @@ torchtitan has dropped TOML and renamed some keys. ``config`` has already refuse
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import csv
 import dataclasses
@@ -26,10 +26,10 @@ from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunCon
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.parallelism import lacking, microbatches, schedule_name, stage_count, stages
-from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.data.loader import held_out_loader, training_loader
-from elastic_train.replica.data.preparation import ensure_tokenizer
-from elastic_train.replica.data.run_data import RunData
+from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.loader import held_out_loader, training_loader
+from elastic_train.data.preparation import ensure_tokenizer
+from elastic_train.data.run_data import RunData
 from elastic_train.replica.titan.lr_schedule import LRSchedule
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.titan.optimizers import InnerOptimizers
@@ -62,7 +62,7 @@ def translate(
         ConfigError: this rank's device does not support a setting.
     """
     spec = model_spec(shape_of(config.model), seed=(config.debug.seed or 0) if new_weights else None)
-    training, parallelism, on_cpu = config.training, config.parallelism, fixes.DEVICE.kind == "cpu"
+    training, parallelism, on_cpu = config.training, config.parallelism, titan_fixes.DEVICE.kind == "cpu"
     if problem := lacking(config, accelerated=not on_cpu):
         raise ConfigError(problem)
     if on_cpu and training.mixed_precision_param != "float32":

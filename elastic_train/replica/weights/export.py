@@ -6,7 +6,7 @@ accelerator, however many ranks wrote the checkpoint. It holds one layer and one
 
 from __future__ import annotations
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import json
 import os
@@ -30,6 +30,8 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.hf_config import config_of, model_type_of
 from elastic_train.config.model_schema import shape_in
+from elastic_train.data.tokenizer import FOLDER, copy_tokenizer
+from elastic_train.data.tokenizer_trial import token_ids
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, holds
 from elastic_train.replica.checkpoint.storage import (
@@ -41,8 +43,6 @@ from elastic_train.replica.checkpoint.storage import (
 )
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX
-from elastic_train.replica.weights.tokenizer import FOLDER, copy_tokenizer
-from elastic_train.replica.weights.tokenizer_trial import token_ids
 from elastic_train.replica.weights.translation import BALANCE, HF_BALANCE, Translation
 
 Tensors = Mapping[str, torch.Tensor]

@@ -16,9 +16,9 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.flavors import Shape
 from elastic_train.config.hf_config import contradictions, minor_differences
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
+from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.tokenizer import cleaned
 from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
-from elastic_train.replica.data.corpus import tokenizer_folder
-from elastic_train.replica.weights.tokenizer import cleaned
 
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"

@@ -8,11 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.observe import messages
-from elastic_train.orchestrator.certificates import tls_note
-from elastic_train.peer_ckpt.tls import Tls, TlsProblem
-from elastic_train.replica.data.run_data import extent
-from elastic_train.replica.data.sources import (
+from elastic_train.data.run_data import extent
+from elastic_train.data.sources import (
     Source,
     check_all_encodings,
     check_source,
@@ -23,6 +20,9 @@ from elastic_train.replica.data.sources import (
     trial_text,
     validation_warnings,
 )
+from elastic_train.observe import messages
+from elastic_train.orchestrator.certificates import tls_note
+from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE

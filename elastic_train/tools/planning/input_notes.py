@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.replica.data.run_data import extent
-from elastic_train.replica.data.sources import (
+from elastic_train.data.run_data import extent
+from elastic_train.data.sources import (
     Source,
     check_source,
     check_tokenizer,

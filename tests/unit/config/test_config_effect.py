@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import pytest
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 from torchtitan.distributed.activation_checkpoint import MemoryBudgetAC
 
@@ -99,7 +99,7 @@ def flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 def unread(theirs: Any) -> Iterator[str]:
     """Beginnings of the fields that torchtitan 0.3 does not look at, with the others as they are."""
     profiler, parallelism, metrics = theirs.profiler, theirs.parallelism, theirs.metrics
-    records_memory = profiler.enable_memory_snapshot and fixes.DEVICE.kind != "cpu"
+    records_memory = profiler.enable_memory_snapshot and titan_fixes.DEVICE.kind != "cpu"
     if not profiler.enable_profiling:
         yield from ("profiler.save_traces", "profiler.profiler_")
         if not records_memory:
@@ -131,7 +131,7 @@ def unread(theirs: Any) -> Iterator[str]:
     yield "model_spec"
     if not any(getattr(layer, "moe", None) for layer in theirs.model_spec.model.layers):
         yield from ("parallelism.expert", "debug.moe")
-    if fixes.DEVICE.kind == "cpu":
+    if titan_fixes.DEVICE.kind == "cpu":
         yield from ("dataloader.pin", "validator.dataloader.pin", "training.enable_cpu", "profiler.enable_memory")
 
 
@@ -185,7 +185,7 @@ def silent(*, around: bool, on_cpu: bool) -> list[str]:
 
 @pytest.fixture(params=["cpu", "cuda"])
 def on_cpu(request, monkeypatch) -> bool:
-    monkeypatch.setattr(fixes, "DEVICE", Device(request.param))
+    monkeypatch.setattr(titan_fixes, "DEVICE", Device(request.param))
     return request.param == "cpu"
 
 

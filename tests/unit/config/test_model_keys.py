@@ -12,8 +12,8 @@ from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.hf_config import config_of
 from elastic_train.config.model_files import tokenizer_size
 from elastic_train.config.model_schema import shape_of
+from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.replica.checkpoint.storage import differences, training_identity
-from elastic_train.replica.weights.tokenizer import Tokenizer
 
 EVERY = [(name, flavor) for name, flavors in FLAVORS.items() for flavor in flavors]
 SMOL = replace(FLAVORS["llama3"]["tiny"], dim=96, heads=6, kv_heads=2, layers=3, vocabulary=3008, is_tied=True)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from torch.distributed.pipelining.schedules import get_schedule_class
 from torchtitan.distributed.pipeline_parallel import (

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from elastic_train.config import RunConfig
+from elastic_train.data.run_data import RunData
+from elastic_train.data.sources import Source
 from elastic_train.events import Record, read_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.manager import OrchestrationManager
@@ -17,8 +19,6 @@ from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.replica.actor import SegmentPart
-from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.data.sources import Source
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 from tests.support.contexts import context_in

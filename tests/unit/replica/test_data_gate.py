@@ -9,9 +9,9 @@ import pytest
 import torch.distributed as dist
 
 from elastic_train.config import OrchestratorConfig, RunConfig
+from elastic_train.data.run_data import RunData
+from elastic_train.data.sources import Source
 from elastic_train.exchange.store import open_store
-from elastic_train.replica.data.run_data import RunData
-from elastic_train.replica.data.sources import Source
 from elastic_train.replica.data_gate import DataGate, behind_gate
 from elastic_train.replica.health.heartbeat import Heartbeat, HeartbeatReader, Phase
 from elastic_train.replica.incarnation_spec import Incarnation

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from torch import nn
 
+from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, finish, step_folders
-from elastic_train.replica.data.position import PositionTable, ShardPosition
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines import ElasticAdapter, largest_lr
 from elastic_train.replica.health.heartbeat import Phase

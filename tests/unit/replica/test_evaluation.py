@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import pytest
 import torch
@@ -28,13 +28,13 @@ from elastic_train.config import (
     TrainingConfig,
     ValidationConfig,
 )
+from elastic_train.data.documents import open_documents
+from elastic_train.data.position import ShardPosition
+from elastic_train.data.sources import find_source
 from elastic_train.diloco.engine import Sync, SyncKind
 from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.store import open_store
-from elastic_train.replica.data.documents import open_documents
-from elastic_train.replica.data.position import ShardPosition
-from elastic_train.replica.data.sources import find_source
 from elastic_train.replica.drain_request import DrainRequest
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.evaluation_turns import evaluator

@@ -11,15 +11,15 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 from torchtitan.components.tokenizer import BaseTokenizer
 
+from elastic_train.data.loader import ElasticDataLoader
+from elastic_train.data.position import ShardPosition
 from elastic_train.diloco.torchft_engine import SyncHooks
 from elastic_train.peer_ckpt.shards import StateMismatch
-from elastic_train.replica.data.loader import ElasticDataLoader
-from elastic_train.replica.data.position import ShardPosition
 from elastic_train.replica.trainer_state import counters, export_state, load_counters, load_moments, load_state, moments
 from tests.support.outer import lighthouse, member
 

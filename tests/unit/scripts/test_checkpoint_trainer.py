@@ -5,14 +5,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import ModelConfig, OrchestratorConfig, RunConfig, TrainingConfig
 from elastic_train.replica.titan.translate import translate
 from scripts.benchmarks.checkpoint_trainer import RankDataLoader, trainer_config
-from tests.unit.replica.data.test_data_loader import CharTokenizer, reading
+from tests.unit.data.test_data_loader import CharTokenizer, reading
 
 # Given, so that the embedded tokenizer need not be made.
 TINY = ModelConfig(flavor="tiny", hf_assets_path="/assets")

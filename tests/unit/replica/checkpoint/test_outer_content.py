@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.replica.checkpoint.content import OuterContent, by_parameter, into_flat, like_parameters

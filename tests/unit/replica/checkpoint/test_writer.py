@@ -13,18 +13,18 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 from elastic_train.config import ConfigError, DilocoConfig, OptimizerConfig, RunConfig
+from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, read, whole_state
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_valid, staging_folder
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
-from elastic_train.replica.data.position import PositionTable, ShardPosition
 from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.steps import lr_step
 from elastic_train.replica.trainer import ElasticTrainer

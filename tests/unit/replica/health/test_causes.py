@@ -5,12 +5,12 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.data.sources import DataError
 from elastic_train.diloco.engine import Diverged, IncompatibleReplica, NonFinite, NoPeerState, Outlier, SyncFailed
 from elastic_train.diloco.replica_group import ReplicaBroken
 from elastic_train.event_types import CAUSES
 from elastic_train.lighthouse.registry_client import RegistryUnreachable
 from elastic_train.peer_ckpt.shards import StateMismatch
-from elastic_train.replica.data.sources import DataError
 from elastic_train.replica.fault_injection import InjectedError
 from elastic_train.replica.health.causes import is_io_error, of_exception
 

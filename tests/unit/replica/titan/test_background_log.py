@@ -4,7 +4,7 @@ import errno
 import threading
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 import pytest
 from torchtitan.components.metrics import BaseLogger

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import pytest
 import torch
@@ -49,7 +49,7 @@ def settings(model: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize(("family", "flavor"), THEIR_FLAVORS)
 def test_a_flavor_is_torchtitans_own(monkeypatch: pytest.MonkeyPatch, family: str, flavor: str) -> None:
-    monkeypatch.setattr(fixes, "DEVICE", Device("cuda"))
+    monkeypatch.setattr(titan_fixes, "DEVICE", Device("cuda"))
     theirs = PACKAGES[family].model_registry(flavor)
     if (family, flavor) in {("llama3", "1B"), ("llama3", "3B")}:
         for layer in theirs.model.layers:

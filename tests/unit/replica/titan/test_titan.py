@@ -2,7 +2,7 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from elastic_train.replica.titan import fixes  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
 import pytest
 import torch
@@ -31,8 +31,8 @@ from elastic_train.config import (
     ValidationConfig,
 )
 from elastic_train.config.key_conditions import NEVER, TABLE, UNSUPPORTED
+from elastic_train.data.corpus import ensure_corpus
 from elastic_train.device import Device
-from elastic_train.replica.data.corpus import ensure_corpus
 from elastic_train.replica.titan.translate import translate
 
 RUN_DIR = Path("/runs/one")
@@ -47,7 +47,7 @@ def titan(slot: int = 0, **sections: Any) -> Any:
 
 @pytest.fixture
 def on_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fixes, "DEVICE", Device("cuda"))
+    monkeypatch.setattr(titan_fixes, "DEVICE", Device("cuda"))
 
 
 def assert_same(theirs: Any, ours: Any, without: tuple[str, ...] = ()) -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
 from huggingface_hub import split_torch_state_dict_into_shards
 from safetensors import SafetensorError
@@ -21,17 +21,17 @@ from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_
 from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.hf_config import config_of, keys_of
 from elastic_train.config.model_schema import ModelConfig, shape_of
+from elastic_train.data.corpus import BOS, ensure_corpus
+from elastic_train.data.tokenizer import copy_tokenizer
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
-from elastic_train.replica.data.corpus import BOS, ensure_corpus
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights import export as exporting
 from elastic_train.replica.weights.export import export
 from elastic_train.replica.weights.generate import generate
 from elastic_train.replica.weights.initial import check_folder
 from elastic_train.replica.weights.loading import load_weights
-from elastic_train.replica.weights.tokenizer import copy_tokenizer
 from elastic_train.replica.weights.translation import BALANCE, HF_BALANCE, Translation
 
 # Queries of six heads share two of keys and values, as in the large flavors.

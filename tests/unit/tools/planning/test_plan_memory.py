@@ -32,7 +32,7 @@ def size(config: RunConfig, what: str, place: str = "device") -> int:
 def kept_by_autograd(mode: str, layers: int) -> int:
     """Bytes of activations after the forward pass of so many layers of the 8B model, counted by torch's tracker of
     tensors that have no memory."""
-    from elastic_train.replica.titan import fixes  # noqa: F401  # isort: skip  (before the rest of torchtitan)
+    from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (before the rest of torchtitan)
     from torch._subclasses.fake_tensor import FakeTensorMode
     from torch.distributed._tools.mem_tracker import MemTracker
     from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC

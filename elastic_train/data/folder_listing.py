@@ -1,0 +1,142 @@
+"""Lists the files of a data folder once each, in the same order on every machine, and samples their content."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import repeat
+from pathlib import Path
+from typing import NamedTuple
+
+import xxhash
+
+from elastic_train.data.file_formats import kind_of
+
+_SAMPLE = 4096
+# Opening a file of a network file system is mostly waiting.
+_READERS = 16
+_AT_A_TIME = 256
+
+Identity = tuple[int, int]
+
+
+class DataFile(NamedTuple):
+    """A file of a dataset."""
+
+    name: str
+    """Its path below the dataset's, with slashes; empty if the dataset is this one file."""
+    size: int
+    modified_ns: int
+    sample: str = ""
+    """xxh3 of its beginning, middle and end, which shows a changed file without reading all of it; empty: not read."""
+
+    def place(self, path: Path | str) -> str:
+        """Return where the file is, with the dataset at ``path``."""
+        return os.path.join(path, self.name) if self.name else str(path)
+
+    def is_like(self, other: DataFile) -> bool:
+        """Return whether both have the same content, wherever they are and whenever they were written."""
+        return (self.size, self.sample) == (other.size, other.sample)
+
+
+def list_folder(path: Path) -> list[DataFile]:
+    """List the files, also behind links. Hidden files and READMEs are not looked at.
+
+    A file or folder that can be reached by several names has the first one that leads over no link.
+
+    Raises:
+        OSError: a folder or a link cannot be followed.
+    """
+    walk = _Walk()
+    walk.visit(path)
+    if walk.met_link:
+        walk = _Walk(elsewhere=frozenset(walk.seen))
+        walk.visit(path)
+    return walk.files
+
+
+def sampled(path: Path, files: Sequence[DataFile]) -> tuple[DataFile, ...]:
+    """Read a little of each file of a dataset, and return them with their samples.
+
+    Raises:
+        OSError: a file cannot be read.
+    """
+    with ThreadPoolExecutor(_READERS) as pool:
+        batches = [files[start : start + _AT_A_TIME] for start in range(0, len(files), _AT_A_TIME)]
+        return tuple(file for batch in pool.map(_with_samples, repeat(path), batches) for file in batch)
+
+
+def size_text(count: int) -> str:
+    """Return a number of bytes for people, in decimal units."""
+    value, units = float(count), ["B", "kB", "MB", "GB", "TB"]
+    while value >= 1000 and len(units) > 1:
+        value, units = value / 1000, units[1:]
+    return f"{value:.0f} B" if units[0] == "B" else f"{value:.1f} {units[0]}"
+
+
+class _Walk:
+    """One pass over a folder, in the order of the names, a folder's own files before those of its subfolders."""
+
+    def __init__(self, elsewhere: Collection[Identity] | None = None) -> None:
+        """``elsewhere``: entries reachable without a link, and so skipped behind one; None: do not follow links."""
+        self.files: list[DataFile] = []
+        self.seen: set[Identity] = set()
+        self.met_link = False
+        self._elsewhere = elsewhere
+
+    def visit(self, folder: Path | str, below: str = "", behind_link: bool = False) -> None:
+        if not below:
+            self._is_new(os.stat(folder), behind_link)
+        folders = []
+        for entry in _visible(folder):
+            if entry.is_symlink() and self._elsewhere is None:
+                self.met_link = True
+                continue
+            is_folder, is_behind = entry.is_dir(), behind_link or entry.is_symlink()
+            if not is_folder and entry.name.startswith("README"):
+                # A README describes the data and is not part of it.
+                continue
+            if not is_folder and entry.is_symlink() and not kind_of(entry.name) and not os.path.exists(entry.path):
+                # A broken link is an error only if it would be read.
+                continue
+            found = entry.stat()
+            # A name of an unknown format must not hide the same file's readable name.
+            claims = is_folder or kind_of(entry.name) is not None
+            if not (is_folder or stat.S_ISREG(found.st_mode)) or not self._is_new(found, is_behind, claims):
+                continue
+            if is_folder:
+                folders.append((entry, is_behind))
+            else:
+                self.files.append(DataFile(below + entry.name, found.st_size, found.st_mtime_ns))
+        for entry, is_behind in folders:
+            self.visit(entry.path, f"{below}{entry.name}/", is_behind)
+
+    def _is_new(self, found: os.stat_result, behind_link: bool, claims: bool = True) -> bool:
+        identity = (found.st_dev, found.st_ino)
+        if identity in self.seen or (behind_link and self._elsewhere and identity in self._elsewhere):
+            return False
+        if claims:
+            self.seen.add(identity)
+        return True
+
+
+def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:
+    with os.scandir(folder) as entries:
+        yield from sorted((entry for entry in entries if entry.name[0] not in "._"), key=lambda entry: entry.name)
+
+
+def _with_samples(path: Path, files: Sequence[DataFile]) -> list[DataFile]:
+    return [file._replace(sample=_sample(file.place(path), file.size)) for file in files]
+
+
+def _sample(path: str, size: int) -> str:
+    digest = xxhash.xxh3_64()
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        for offset in sorted({0, max(0, (size - _SAMPLE) // 2), max(0, size - _SAMPLE)}):
+            digest.update(os.pread(descriptor, _SAMPLE, offset))
+    finally:
+        os.close(descriptor)
+    return digest.hexdigest()

@@ -1,0 +1,130 @@
+"""Retries reads from data hubs, which may be slow, rate-limited or down."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import aiohttp
+import httpx
+import huggingface_hub
+import requests
+from huggingface_hub.errors import HfHubHTTPError, RepositoryNotFoundError
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data import read_monitor
+
+T = TypeVar("T")
+
+FIRST_PAUSE_S = 1.0
+_LONGEST_PAUSE_S = 60.0
+_REQUEST_TIMEOUT_S = 10.0
+
+_TRANSIENT_STATUS = {408, 425, 429}
+"""Transient HTTP statuses below 500: timeout, too early, too many requests."""
+_TRANSIENT_ERRORS = (
+    ConnectionError,
+    TimeoutError,
+    aiohttp.ClientConnectionError,
+    aiohttp.ClientPayloadError,
+    httpx.TransportError,
+    requests.ConnectionError,
+    requests.Timeout,
+)
+
+
+def patiently(source: str, read: Callable[[], T], *, patient: bool = True, first_pause_s: float = FIRST_PAUSE_S) -> T:
+    """Retry ``read`` with exponential backoff until it succeeds.
+
+    Meanwhile this rank counts as waiting for ``source`` and not as hanging (``ReadMonitor.remote``).
+
+    Args:
+        source: name of the dataset, for events.
+        read: opens or reads the source, and can be called again after it failed.
+        patient: False calls it only once.
+        first_pause_s: the pause after the first failure. Each following one is up to twice as long, up to a minute.
+
+    Raises:
+        Exception: an error of ``read`` that no later attempt can avoid, such as a dataset that does not exist; any
+            error if not ``patient``.
+    """
+    pause = first_pause_s
+    with read_monitor.current().remote(source):
+        while True:
+            try:
+                return read()
+            except Exception as error:
+                trouble = _transient(error)
+                if not patient or trouble is None:
+                    raise
+                read_monitor.current().retried(source, reason_of(trouble))
+            # Add jitter, so that readers that failed together do not retry together.
+            time.sleep(pause * random.uniform(0.5, 1.0))
+            pause = min(2 * pause, _LONGEST_PAUSE_S)
+
+
+def revision_of(dataset: str, key: str = "training.dataset") -> str:
+    """Return the current commit of a hub dataset; empty if the hub does not respond, or in offline mode.
+
+    Raises:
+        EnvironmentProblem: the hub has no such dataset for this user.
+    """
+    if huggingface_hub.is_offline_mode():
+        return ""
+    try:
+        return huggingface_hub.HfApi().dataset_info(dataset, timeout=_REQUEST_TIMEOUT_S).sha or ""
+    except RepositoryNotFoundError as error:
+        # This includes gated datasets.
+        raise EnvironmentProblem(missing(dataset, key)) from error
+    except (HfHubHTTPError, *_TRANSIENT_ERRORS):
+        return ""
+
+
+def missing(dataset: str, key: str) -> str:
+    """Return the error message for a dataset that the hub does not have for this user."""
+    return (
+        f'{key} "{dataset}" is neither a path nor a dataset that the hub has for you: '
+        "check the name, and log in (hf auth login) if it is gated"
+    )
+
+
+def root_of(error: BaseException) -> BaseException:
+    """Return the root cause, which ``datasets`` wraps in a generic exception."""
+    while error.__cause__ is not None and not isinstance(error, EnvironmentProblem):
+        error = error.__cause__
+    return error
+
+
+def reason_of(error: BaseException) -> str:
+    """Return one line about the cause."""
+    root = root_of(error)
+    return (str(root).strip() or type(root).__name__).splitlines()[0]
+
+
+def _transient(error: BaseException) -> BaseException | None:
+    """Return the transient error in an exception chain, or None if a retry cannot succeed.
+
+    ``datasets`` reports a hub that is down as a missing file, so the whole chain counts.
+    """
+    if huggingface_hub.is_offline_mode():
+        return None
+    errors = list(_chain(error))
+    answers = [(each, status) for each in errors if (status := _status(each)) is not None]
+    if answers:
+        passes = all(status >= 500 or status in _TRANSIENT_STATUS for _, status in answers)
+        return answers[0][0] if passes else None
+    return next((each for each in errors if isinstance(each, _TRANSIENT_ERRORS)), None)
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _status(error: BaseException) -> int | None:
+    """The HTTP status that an error of aiohttp, httpx, requests or huggingface_hub stands for."""
+    status = getattr(error, "status", None) or getattr(getattr(error, "response", None), "status_code", None)
+    return status if isinstance(status, int) else None

@@ -1,0 +1,283 @@
+"""What ``validation.holdout`` keeps out of training is evaluated and never trained on; all else is trained on."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.components.tokenizer import BaseTokenizer
+
+from elastic_train.config import (
+    ConfigError,
+    EnvironmentProblem,
+    OrchestratorConfig,
+    RunConfig,
+    TrainingConfig,
+    ValidationConfig,
+)
+from elastic_train.data import holdout, holdout_files
+from elastic_train.data.documents import held_out_of, open_documents, open_held_out
+from elastic_train.data.holdout import Holdout, choose, sample
+from elastic_train.data.loader import held_out_loader, training_loader
+from elastic_train.data.position import ShardPosition
+from elastic_train.data.preparation import prepare
+from elastic_train.data.run_data import RunData, as_first_release, from_json, selection_changes, settle, to_json
+from elastic_train.data.sources import Source, check_inputs, find_source
+from elastic_train.data.stream_search import search
+from elastic_train.data.virtual_shards import Documents
+from elastic_train.replica.held_out import HeldOutData
+from elastic_train.tools.doctor.paths import judge_data
+from elastic_train.tools.planning.input_notes import input_notes
+from tests.support.replica_groups import each, together
+
+ALL = 1 << 40
+
+
+class CharTokenizer(BaseTokenizer):
+    """A begin token, a token for each character, and an end token."""
+
+    def encode(self, text: str, add_bos: bool = False, add_eos: bool = False) -> list[int]:
+        return [2, *map(ord, text), 1]
+
+    def decode(self, tokens: list[int]) -> str:
+        return "".join(map(chr, tokens))
+
+    def get_vocab_size(self) -> int:
+        return 0x110000
+
+
+def write_lines(path: Path, texts: list[str]) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    return path
+
+
+def config_of(training: Path | str, share: float = 0.01, replicas: int = 1, **validation: Any) -> RunConfig:
+    return RunConfig(
+        training=TrainingConfig(dataset=str(training)),
+        validation=ValidationConfig(**{"enable": True, "holdout": share, **validation}),
+        orchestrator=OrchestratorConfig(replicas=replicas, procs_per_replica=1),
+    )
+
+
+def texts_of(documents: Documents, epoch: int = 0) -> list[str]:
+    shards = (documents.shard(index) for index in range(documents.virtual_shards))
+    return [each.text for shard in shards for each in shard.documents(ShardPosition(epoch)) if each.text is not None]
+
+
+def divided(source: Source, shards: int = 5) -> tuple[list[str], list[str]]:
+    """The texts that are trained on, and those that are evaluated."""
+    return texts_of(open_documents(source, shards)), texts_of(open_held_out(source, 1))
+
+
+def test_the_rule_is_the_one_that_stored_runs_began_with() -> None:
+    texts = [f"document {number}" for number in range(300)]
+
+    assert [row for row, text in enumerate(texts) if Holdout(share=0.01).holds(text)] == [7, 21, 241]
+    assert choose([text * 100 for text in texts], 0.01, ALL).rows == (14, 43, 72, 98, 107, 135, 139, 239)
+
+
+@given(st.lists(st.text("ab \n", max_size=3), max_size=30), st.sampled_from([0.001, 0.1, 0.5, 0.99]))
+def test_few_documents_are_divided_by_their_texts_or_refused(texts: list[str], share: float) -> None:
+    try:
+        chosen = choose(texts, share, ALL)
+    except EnvironmentProblem as problem:
+        assert "validation.holdout = 0" in str(problem)  # noqa: PT017
+        return
+    assert chosen.rows == tuple(row for row, text in enumerate(texts) if chosen.holds(text))
+    assert {text.strip() for text in texts if not chosen.holds(text)} - {""}
+    assert sorted(text.strip() for text in sample([texts], chosen, 0)) == sorted(
+        {texts[r].strip() for r in chosen.rows}
+    )
+    assert choose(texts[::-1], share, ALL).hashes == chosen.hashes
+
+
+@pytest.mark.parametrize(("count", "few"), [(2000, True), (8000, False)])
+def test_every_document_is_on_one_side_with_all_its_copies(tmp_path: Path, count: int, few: bool) -> None:
+    distinct = [f"{number} " + "text " * 100 * few for number in range(count)]
+    write_lines(tmp_path / "a.jsonl", distinct[: count // 2])
+    write_lines(tmp_path / "b.jsonl", distinct[count // 2 :] + distinct[::2])
+    source = settle(config_of(tmp_path)).training
+
+    trained, evaluated = divided(source)
+
+    held_out = set(evaluated)
+    assert Counter(trained) == Counter(text for text in distinct + distinct[::2] if text not in held_out)
+    assert len(evaluated) == len(set(evaluated)) == pytest.approx(count / 100, rel=0 if few else 0.3)
+    assert {distinct.index(text) * 4 // count for text in evaluated} == {0, 1, 2, 3}
+    assert Counter(texts_of(open_documents(source, 64), epoch=3)) == Counter(trained)
+    assert texts_of(open_documents(replace(source, holdout=0.0), 5)) == distinct + distinct[::2]
+
+
+def test_the_embedded_corpus_is_divided() -> None:
+    trained, evaluated = divided(settle(config_of("stdlib")).training)
+
+    whole = texts_of(open_documents(find_source("stdlib", ""), 1))
+    assert len(evaluated) == round(len(whole) / 100)
+    assert trained == [text for text in whole if text not in evaluated]
+
+
+def test_a_stream_is_divided_as_the_same_files_are(tmp_path: Path) -> None:
+    texts = [f"document {number}" for number in range(10_400)]
+    for number in range(4):
+        write_lines(tmp_path / f"part{number}.jsonl", texts[number::4])
+    stream = Source(kind="hub", name=str(tmp_path), holdout=0.01)
+    told: list[str] = []
+
+    prepare(RunData(training=stream), told.append)
+
+    assert "searching" in told[0]
+    expected = [sorted(side) for side in divided(settle(config_of(tmp_path)).training)]
+    assert [sorted(side) for side in divided(stream, 4)] == expected
+    for file in tmp_path.glob("*.jsonl"):
+        file.unlink()
+    assert sorted(texts_of(open_held_out(stream, 1))) == expected[1]
+
+
+@pytest.mark.parametrize("count", [30, 12_000])
+def test_a_dataset_of_torchtitan_is_divided(tmp_path: Path, count: int) -> None:
+    texts = [f"document {number}" for number in range(count)]
+    folder = write_lines(tmp_path / "c4_test" / "data.json", texts).parent
+    source = replace(find_source("c4_test", str(folder)), holdout=0.01)
+    home = holdout_files.home_of(source)
+    home.mkdir(parents=True)
+
+    search(home, source)
+
+    trained, evaluated = divided(source)
+    assert evaluated
+    assert sorted(trained + evaluated) == sorted(texts)
+
+
+def test_the_search_of_endless_data_ends_and_takes_from_every_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    def endless(place: int) -> Iterator[str]:
+        return (f"{place} {number} " + "x" * 1000 for number in range(ALL))
+
+    chosen = choose(endless(0), 0.01, 100_000)
+    assert chosen == Holdout(share=0.01)
+    assert {text[0] for text in sample([*map(endless, range(4))], chosen, 4_000_000)} == set("0123")
+    monkeypatch.setattr(holdout, "_SAMPLE_CHARS", 8000)
+    assert len(sample([*map(endless, range(4))], chosen, ALL)) == 8
+    with pytest.raises(EnvironmentProblem, match=r"holds out none .* raise it"):
+        sample([endless(0)], Holdout(share=1e-9), 100_000)
+
+
+def test_one_long_file_gives_a_part_and_a_long_record_goes_whole(tmp_path: Path) -> None:
+    book = "".join(f"line {number}\n" for number in range(30_000))
+    (tmp_path / "book.txt").write_text(book)
+    trained, (evaluated,) = divided(settle(config_of(tmp_path / "book.txt")).training)
+    assert "".join(trained) == book.replace(evaluated, "")
+
+    records = [letter * 70_000 for letter in "abc"]
+    trained, evaluated_records = divided(settle(config_of(write_lines(tmp_path / "long.jsonl", records))).training)
+    assert (len(evaluated_records), sorted(trained + evaluated_records)) == (1, records)
+
+
+@pytest.mark.parametrize("letters", ["abc", "bca", "cab"])
+def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Path, letters: str) -> None:
+    for number, letter in enumerate(letters):
+        (tmp_path / f"{number}.txt").write_text(letter * 2000)
+    config = config_of(tmp_path, replicas=2)
+    assert check_inputs(config) == []
+    settings = {"dp_world_size": 1, "dp_rank": 0, "tokenizer": CharTokenizer(), "seq_len": 16, "local_batch_size": 1}
+
+    loaders = [training_loader(config, None, slot=slot) for slot in range(2)] + [held_out_loader(config, None)]
+
+    assert sorted(chr(next(iter(each.build(**settings)))[1][0, 0]) for each in loaders) == ["a", "b", "c"]
+    note = held_out_of(settle(config).training).holdout.note(config)
+    assert "keeps 1 of the 3 documents of training.dataset (33 % of its text) out of training" in note
+    assert note in input_notes(config)
+    for freq, told in [(30, ", every 30 inner"), (35, ", about every 35 inner")]:
+        diloco, validation = replace(config.diloco, sync_every=10), replace(config.validation, freq=freq)
+        changed = replace(config, diloco=diloco, validation=validation, training=replace(config.training, steps=100))
+        assert told in held_out_of(settle(config).training).holdout.note(changed)
+    assert note in [finding.text for finding in judge_data(config)]
+
+
+@pytest.mark.parametrize(
+    ("texts", "replicas", "problem"),
+    [
+        (["a" * 5000], 1, "has only 1 different one: divide the text"),
+        (["a" * 5000] * 200, 1, "has only 1 different one: divide the text"),
+        (["a" * 30_000, "b"], 1, "needs documents that training can spare"),
+        (["a" * 2000, "b" * 2000, "c" * 2000], 3, "leaves 2 for 3 readers"),
+    ],
+)
+def test_too_few_documents_are_refused_before_the_start(
+    tmp_path: Path, texts: list[str], replicas: int, problem: str
+) -> None:
+    config = config_of(write_lines(tmp_path / "few.jsonl", texts), replicas=replicas)
+
+    for check in (check_inputs, input_notes):
+        with pytest.raises(EnvironmentProblem, match=f"{problem}.* set validation.holdout = 0"):
+            check(config)
+
+
+def test_evaluations_see_many_documents_at_once_and_the_same_sequences_on_any_ranks(tmp_path: Path) -> None:
+    texts = [chr(0x100 + number) * 50 for number in range(400)]
+    loader = held_out_loader(config_of(write_lines(tmp_path / "texts.jsonl", texts), share=0.1), None)
+
+    def sequences(ranks: int, batch: int, steps: int | None = None) -> list[list[int]]:
+        controls = together(ranks)
+        settings = {"dp_world_size": ranks, "tokenizer": CharTokenizer(), "seq_len": 8, "local_batch_size": batch}
+
+        def read(rank: int) -> list[list[int]]:
+            batches = islice(HeldOutData(loader, controls[rank]).build(dp_rank=rank, **settings), steps)
+            return [row for _, labels in batches for row in labels.tolist() if row[0] != IGNORE_INDEX]
+
+        return sorted(row for rows in each(ranks, read) for row in rows)
+
+    assert len({row[0] for row in sequences(1, 2, steps=8)}) == 16
+    assert sequences(1, 2) == sequences(3, 5)
+    assert len(sequences(1, 2)) == 128
+
+
+def test_a_resume_keeps_the_share(tmp_path: Path) -> None:
+    file = write_lines(tmp_path / "texts.jsonl", ["a", "b", "c"])
+    stored = from_json(to_json(settle(config_of(file)))).training
+
+    assert selection_changes(stored, settle(config_of(file)).training) == []
+    for share in (0.0, 0.02):
+        (change,) = selection_changes(stored, settle(config_of(file, share, enable=False)).training)
+        assert change.startswith(f"validation.holdout was 0.01 and is {share:g}")
+    with pytest.raises(ConfigError, match=r"validation\.holdout was 0 and is 0\.01"):
+        as_first_release(settle(config_of(file)))
+
+
+def test_named_held_out_data_is_evaluated_and_the_share_still_kept_out(tmp_path: Path) -> None:
+    file = write_lines(tmp_path / "texts.jsonl", ["a", "b", "c"])
+    config = config_of(file, dataset="stdlib")
+    data = settle(config)
+
+    assert (held_out_loader(config, data).source, held_out_loader(config, data).held_out) == (data.validation, False)
+    assert training_loader(config, data, slot=0).holdout == 0.01
+    (note,) = check_inputs(config)
+    assert note.startswith('evaluations read validation.dataset "stdlib"')
+
+
+def test_the_user_hears_of_an_evaluation_on_training_data_or_of_a_whole_stream(tmp_path: Path) -> None:
+    def warnings(training: Path | str, **validation: Any) -> str:
+        config = config_of(training, 0.0, **validation)
+        assert set(check_inputs(config)) <= set(input_notes(config))
+        return "\n".join(check_inputs(config))
+
+    folder = write_lines(tmp_path / "texts" / "one.jsonl", ["a"]).parent
+    (tmp_path / "link.jsonl").symlink_to(folder / "one.jsonl")
+    assert "both read one.jsonl" in warnings(folder, dataset=str(tmp_path / "link.jsonl"))
+    assert "both read stdlib" in warnings("stdlib", dataset="stdlib")
+    assert "both read org/texts" in warnings("org/texts", dataset="org/texts", steps=4)
+    assert warnings("org/texts", dataset="org/texts", dataset_split="test", steps=4) == ""
+    write_lines(folder / "validation.jsonl", ["b"])
+    assert warnings(folder, dataset=str(folder)) == ""
+    assert 'streams all of validation.dataset "c4_validation", every 10 inner steps' in warnings(folder)

@@ -1,0 +1,221 @@
+"""A run goes on with the data that its checkpoint lists, wherever it lies now, and refuses any other."""
+
+import dataclasses
+import gzip
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from elastic_train.config import ConfigError, ModelConfig, RunConfig, TrainingConfig
+from elastic_train.data.run_data import (
+    DATA_FILE,
+    RunData,
+    as_first_release,
+    data_of,
+    from_json,
+    remarks,
+    selection_changes,
+    settle,
+    to_json,
+)
+from elastic_train.data.selection import Selection
+from elastic_train.data.sources import Source
+from elastic_train.orchestrator.resume import continued, find_checkpoint
+from elastic_train.replica.checkpoint.storage import (
+    Checkpoint,
+    CheckpointInfo,
+    finish,
+    staging_folder,
+    training_identity,
+)
+
+
+def config(place: Path) -> RunConfig:
+    return RunConfig(
+        training=TrainingConfig(dataset=str(place / "data"), steps=100),
+        model=ModelConfig(hf_assets_path=str(place / "tokenizer")),
+    )
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Path:
+    """A place with data and a tokenizer."""
+    place = tmp_path / "old"
+    (place / "data" / "b").mkdir(parents=True)
+    for name in ("a.txt", "b/c.txt"):
+        (place / "data" / name).write_text(name)
+    (place / "tokenizer").mkdir()
+    (place / "tokenizer" / "vocab.json").write_text('{"a": 0, "</s>": 1}')
+    (place / "tokenizer" / "tokenizer_config.json").write_text('{"eos_token": "</s>"}')
+    return place
+
+
+@pytest.fixture
+def snapshot(tmp_path: Path, old: Path) -> Checkpoint:
+    """Left by a run on the data in the old place."""
+    staging = staging_folder(tmp_path / "run" / "checkpoint", 0, 0)
+    staging.mkdir(parents=True)
+    (staging / DATA_FILE).write_text(to_json(settle(config(old))))
+    facts = CheckpointInfo(step=20, outer_step=1, state_hash="", whole=True, origin=training_identity(config(old)))
+    return finish(staging, facts, keep=0)
+
+
+def go_on(place: Path, run_dir: Path) -> tuple[RunData, list[str]]:
+    found, _ = find_checkpoint(config(place), run_dir)
+    return continued(settle(config(place)), found)
+
+
+def names(data: RunData) -> list[str]:
+    return [file.name for file in data.training.files]
+
+
+def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+    new = tmp_path / "new"
+    shutil.copytree(old, new, copy_function=shutil.copyfile)
+    shutil.rmtree(old)
+
+    data, notes = go_on(new, tmp_path / "run")
+
+    assert (names(data), notes) == (["a.txt", "b/c.txt"], [])
+    assert data.training.path == str(new / "data")
+
+
+def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+    before = settle(config(old)).training.key
+    (old / "data" / "a0.txt").write_text("new")
+
+    data, notes = go_on(old, tmp_path / "run")
+
+    assert (names(data), data.training.key) == (["a.txt", "b/c.txt"], before)
+    assert len(notes) == 1
+    assert notes[0].startswith(f"not read: 1 file that came to {old / 'data'} after the run had begun")
+    assert notes[0].endswith(": a0.txt")
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (lambda old: (old / "data" / "a.txt").unlink(), "a.txt is gone"),
+        (lambda old: (old / "data" / "b" / "c.txt").write_text("longer than before"), "b/c.txt had 7 bytes and has 18"),
+        (lambda old: (old / "data" / "a.txt").write_text("A.txt"), "a.txt has another content"),
+        (lambda old: (old / "tokenizer" / "vocab.json").write_text('{"b": 0, "</s>": 1}'), "another tokenizer"),
+        (lambda old: (old / "data" / "a.txt").rename(old / "data" / "z.txt"), "a.txt is gone"),
+    ],
+)
+def test_other_data_is_refused_by_name(
+    tmp_path: Path, old: Path, snapshot: Checkpoint, change: Callable[[Path], object], words: str
+) -> None:
+    change(old)
+
+    with pytest.raises(ConfigError, match=re.escape(words)):
+        go_on(old, tmp_path / "run")
+
+
+def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+    other = dataclasses.replace(config(old), training=TrainingConfig(steps=100))
+    found, _ = find_checkpoint(other, tmp_path / "run")
+
+    with pytest.raises(ConfigError, match="not stdlib: give it the same data"):
+        continued(settle(other), found)
+
+
+def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> None:
+    def at(revision: str) -> RunData:
+        return RunData(training=Source(kind="hub", name="org/texts", key=revision))
+
+    (snapshot.path / DATA_FILE).write_text(to_json(at("old")))
+
+    assert continued(at("old"), snapshot) == (at("old"), [])
+    data, (note,) = continued(at("new"), snapshot)
+    assert data == at("old")
+    assert "the run goes on with old" in note
+
+
+def test_the_embedded_corpus_is_that_of_one_python(
+    tmp_path: Path, snapshot: Checkpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = settle(RunConfig())
+    assert continued(data, snapshot_with(snapshot, data)) == (data, [])
+
+    elsewhere = dataclasses.replace(data, training=dataclasses.replace(data.training, key="stdlib-3.99-2"))
+    with pytest.raises(ConfigError, match="and here is stdlib-3"):
+        continued(data, snapshot_with(snapshot, elsewhere))
+
+
+def snapshot_with(snapshot: Checkpoint, data: RunData) -> Checkpoint:
+    (snapshot.path / DATA_FILE).write_text(to_json(data))
+    return snapshot
+
+
+def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
+    manifest = json.loads((snapshot.path / "MANIFEST.json").read_text())
+    staging = staging_folder(tmp_path / "first" / "checkpoint", 0, 0)
+    staging.mkdir(parents=True)
+    finish(staging, CheckpointInfo(**manifest["facts"]), keep=0)
+
+    data = settle(config(old))
+    assert continued(data, find_checkpoint(config(old), tmp_path / "first")[0]) == (data, [])
+    shutil.copytree(old, tmp_path / "new")
+    with pytest.raises(ConfigError, match=r"training\.dataset was '.*old/data' and is '.*new/data'"):
+        go_on(tmp_path / "new", tmp_path / "first")
+
+
+def test_the_list_is_kept_whole(old: Path, tmp_path: Path) -> None:
+    data = settle(config(old))
+
+    assert from_json(to_json(data)) == data
+    assert data_of(tmp_path) is None
+
+
+def test_what_is_read_and_what_is_not_is_told(old: Path) -> None:
+    for name in ("x.gz", "y.gz", "z.ndjson"):
+        (old / "data" / name).write_text("")
+    os.truncate(old / "data" / "a.txt", 1_200_000)
+
+    assert remarks(settle(config(old))) == [
+        "training.dataset reads 2 files, 1.2 MB; not read: 3 files of another format (x.gz, y.gz, z.ndjson)"
+    ]
+
+
+def test_another_column_is_other_data(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text('{"text": "a", "title": "b"}')
+    before, now = (
+        settle(RunConfig(training=TrainingConfig(dataset=str(tmp_path), dataset_column=column)))
+        for column in ("text", "title")
+    )
+
+    assert before.training.key != now.training.key
+    assert from_json(to_json(now)) == now
+    assert selection_changes(before.training, now.training) == ["training.dataset_column was 'text' and is 'title'"]
+    with pytest.raises(ConfigError, match="dataset_column was 'text'"):
+        as_first_release(now)
+
+
+def test_a_run_does_not_go_on_with_another_column(tmp_path: Path, snapshot: Checkpoint) -> None:
+    before = Source(kind="json", name="a.jsonl")
+    (snapshot.path / DATA_FILE).write_text(to_json(RunData(training=before)))
+    now = dataclasses.replace(before, selection=Selection(column="title"))
+
+    with pytest.raises(ConfigError, match="dataset_column was 'text' and is 'title'"):
+        continued(RunData(training=now), snapshot)
+
+
+def test_another_subset_on_the_hub_is_other_data() -> None:
+    before = Source(kind="hub", name="org/name")
+    now = dataclasses.replace(before, selection=Selection(split="train", subset="de"))
+
+    assert selection_changes(before, now) == ["training.dataset_subset was '' and is 'de'"]
+
+
+def test_positions_of_the_first_release_count_the_files_that_it_read(old: Path) -> None:
+    (old / "data" / "test.txt").write_text("held out")
+    (old / "data" / "z.txt.gz").write_bytes(gzip.compress(b"z"))
+    data = settle(config(old))
+
+    assert names(data) == ["a.txt", "z.txt.gz", "b/c.txt"]
+    assert names(as_first_release(data)) == ["a.txt", "test.txt", "b/c.txt"]
