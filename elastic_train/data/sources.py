@@ -79,8 +79,26 @@ class Source:
     key: str = ""
     """Identifies the dataset's documents, once a run has settled on them; see ``run_data``."""
 
+    is_chat: bool = False
+    """Whether its documents are conversations. Each is stored as the JSON text of its messages."""
+
+    chat_template: str = ""
+    """Of conversations, once a run has settled on them: the template's source."""
+
+    always_begins: bool = False
+    """Whether each text gets the begin token even if prompts do not, as in the runs of earlier releases."""
+
     holdout: float = 0.0
     """Of training data: the share of its documents that is held out."""
+
+    weights: tuple[tuple[int, float], ...] = ((0, 1.0),)
+    """Of training data: inner steps, ascending from 0, each with the weight in the mixture from then on."""
+
+    seed: int | None = None
+    """Of training data: what shuffles it. None: it has the order of earlier releases."""
+
+    shards: int = 0
+    """Of training data: its virtual shards, once a run has settled on them."""
 
     @property
     def is_streamed(self) -> bool:
