@@ -155,6 +155,9 @@ _REPLICA = {
         },
     ),
     "replica_retired": EventType("it was given up", {"cause": ""}),
+    "data_repeats": EventType(
+        "a rank is about to train on a second pass over a source; several may write it", {"source": "its name"}
+    ),
     "drain_started": EventType(
         "it will leave at its next sync, or after `within_s`; with cause and rank, if a process was signalled to end",
         {"within_s": "", "cause": ""},
@@ -229,6 +232,14 @@ _SYNC = {
             "duration_s": "",
         },
     ),
+    "data_read": EventType(
+        "the run starts, or an outer step was committed; one replica writes it for all",
+        {
+            "outer_step": "",
+            "sources": "also of one dataset: `name`, `tokens` in the model since step 0, `epochs` made so far, and "
+            "`planned_epochs` at the end if all replicas train; null where the size is unknown",
+        },
+    ),
     "validated": EventType(
         "it has evaluated the global model of that outer step on held-out data, for all replicas",
         {
@@ -237,6 +248,7 @@ _SYNC = {
             "loss": "mean over the tokens",
             "tokens": "held-out ones",
             "duration_s": "",
+            "sources": "of a mixture: `name`, `loss` and `tokens` of each",
         },
     ),
 }

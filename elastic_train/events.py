@@ -352,6 +352,8 @@ def _encodable(value: Any) -> Any:
     """Replace halves of surrogate pairs, which no console or page can encode."""
     if isinstance(value, list):
         return [_encodable(item) for item in value]
+    if isinstance(value, dict) and "name" in value:
+        return value | {"name": _encodable(value["name"])}
     return _SURROGATE.sub("\ufffd", value) if isinstance(value, str) and not value.isascii() else value
 
 
@@ -385,6 +387,13 @@ def _is_loss_point(value: Any) -> bool:
     return all(FIELD_CHECKS[name](figure) or (name, figure) == ("loss", None) for name, figure in known.items())
 
 
+def _is_source(value: Any) -> bool:
+    if not isinstance(value, dict) or not _is_text(value.get("name")):
+        return False
+    return all(value.get(name) is None or FIELD_CHECKS[name](value[name]) for name in _OF_A_SOURCE)
+
+
+_OF_A_SOURCE = ("tokens", "epochs", "planned_epochs", "loss")
 _OF_A_POINT = ("outer_step", "inner_step", "loss", "tokens", "held_out_tokens", "held_out_key")
 _is_count = _whole(0, 2**63 - 1)
 _is_slot = _whole(0, REPLICA_LIMIT - 1)
@@ -418,6 +427,8 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
     "model data weights held_out_data held_out_key",
     _list_of(_is_loss_point): "evaluations intervals",
+    _list_of(_is_source): "sources",
+    _number(0, 2**63): "epochs planned_epochs",
     _list_of(_is_text): "hosts rank_hashes",
 }
 
