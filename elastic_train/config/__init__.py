@@ -10,10 +10,13 @@ This package does not import torch, so that config errors appear at once.
 - ``model_schema``: [model], and the shape that it describes
 - ``torchtitan_schema``: torchtitan's sections
 - ``training_schema``: torchtitan's [training] and [validation] sections
+- ``source_schema``: [[training.sources]], one dataset of a mixture
 - ``legacy_schema``: sections that exist only so that torchtitan's files load
 - ``section``: the decorator and the value types that declare a section
 - ``keys``: every key by its dotted name; values as TOML text
 - ``load``: from file, flags and environment to a checked config
+- ``settings``: values with the place where the user gave them
+- ``source_tables``: reads ``training.sources``; chooses between it and ``training.dataset``
 - ``toml_text``: reads TOML as editors save it; names the cause of a syntax error
 - ``defaults``: defaults that give way to the user's values
 - ``outer_settings``: chooses the outer optimizer's settings
@@ -29,6 +32,7 @@ This package does not import torch, so that config errors appear at once.
 - ``model_layouts``: layouts in which a model with experts cannot train
 - ``parallelism``: the split into pipeline stages; checks of the degrees
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
+- ``source_checks``: checks of [[training.sources]]
 - ``validation_checks``: checks of [validation], and which data it evaluates
 - ``scheduler_checks``: checks of [scheduler]
 - ``slurm_checks``: checks of [scheduler.slurm]
@@ -41,6 +45,7 @@ This package does not import torch, so that config errors appear at once.
 - ``parameter_count``: a model's parameters, counted from its shape
 - ``learning_rate``: the inner learning rate of any step, without torch
 - ``hf_config``: between Hugging Face's ``config.json`` and a shape
+- ``mixture``: the sources of the training data, and their names
 - ``derived``: the digest of a config, and its tokens per step
 - ``reference``: generates the reference of keys and events
 """
@@ -68,6 +73,7 @@ from elastic_train.config.schema import (
     RecoveryConfig,
     RunConfig,
 )
+from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.torchtitan_schema import (
     ActivationCheckpointConfig,
     CheckpointConfig,
@@ -116,6 +122,7 @@ __all__ = [
     "RecoveryConfig",
     "RunConfig",
     "SchedulerConfig",
+    "SourceConfig",
     "TrainingConfig",
     "ValidationConfig",
     "digest",

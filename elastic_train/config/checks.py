@@ -20,6 +20,7 @@ from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import compiles_model, model_text, parallelism
 from elastic_train.config.scheduler_checks import scheduler
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.source_checks import source_problems
 from elastic_train.config.timeouts import timeouts
 from elastic_train.config.validation_checks import validation_problems
 from elastic_train.event_types import REPLICA_LIMIT
@@ -56,6 +57,7 @@ def check(config: RunConfig) -> list[Problem]:
         *scheduler(config),
         *(list(parallelism(config)) or _layout(config)),
         *_training(config),
+        *source_problems(config),
         *validation_problems(config),
         *_first_weights(config),
         *_faults(config),
@@ -137,14 +139,6 @@ def _replicas(config: RunConfig) -> Iterator[Problem]:
         yield Problem(
             ("lighthouse.min_replicas", "orchestrator.replicas"),
             f"{setting('lighthouse.min_replicas')} is more than {setting('orchestrator.replicas')}",
-        )
-    shards = config.training.dataloader.virtual_shards
-    readers = replicas * config.data_parallel_degree
-    if readers > shards:
-        yield Problem(
-            ("training.dataloader.virtual_shards", "orchestrator.replicas"),
-            f"{setting('training.dataloader.virtual_shards')} is too few: {replicas} replicas of "
-            f"{config.data_parallel_degree} data-parallel ranks are {readers} readers",
         )
     if config.diloco.manager_port and replicas > 1 and config.replicas_per_host > 1:
         yield Problem(

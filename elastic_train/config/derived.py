@@ -48,6 +48,8 @@ _LATER = (
     "training.dataset_split",
     "training.dataset_subset",
     "training.dataset_files",
+    "training.sources",
+    "training.shuffle_seed",
     "optimizer.decay_norms_and_embeddings",
     "optimizer.stochastic_rounding",
     "validation.holdout",
@@ -65,7 +67,7 @@ def digest(config: RunConfig) -> str:
         if holder[name] == keys()[path].default:
             del holder[name]
     agreed["model"] = {key: size for key, size in agreed["model"].items() if key not in SIZE_KEYS or size is not None}
-    text = json.dumps(agreed, sort_keys=True)
+    text = json.dumps(agreed, sort_keys=True, default=dataclasses.asdict)
     return hashlib.sha256(text.encode()).hexdigest()[:_HEX_DIGITS]
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
+import re
 import types
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from annotated_types import Ge, Gt, Le, Lt, MinLen
 from pydantic.fields import FieldInfo
 
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig, WeightSteps
+from elastic_train.config.training_schema import TrainingConfig
 
 
 @dataclass(frozen=True)
@@ -57,6 +60,18 @@ def sections() -> dict[str, Section]:
 def keys() -> dict[str, Key]:
     """All keys by name, in the order of the file."""
     return {key.path: key for section in sections().values() for key in section.keys}
+
+
+@cache
+def source_section() -> Section:
+    """One table of ``training.sources``. Its keys are no flags, and the required one has the default None."""
+    defaults = types.SimpleNamespace(**vars(SourceConfig(dataset="any")) | {"dataset": None})
+    return next(_walk(SourceConfig, defaults, "training.sources"))
+
+
+def source_keys() -> dict[str, Key]:
+    """The keys of a source, by their names inside its table."""
+    return {key.field: key for key in source_section().keys}
 
 
 def is_section(annotation: Any) -> bool:
@@ -135,6 +150,8 @@ def _wanted(annotation: Any) -> str:
 
 def _words(annotation: Any) -> str:
     bare = _bare(annotation)
+    if annotation == WeightSteps:
+        return "a table of steps from 1 and weights of at least 0, such as { 9000 = 0.2 }"
     if get_origin(bare) is Literal:
         return "one of " + ", ".join(value_text(choice) for choice in get_args(bare))
     if get_origin(bare) is tuple:
@@ -150,7 +167,7 @@ def _plural(element: Any) -> str:
         return f"arrays of {_plural(get_args(element)[0])}"
     if get_origin(element) is Literal:
         return " or ".join(value_text(choice) for choice in get_args(element))
-    return {str: "strings"}[element]
+    return {str: "strings", SourceConfig: "tables"}[element]
 
 
 def _bound(bound: object, bounds: list[object]) -> str:
@@ -195,10 +212,21 @@ def value_text(value: Any) -> str:
             return repr(value)
         case list() | tuple():
             return f"[{', '.join(value_text(item) for item in value)}]"
+        case SourceConfig():
+            return value_text(value.table())
         case Mapping():
-            return "{" + ", ".join(f"{value_text(key)} = {value_text(item)}" for key, item in value.items()) + "}"
+            return "{" + ", ".join(f"{_key_text(key)} = {value_text(item)}" for key, item in value.items()) + "}"
         case _:
             return str(value)
+
+
+def _key_text(key: str) -> str:
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else value_text(key)
+
+
+def source_lines(source: SourceConfig) -> list[str]:
+    """Return a source as a table of a file, after an empty line."""
+    return ["", "[[training.sources]]", *(f"{name} = {value_text(value)}" for name, value in source.table().items())]
 
 
 def to_toml(config: RunConfig) -> str:
@@ -210,8 +238,15 @@ def _tables(section: Any, path: str) -> Iterator[str]:
     values = {field.name: getattr(section, field.name) for field in dataclasses.fields(section)}
     inner = {name: value for name, value in values.items() if dataclasses.is_dataclass(value)}
     plain = {name: value for name, value in values.items() if name not in inner and value is not None}
+    sources = plain.pop("sources") if isinstance(section, TrainingConfig) else ()
+    for name in DATASET_FIELDS if sources else ():
+        # Beside a mixture, dataset = "stdlib" would read as a part of it.
+        if plain[name] == keys()[f"{path}.{name}"].default:
+            del plain[name]
     if plain:
         yield f"\n[{path}]"
         yield from (f"{name} = {value_text(value)}" for name, value in plain.items())
+    for source in sources:
+        yield from source_lines(source)
     for name, value in inner.items():
         yield from _tables(value, f"{path}.{name}" if path else name)

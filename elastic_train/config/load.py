@@ -11,7 +11,7 @@ import os
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -24,13 +24,17 @@ from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
 from elastic_train.config.keys import Key, Problem, keys, sections, value_text
+from elastic_train.config.mixture import SOURCES
 from elastic_train.config.model_checks import unbuildable
 from elastic_train.config.model_files import sizes_from_weights, vocabulary_from_tokenizer
 from elastic_train.config.optimizer_checks import optimizer_notes
 from elastic_train.config.outer_settings import outer_settings
 from elastic_train.config.path_keys import settled_paths
 from elastic_train.config.schema import RunConfig
+from elastic_train.config.settings import Layer, Setting, described
 from elastic_train.config.slurm_checks import slurm_notes
+from elastic_train.config.source_checks import source_notes
+from elastic_train.config.source_tables import one_form, read_sources, several_datasets
 from elastic_train.config.timeouts import Adapted
 from elastic_train.config.torchtitan_names import (
     ANY,
@@ -65,28 +69,6 @@ _HOLDOUT = "validation.holdout"
 _EVALUATES = "validation.enable"
 _HOSTS = "scheduler.hosts"
 _OF_CHECKPOINTS = ("checkpoint.interval", "checkpoint.keep_latest_k", "checkpoint.folder", "checkpoint.async_mode")
-
-
-@dataclass(frozen=True)
-class Setting:
-    """A value and its source."""
-
-    value: Any
-    name: str
-    """Its name in the source: a key, a flag or a variable."""
-    where: str = ""
-    """File and line, where there is one."""
-
-    def __str__(self) -> str:
-        return f"{self.where}: {self.name}" if self.where else self.name
-
-
-@dataclass(frozen=True)
-class Layer:
-    """The settings and problems of one source."""
-
-    given: dict[str, Setting] = field(default_factory=dict)
-    problems: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -128,7 +110,8 @@ def load_config(
     fault_tolerance = switch is not None and switch.value is True
     file, notes = resolve(file, fault_tolerance=fault_tolerance)
     flags, flag_notes = resolve(flags, fault_tolerance=fault_tolerance)
-    named = frozenset(file.given | flags.given)
+    file, form_notes = one_form(file, flags)
+    named = frozenset(keys().keys() & (file.given | flags.given))
     stored: dict[str, Any] | None = None if resumed is None else {}
     holdout_notes: list[str] = []
     if resumed is not None and os.path.exists(resumed):
@@ -147,11 +130,13 @@ def load_config(
         )
     notes += [
         *flag_notes,
+        *form_notes,
         *_environment_notes(environment, configured),
         *holdout_notes,
         *loaded.notes,
         *_checkpoint_notes(given),
         *notes_on_keys(config),
+        *source_notes(config),
         *optimizer_notes(config),
         *slurm_notes(config),
     ]
@@ -230,11 +215,12 @@ def read_file(path: Path) -> Layer:
         tables, lines = toml_text.read_toml(path)
     except ConfigError as error:
         raise _refusal([str(error)]) from None
-    layer = Layer()
+    layer, places = Layer(), {name: f"{path}:{line}" for name, line in lines.items()}
     for key, value in _flatten(tables, ""):
-        line = lines.get(key)
-        where = f"{path}:{line}" if line else str(path)
-        if key in keys() or key in RENAMED or key in REMOVED:
+        where = places.get(key, str(path))
+        if key == SOURCES:
+            layer.add(read_sources(Setting(value, key, where), places))
+        elif key in keys() or key in RENAMED or key in REMOVED:
             layer.given[key] = Setting(_listed(key, value), key, where)
         elif key in sections():
             layer.problems.append(f"{where}: {key} is a section, so write [{key}]")
@@ -251,7 +237,9 @@ def read_flags(flags: Mapping[str, str]) -> Layer:
     layer = Layer()
     for flag, text in flags.items():
         key = flag.replace("-", "_")
-        if key in keys():
+        if key == SOURCES:
+            layer.add(read_sources(Setting(_flag_value(text, keys()[key]), f"--{key}"), {}))
+        elif key in keys():
             layer.given[key] = Setting(_listed(key, _flag_value(text, keys()[key])), f"--{key}")
         else:
             layer.problems.append(f"--{flag}: {unknown(key)}")
@@ -297,16 +285,6 @@ def _flag_value(text: str, key: Key) -> Any:
 def _listed(key: str, value: Any) -> Any:
     """Return the value, with a host list in one string as an array of it."""
     return [value] if key == _HOSTS and isinstance(value, str) else value
-
-
-def described(value: Any) -> str:
-    """Format a value for a message: short, on one line, with its type."""
-    text = value_text(value)
-    kinds = {bool: "boolean", int: "integer", float: "float", str: "string", list: "array", dict: "table"}
-    kind = kinds.get(type(value), type(value).__name__)
-    if any(quote in text for quote in toml_text.CURLY_QUOTES):
-        kind += ", with curly quotes in place of straight ones"
-    return f"{text[:60]}{'...' if len(text) > 60 else ''} ({kind})"
 
 
 def read_environment(environ: Mapping[str, str]) -> Layer:
@@ -431,6 +409,7 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
             wrong = {detail["loc"][0] for detail in error.errors(include_url=False)}
             problems += [
                 f"{given[key.path]} wants {key.wanted}, got {described(given[key.path].value)}"
+                + several_datasets(key.path, given[key.path].value)
                 for key in reversed(section.keys)
                 if key.field in wrong
             ]

@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from elastic_train.config.errors import ConfigError
-from elastic_train.config.keys import Problem, keys, setting_text, value_of
+from elastic_train.config.keys import Problem, keys, value_of, value_text
+from elastic_train.config.mixture import SOURCES
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
 
@@ -63,17 +65,27 @@ _RULES: Mapping[str, _Rule] = {
 }
 
 
-def settled_paths(config: RunConfig) -> tuple[dict[str, str], list[Problem]]:
+def settled_paths(config: RunConfig) -> tuple[dict[str, Any], list[Problem]]:
     """Return the new values of the paths that change, by key, and the problems of those that name no place."""
-    values, problems = {}, []
-    for key in _RULES:
-        written = value_of(config, key)
+    problems = []
+
+    def settle(key: str, written: str, name: str) -> str:
         try:
-            if (place := _settled(key, written, config.scheduler.kind)) != written:
-                values[key] = place
+            return _settled(key, written, config.scheduler.kind)
         except ConfigError as error:
-            problems.append(Problem((key,), f"{setting_text(config, key)} {error}"))
-    return values, problems
+            problems.append(Problem((name,), f"{name} = {value_text(written)} {error}"))
+            return written
+
+    values: dict[str, Any] = {key: settle(key, value_of(config, key), key) for key in _RULES}
+    values[SOURCES] = tuple(
+        replace(
+            source,
+            dataset=settle("training.dataset", source.dataset, f"{SOURCES}[{number}].dataset"),
+            dataset_path=settle("training.dataset_path", source.dataset_path, f"{SOURCES}[{number}].dataset_path"),
+        )
+        for number, source in enumerate(config.training.sources)
+    )
+    return {key: value for key, value in values.items() if value != value_of(config, key)}, problems
 
 
 def is_same_value(config: RunConfig, key: str, stored: object) -> bool:

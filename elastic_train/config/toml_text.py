@@ -98,15 +98,24 @@ def lines_of_keys(text: str) -> dict[str, int]:
     """Return the first line number of each key and table, by dotted name.
 
     tomllib gives no line numbers, and an error that names the line saves a search. This parses only as much TOML as it
-    needs. A key that it misses is reported without a line.
+    needs. A key that it misses is reported without a line. The tables of an array are numbered: ``a.b[0].key``.
     """
     lines: dict[str, int] = {}
     table, brackets, start, number = "", 0, 0, 1
+    last_of_array: dict[str, int] = {}
     for bare in _skeleton(text).split("\n"):
         written = text[start : start + len(bare)]
         if not brackets and (found := _TABLE.match(bare)):
-            table = f"{_plain(written[found.start(1) : found.end(1)])}."
-            lines.setdefault(table[:-1], number)
+            name = _plain(written[found.start(1) : found.end(1)])
+            lines.setdefault(name, number)
+            outer, _, inner = name.rpartition(".")
+            if bare.lstrip().startswith("[["):
+                last_of_array[name] = last_of_array.get(name, -1) + 1
+                name = f"{name}[{last_of_array[name]}]"
+            elif outer in last_of_array:
+                name = f"{outer}[{last_of_array[outer]}].{inner}"
+            lines.setdefault(name, number)
+            table = f"{name}."
         elif not brackets and (found := _KEY.match(bare)):
             path = table + _plain(written[found.start(1) : found.end(1)])
             while path:
@@ -207,6 +216,8 @@ def _cause(line: str, column: int, complaint: str) -> str:
         return f'{curly} is a curly quote, as word processors write it: type a straight one, "'
     if rest.startswith(("\u2013", "\u2014", "\u2212")):
         return f"{rest[0]} is a typographic dash: type a plain one, -"
+    if re.match(r"\s*\[+\s*training\.sources\s*\]+\s*(?:#|$)", line):
+        return "write [[training.sources]] above each source, with double brackets, and no key sources in [training]"
     if rest.startswith(":"):
         return "write key = value, with = in place of the colon"
     if rest.startswith("```"):

@@ -365,7 +365,8 @@ class DebugConfig:
     """Seed, determinism, and aids for tests."""
 
     seed: Count | None = None
-    """Random seed of the run; not set: drawn once at the start and recorded in the run's folder."""
+    """Random seed of the run; not set: drawn once at the start and recorded in the run's folder. It does not change
+    the order of the data: training.shuffle_seed does."""
 
     deterministic: bool = False
     """Use only operations that give the same result every time."""

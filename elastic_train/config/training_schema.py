@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from elastic_train.config.section import Count, Decay, Name, Positive, PositiveInt, section
+from elastic_train.config.source_schema import Sources
 
 
 @section
@@ -24,8 +25,8 @@ class DataLoaderConfig:
     """Batches that each of those processes prepares ahead."""
 
     virtual_shards: PositiveInt = 64
-    """Number of data shards, independent of the number of replicas. Each shard has its own position, so do not change
-    this while training on a dataset."""
+    """Number of data shards. A new run rounds it up to a multiple of its readers, the data-parallel ranks of all
+    replicas. Each shard has its own position, so a resumed run keeps the number."""
 
     log_samples: bool = False
     """Log every drawn sample in the run's folder. scripts/check_samples.py can then check that each was trained on
@@ -39,14 +40,16 @@ class TrainingConfig:
     dataset: Name = "stdlib"
     """Training data: stdlib, the embedded corpus of the Python standard library's sources, which needs no
     download; a file or a folder of text (.txt, .md, .py), JSON (.jsonl, .ndjson, .json) or CSV (.csv, .tsv), which may
-    be compressed, or of .parquet or .arrow files; a dataset on the Hugging Face hub, as org/name; or torchtitan's c4,
-    c4_test, c4_validation. torchtitan's default is c4_test."""
+    be compressed, or of .parquet or .arrow files; token files: Megatron's .bin with its .idx, or flat arrays of uint16
+    or uint32 (.bin, .npy, .ds); a dataset on the Hugging Face hub, as org/name; or torchtitan's c4, c4_test,
+    c4_validation. Records hold a text, or a conversation in a column messages. For several datasets, see
+    training.sources. torchtitan's default is c4_test."""
 
     dataset_path: str = ""
     """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""
 
     dataset_column: Name = "text"
-    """The field or column that has the text."""
+    """The field or column that has the text or the conversation."""
 
     dataset_split: str = ""
     """The split of a folder or hub dataset; all: every split. Empty: train, and a folder's files of no split."""
@@ -56,6 +59,14 @@ class TrainingConfig:
 
     dataset_files: str = ""
     """A pattern for the files to read in a folder or hub dataset, such as *.txt or en/*; empty: all."""
+
+    sources: Sources = ()
+    """A mixture of datasets with weights, in place of training.dataset and the five keys after it. A file has a table
+    [[training.sources]] for each; the flag takes '[{dataset = "web/", weight = 2}, {dataset = "code/"}]'."""
+
+    shuffle_seed: Count = 0
+    """Seed of the order of the training data, independent of debug.seed. A resumed run keeps the order that it began
+    with."""
 
     local_batch_size: PositiveInt = 8
     """Sequences in one forward pass of one data-parallel rank."""

@@ -44,6 +44,8 @@ _DATA_KEYS = (
     "dataset_split",
     "dataset_subset",
     "dataset_files",
+    "sources",
+    "shuffle_seed",
     "dataloader",
 )
 """The keys of [training] that go to the data loader."""
