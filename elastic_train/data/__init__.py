@@ -6,6 +6,7 @@
 - ``virtual_shards``: splits a dataset into shards
 - ``documents``: opens any kind of dataset
 - ``sources``: finds and checks the dataset that a config names
+- ``input_checks``: checks a config's datasets against each other, the holdout and the tokenizer
 - ``selection``: the keys that select a column, split, subset and files
 - ``folder_listing``: lists a folder's files once each
 - ``folder_layout``: chooses a folder's subset, split and format
@@ -17,8 +18,13 @@
 - ``text_files``: reads text and JSON files
 - ``csv_files``: reads CSV and TSV files
 - ``table_files``: reads Parquet and Arrow files
+- ``token_files``: reads tokens that were made beforehand, by memory map
+- ``token_formats``: finds the ids in such files, by header, index or metadata
+- ``token_content``: infers the width of ids from a file's bytes
 - ``tokenizer``: reads, identifies and copies a tokenizer's files
 - ``tokenizer_trial``: loads a tokenizer, and measures how much of a text it loses
+- ``encoding``: turns texts and conversations into token ids
+- ``chat_template``: renders a conversation, and finds the assistant's part of it
 - ``corpus``: the embedded corpus and its tokenizer
 - ``hub``: retries reads from data hubs
 - ``holdout``: decides which training documents are held out

@@ -103,7 +103,7 @@ def copy_tokenizer(source: Path, target: Path, *, chat_template: bool = True) ->
     """Copy the files that torchtitan and transformers read, if they exist.
 
     Args:
-        chat_template: False leaves it out. Training needs none, and torchtitan fails to compile some.
+        chat_template: False leaves it out, since torchtitan fails to compile some.
     """
     target.mkdir(exist_ok=True)
     for name in _FILES:
@@ -127,6 +127,18 @@ def cleaned(file: Path) -> str:
         # A position in the data is exact only if a text always gives the same tokens.
         model["dropout"] = None
     return json.dumps({**content, "truncation": None, "padding": None})
+
+
+def stored_template(folder: Path) -> str:
+    """Return the chat template that transformers uses for a folder; empty if there is none."""
+    if (folder / _TEMPLATE).is_file():
+        return _text(folder / _TEMPLATE)
+    template = _json(folder / _CONFIG).get("chat_template")
+    if isinstance(template, list):
+        template = {str(each.get("name")): each.get("template") for each in template if isinstance(each, dict)}
+    if isinstance(template, dict):
+        template = template.get("default")
+    return template if isinstance(template, str) else ""
 
 
 def special_tokens(config: Mapping[str, Any]) -> dict[str, str]:

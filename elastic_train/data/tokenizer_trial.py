@@ -1,4 +1,4 @@
-"""Loads a tokenizer as torchtitan will, and measures how much of a text it loses.
+"""Loads a tokenizer as torchtitan will, measures how much of a text it loses, and writes it for transformers.
 
 Importing torchtitan takes seconds, and these checks come before anything starts. So they use ``tokenizers`` directly.
 """
@@ -6,11 +6,12 @@ Importing torchtitan takes seconds, and these checks come before anything starts
 from __future__ import annotations
 
 import json
+from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.tokenizer import cleaned, completed_config, conversion_advice, special_tokens
+from elastic_train.data.tokenizer import cleaned, completed_config, conversion_advice, copy_tokenizer, special_tokens
 
 if TYPE_CHECKING:
     import tokenizers
@@ -37,18 +38,37 @@ def ensure_single_file(folder: Path) -> None:
     torchtitan reads those in the locale's encoding, and takes every merge that begins with "#" for a comment.
     """
     if (folder / "merges.txt").is_file() and not (folder / "tokenizer.json").is_file():
-        _load(folder).save(str(folder / "tokenizer.json"))
+        load_tokenizer(folder).save(str(folder / "tokenizer.json"))
 
 
-def try_tokenizer(folder: Path, text: str) -> list[str]:
-    """Tokenize a sample of the data, and return a note if some of it is lost.
+def export_tokenizer(source: Path, target: Path) -> None:
+    """Write a run's tokenizer so that transformers gives the ids that the run trained on."""
+    from tokenizers.processors import TemplateProcessing
+
+    copy_tokenizer(source, target)
+    tokenizer = load_tokenizer(source)
+    if tokenizer.post_processor is None and (begin := begin_tokens(tokenizer, source)):
+        token = tokenizer.id_to_token(begin[0])
+        # A name of its own, since the token's text may look like the syntax of these templates.
+        special = [{"id": "begin", "ids": begin, "tokens": [token]}]
+        tokenizer.post_processor = TemplateProcessing(single="begin $A", pair="begin $A $B:1", special_tokens=special)
+    (target / "tokenizer.json").write_text(tokenizer.to_str(), encoding="utf-8")
+    # A model's own class, such as GPT2Tokenizer, takes only the vocabulary from that file, and splits text in its own
+    # way. Without a class the model's type chooses one. auto_map names code that is not copied.
+    config = {key: value for key, value in completed_config(target).items() if key != "auto_map"}
+    config |= {"tokenizer_class": "PreTrainedTokenizerFast", "model_input_names": ["input_ids", "attention_mask"]}
+    (target / "tokenizer_config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
+
+
+def try_tokenizer(folder: Path, text: str, key: str) -> list[str]:
+    """Tokenize a sample of the dataset that the config key ``key`` names, and return a note if some of it is lost.
 
     Raises:
         EnvironmentProblem: the tokenizer cannot be loaded, fails on the text, or loses more than a quarter of it.
     """
     subject = f'the tokenizer in model.hf_assets_path "{folder}"'
     try:
-        tokenizer = _load(folder)
+        tokenizer = load_tokenizer(folder)
         encoding = tokenizer.encode(text, add_special_tokens=False)
     except EnvironmentProblem:
         raise
@@ -62,7 +82,7 @@ def try_tokenizer(folder: Path, text: str) -> list[str]:
             kept.update(range(start, stop))
     visible = [place for place, character in enumerate(text) if not character.isspace()]
     loss = sum(place not in kept for place in visible) / max(1, len(visible))
-    finding = f"{subject} drops {loss:.0%} of a sample of the training data, or makes it unknown tokens"
+    finding = f"{subject} drops {loss:.0%} of a sample of {key}, or makes it unknown tokens"
     if loss > _REFUSED_LOSS:
         raise EnvironmentProblem(
             f'{finding}: set model.hf_assets_path to a tokenizer for such text, or to "" for the embedded one'
@@ -72,10 +92,27 @@ def try_tokenizer(folder: Path, text: str) -> list[str]:
 
 def token_ids(folder: Path) -> dict[str, int | None]:
     """Return ``bos_token_id`` and ``eos_token_id``, for a model's config."""
-    tokenizer, named = _load(folder), special_tokens(completed_config(folder))
+    tokenizer, named = load_tokenizer(folder), special_tokens(completed_config(folder))
     return {
         f"{key}_id": tokenizer.token_to_id(named[key]) if key in named else None for key in ("bos_token", "eos_token")
     }
+
+
+def begin_tokens(tokenizer: tokenizers.Tokenizer, folder: Path) -> list[int]:
+    """Return the special tokens that transformers puts before a prompt of the exported model.
+
+    The post-processor in ``tokenizer.json`` decides, whatever ``bos_token`` and ``add_bos_token`` say.
+    """
+    config = completed_config(folder)
+    named = special_tokens(config)
+    if tokenizer.post_processor is None and (folder / "merges.txt").is_file():
+        # The user's folder had no tokenizer.json, and then transformers follows the key.
+        is_added = config.get("add_bos_token") and "bos_token" in named
+        return [tokenizer.token_to_id(named["bos_token"])] if is_added else []
+    # The end token is one text that no tokenizer drops.
+    encoding = tokenizer.encode(named["eos_token"])
+    ids: list[int] = encoding.ids
+    return ids[: len(list(takewhile(bool, encoding.special_tokens_mask)))]
 
 
 def _unknown_id(tokenizer: tokenizers.Tokenizer) -> int | None:
@@ -87,7 +124,8 @@ def _unknown_id(tokenizer: tokenizers.Tokenizer) -> int | None:
     return number
 
 
-def _load(folder: Path) -> tokenizers.Tokenizer:
+def load_tokenizer(folder: Path) -> tokenizers.Tokenizer:
+    """Return a tokenizer that gives the ids that torchtitan's gives with a host's copy of the folder."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
     if (folder / "tokenizer.json").is_file():
@@ -104,6 +142,17 @@ def _load(folder: Path) -> tokenizers.Tokenizer:
         tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
         tokenizer.decoder = decoders.ByteLevel()
     config = completed_config(folder)
-    added = [token["content"] for token in config.get("added_tokens_decoder", {}).values() if isinstance(token, dict)]
-    tokenizer.add_special_tokens([*special_tokens(config).values(), *added])
+    named = [config[key] for key in special_tokens(config)]
+    added = [token for token in config.get("added_tokens_decoder", {}).values() if isinstance(token, dict)]
+    tokenizer.add_special_tokens([_added_token(token) for token in (*named, *added)])
     return tokenizer
+
+
+def _added_token(token: str | dict[str, Any]) -> tokenizers.AddedToken:
+    """Return a token of ``tokenizer_config.json``, with torchtitan's defaults for how it matches a text."""
+    from tokenizers import AddedToken
+
+    if isinstance(token, str):
+        return AddedToken(token, special=True)
+    defaults = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": True, "special": True}
+    return AddedToken(token["content"], **{key: token.get(key, value) for key, value in defaults.items()})

@@ -30,8 +30,8 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.hf_config import config_of, model_type_of
 from elastic_train.config.model_schema import shape_in
-from elastic_train.data.tokenizer import FOLDER, copy_tokenizer
-from elastic_train.data.tokenizer_trial import token_ids
+from elastic_train.data.tokenizer import FOLDER
+from elastic_train.data.tokenizer_trial import export_tokenizer, token_ids
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.replica.checkpoint.content import OUTER_ANCHOR, fill, holds
 from elastic_train.replica.checkpoint.storage import (
@@ -80,7 +80,7 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
     model = CheckpointModel(checkpoint, None if dtype is None else TORCH_DTYPE_MAP[dtype])
     with _staged(out) as folder:
         size = _write_weights(model, folder)
-        copy_tokenizer(tokenizer_files, folder)
+        export_tokenizer(tokenizer_files, folder)
         tokens = token_ids(tokenizer_files)
         name = str(model.dtype).removeprefix("torch.")
         # transformers renamed torch_dtype in version 5, but still reads it.
