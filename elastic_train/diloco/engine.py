@@ -68,9 +68,12 @@ class Trained:
 
     tokens: int
     """Tokens that the whole replica trained."""
+    labels: int | None = None
+    """This rank's share of the labels that count in the loss; 0 if it has another rank's batch. None, on all ranks:
+    every token counts."""
     seconds: float
     loss: torch.Tensor | None = None
-    """Mean over this rank's tokens, if available. An accelerator may still be computing it."""
+    """If available; its mean over the ranks is the replica's loss. An accelerator may still be computing it."""
     grad_norm: float | None = None
     lr: float = 1.0
     """The step's largest learning rate."""
@@ -103,7 +106,7 @@ class Sync:
     bytes: int = 0
     """Bytes that the replica's ranks sent to peers for the pseudo-gradient."""
     loss: float | None = None
-    """Mean loss of the interval over all participants, weighted by their tokens."""
+    """Mean loss of the interval over all participants, weighted by their labels."""
     grad_norm: float | None = None
     """Mean gradient norm, weighted in the same way."""
     cause: str | None = None
@@ -339,8 +342,18 @@ class SyncListener(Protocol):
         """Report a catch-up. The donor's state already included ``tokens`` of this replica."""
 
 
+@dataclass(kw_only=True, slots=True)
+class _Step:
+    """What an ``Interval`` keeps of an inner step."""
+
+    end: int
+    """``Interval.tokens`` after it."""
+    labels: int
+    """Of the whole replica, except while the step waits for ``Interval.sum_labels``."""
+
+
 class Interval:
-    """Counts a replica's inner steps and tokens between two outer steps.
+    """Counts a replica's inner steps, tokens and labels between two outer steps.
 
     A replica may run more or fewer steps than the nominal length, because of its speed or because it joined late.
     """
@@ -356,11 +369,15 @@ class Interval:
         """Tokens that this replica has trained in this incarnation."""
         self._settled = 0
         self._settled_by_fragment = [0] * schedule.fragments
+        self._steps: list[_Step] = []
+        """The steps that some fragment's anchor does not include."""
+        self._unsummed: list[_Step] = []
+        """The steps of which only this rank's labels are known."""
         self.lr_sums = [0.0] * schedule.fragments
         """For each fragment, the sum of the learning rates of the steps that its anchor does not include."""
         self._seconds = 0.0
         self._timed = 0
-        self._losses: list[tuple[torch.Tensor, int]] = []
+        self._losses: list[tuple[torch.Tensor, _Step]] = []
         self._grad_norm: float | None = None
 
     @property
@@ -384,9 +401,11 @@ class Interval:
 
     @property
     def loss(self) -> float | None:
-        """Mean loss since the last outer step, by tokens. Waits for an accelerator."""
-        tokens = sum(count for _, count in self._losses)
-        return sum(loss.item() * count for loss, count in self._losses) / tokens if tokens else None
+        """Mean loss since the last outer step, by labels. Waits for an accelerator."""
+        # A step without labels has no mean, which may show as NaN.
+        losses = [(loss, step.labels) for loss, step in self._losses if step.labels]
+        labels = sum(count for _, count in losses)
+        return sum(loss.item() * count for loss, count in losses) / labels if labels else None
 
     @property
     def grad_norm(self) -> float | None:
@@ -402,15 +421,32 @@ class Interval:
         """Return the tokens trained since that fragment's last sync."""
         return self.tokens - self._settled_by_fragment[fragment]
 
+    def labels_in(self, tokens: int) -> int:
+        """Return the labels of the last ``tokens`` tokens, which some fragment's anchor must not include yet."""
+        return sum(step.labels for step in self._steps if step.end > self.tokens - tokens)
+
+    def sum_labels(self, gather: Callable[[list[int]], Sequence[Sequence[int]]]) -> None:
+        """Sum each step's labels over the ranks, as ``loss`` and ``labels_in`` need. Every rank must call this."""
+        if not self._unsummed:
+            return
+        ranks = gather([step.labels for step in self._unsummed])
+        for step, shares in zip(self._unsummed, zip(*ranks, strict=True), strict=True):
+            step.labels = sum(shares)
+        self._unsummed.clear()
+
     def add(self, trained: Trained) -> None:
         """Record an inner step."""
         self.done += 1
         self.tokens += trained.tokens
+        step = _Step(end=self.tokens, labels=trained.tokens if trained.labels is None else trained.labels)
+        self._steps.append(step)
+        if trained.labels is not None:
+            self._unsummed.append(step)
         self.lr_sums = [lr_sum + trained.lr for lr_sum in self.lr_sums]
         self._seconds += trained.seconds
         self._timed += 1
         if trained.loss is not None:
-            self._losses.append((trained.loss, trained.tokens))
+            self._losses.append((trained.loss, step))
         if trained.grad_norm is not None:
             self._grad_norm = trained.grad_norm
 
@@ -436,9 +472,13 @@ class Interval:
         """Record that the fragment's anchor includes the first ``tokens`` tokens, and so ``lr_sum`` more."""
         self.lr_sums[fragment] -= lr_sum
         self._settled = self._settled_by_fragment[fragment] = tokens
+        everywhere = min(self._settled_by_fragment)
+        self._steps = [step for step in self._steps if step.end > everywhere]
 
     def settle_all(self) -> None:
         """Mark all tokens so far as settled: they are in the anchor, or lost."""
         self._settled = self.tokens
         self._settled_by_fragment = [self.tokens] * self.schedule.fragments
+        self._steps.clear()
+        self._unsummed.clear()
         self.lr_sums = [0.0] * self.schedule.fragments

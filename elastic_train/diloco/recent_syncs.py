@@ -95,7 +95,7 @@ class RecentSyncs:
 
     def add(self, outer_step: int, participants: Sequence[MemberReport]) -> LossSpike | None:
         """Record the commit of ``outer_step``. Return a spike of the loss if one begins with it."""
-        loss = weighted_mean([row.loss for row in participants], [row.tokens for row in participants])
+        loss = weighted_mean([row.loss for row in participants], [row.labels for row in participants])
         spike = None if loss is None else self._spike(loss, participants)
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
         # A replica that stays sick must not make its own updates the usual ones.
@@ -123,7 +123,7 @@ class RecentSyncs:
             return None
         usual = statistics.median(losses.values())
         noise = max(0.0, *(after - before for before, after in pairwise(losses.values())))
-        lowest = min(row.loss for row in participants if row.tokens and math.isfinite(row.loss))
+        lowest = min(row.loss for row in participants if row.labels and math.isfinite(row.loss))
         if lowest <= usual * (1 + _SPIKE_SHARE) + 2 * noise:
             return None
         # Damage at the end of an interval hardly shows in its mean loss. So only the anchor at its start is proven.

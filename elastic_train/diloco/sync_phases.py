@@ -170,6 +170,7 @@ class SyncPhases:
         interval = self._interval
         fragment = self._committed_state.fragments[interval.fragment]
         stored = self.stored_gradient.begin(fragment) if store else None
+        interval.sum_labels(self._control.gather)
         ranks = self._control.gather([fragment.numel, _bits(interval.loss), _bits(interval.grad_norm)])
         norm, largest = self._update_size(fragment)
         recent, lr_sum = self._committed_state.recent, interval.lr_sums[interval.fragment]
@@ -178,7 +179,8 @@ class SyncPhases:
         row = MemberReport(
             outer_step=self._interval.outer_step,
             tokens=interval.unsettled,
-            weight_tokens=interval.unsettled_of(interval.fragment),
+            labels=interval.labels_in(interval.unsettled),
+            weight_tokens=interval.labels_in(interval.unsettled_of(interval.fragment)),
             finite=math.isfinite(norm),
             state_hash=self._committed_state.state_hash,
             slot=self._identity.slot,
@@ -280,7 +282,7 @@ class SyncPhases:
             feedback.commit()
         interval.settle(mine.fragment, mine.trained, mine.row.lr_sum)
         interval.begin(outer_step, self._next_quota(counted))
-        tokens = [row.tokens for row in counted]
+        labels = [row.labels for row in counted]
         return Sync(
             kind=SyncKind.COMMITTED,
             outer_step=outer_step,
@@ -288,12 +290,12 @@ class SyncPhases:
             progress=attempted.progress,
             retired=retired,
             tokens=mine.row.tokens,
-            all_tokens=sum(tokens),
+            all_tokens=sum(row.tokens for row in counted),
             wait_s=attempted.wait_s,
             reduce_s=time.monotonic() - attempted.ready_at,
             bytes=sum(row[0] for row in self._control.gather([self._wire.take_bytes()])),
-            loss=weighted_mean([row.loss for row in counted], tokens),
-            grad_norm=weighted_mean([row.grad_norm for row in counted], tokens),
+            loss=weighted_mean([row.loss for row in counted], labels),
+            grad_norm=weighted_mean([row.grad_norm for row in counted], labels),
         )
 
     def expect_rereading(self) -> None:

@@ -66,8 +66,10 @@ class MemberReport(IntRecord):
     """Committed syncs in its anchor."""
     tokens: int
     """Tokens trained in this interval, for the log."""
+    labels: int
+    """Those of them that count in the loss. They weight the means of loss and gradient norm."""
     weight_tokens: int
-    """Tokens trained since this fragment's last sync. They determine the replica's weight."""
+    """Labels trained on since this fragment's last sync. They determine the replica's weight."""
     finite: bool
     """No NaN and no infinity in its pseudo-gradient, on all ranks."""
     state_hash: int
@@ -291,7 +293,7 @@ def averaging_weights(
     """Return the weight of each member's pseudo-gradient, in the order of ``tokens``.
 
     Args:
-        tokens: tokens that each member trained on since this part of the model was last averaged.
+        tokens: labels that each member trained on since this part of the model was last averaged.
         counted: whether a member takes part at all.
         weighting: ``diloco.weighting``. A member without tokens weighs nothing in either.
 

@@ -350,6 +350,7 @@ def _row(rank: int, tokens: int) -> MemberReport:
     return MemberReport(
         outer_step=0,
         tokens=tokens,
+        labels=tokens,
         weight_tokens=tokens,
         finite=True,
         state_hash=0,

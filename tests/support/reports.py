@@ -6,6 +6,7 @@ NEWEST = 6
 ROW = MemberReport(
     outer_step=NEWEST,
     tokens=10,
+    labels=10,
     weight_tokens=10,
     finite=True,
     state_hash=1,

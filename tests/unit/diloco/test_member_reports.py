@@ -16,6 +16,7 @@ ROWS = st.builds(
     MemberReport,
     outer_step=COUNT,
     tokens=COUNT,
+    labels=COUNT,
     weight_tokens=COUNT,
     finite=st.booleans(),
     state_hash=INT64,
@@ -58,6 +59,7 @@ def member(
     return MemberReport(
         outer_step=outer_step,
         tokens=1000,
+        labels=500,
         weight_tokens=2000,
         finite=finite,
         state_hash=state,
