@@ -18,8 +18,9 @@ from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER
 from elastic_train.config.keys import value_text
 from elastic_train.config.model_schema import shape_of
 from elastic_train.data.holdout import TooFewDocuments
+from elastic_train.data.input_checks import check_inputs, preview_holdout
 from elastic_train.data.selection import Selection
-from elastic_train.data.sources import check_dataset, check_inputs, preview_holdout, source_of
+from elastic_train.data.sources import check_dataset, source_of
 from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices

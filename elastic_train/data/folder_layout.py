@@ -18,7 +18,7 @@ from typing import Any
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import SUFFIXES, FileKind, format_suffix, kind_of
 from elastic_train.data.folder_listing import DataFile, size_text
-from elastic_train.data.selection import Selection, listed
+from elastic_train.data.selection import VALIDATION, Selection, listed
 
 _ALL = "all"
 _SPLITS = {
@@ -152,7 +152,7 @@ class _Choice:
             return asked
         if asked or len(present) < 2:
             kept = {wanted} if asked else {*present, ""}
-        elif self._selection.section == "training":
+        elif self._selection.section != VALIDATION:
             kept = {"train", ""}
         else:
             kept = {next((split for split in _HELD_OUT if split in present), "")}

@@ -16,6 +16,7 @@ from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 
 KEY = "validation.holdout"
+_DATASET = "training.dataset"
 SEQUENCES = 128
 """About the most in an evaluation, unless ``validation.steps`` is set. A number of batches would change the evaluated
 text with the batch size and the ranks, so that the losses before and after a resume could not be compared."""
@@ -59,11 +60,11 @@ class Holdout:
             return _hash(text) in self.hashes
         return _hash(text) < self.share * 2**64
 
-    def note(self, config: RunConfig) -> str:
-        """Tell the user what is held out, and how it is evaluated."""
+    def note(self, config: RunConfig, key: str = _DATASET) -> str:
+        """Tell the user what is held out of the dataset that ``key`` names, and how it is evaluated."""
         validation = config.validation
         if not validation.enable or names_held_out_data(config):
-            return self._described()
+            return self._described(key)
         steps = validation.steps
         limit = f"about {SEQUENCES} sequences" if steps == -1 else f"{steps} batch{'es' * (steps > 1)} per rank"
         interval = config.diloco.sync_every // config.diloco.fragments
@@ -72,32 +73,25 @@ class Holdout:
         about = "about " * bool(every % interval)
         on_the_way = f", {about}every {every} inner steps" if every < config.training.steps else ""
         return (
-            f"{self._described()}; the held-out loss is measured for the starting weights{on_the_way} and at the end, "
-            f"on up to {limit} of that text"
+            f"{self._described(key)}; the held-out loss is measured for the starting weights{on_the_way} and at the "
+            f"end, on up to {limit} of that text"
         )
 
-    def _described(self) -> str:
+    def _described(self, key: str) -> str:
         if self.documents is None:
-            what = f"about {100 * self.share:g} % of the documents of training.dataset"
+            what = f"about {100 * self.share:g} % of the documents of {key}"
         else:
-            what = f"{len(self.rows)} of the {self.documents} documents of training.dataset"
+            what = f"{len(self.rows)} of the {self.documents} documents of {key}"
             what += f" ({100 * self.text_share:.2g} % of its text)"
         return f"{KEY} keeps {what} out of training"
 
-    def check_readers(self, readers: int) -> None:
-        """Raise ``TooFewDocuments`` if the documents suffice for all readers only without the held-out ones."""
-        if self.documents is not None and (left := self.documents - len(self.rows)) < readers <= self.documents:
-            raise TooFewDocuments(
-                f"{self._described()}, which leaves {left} for {readers} readers (replicas x data-parallel ranks): "
-                f"add documents, use fewer replicas, or set {KEY} = 0"
-            )
 
-
-def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
+def choose(texts: Iterable[str], share: float, budget: int, key: str = _DATASET) -> Holdout:
     """Return what is held out of a dataset.
 
     Args:
         texts: all its documents, in order. They are read until there are more than ``FEW``, or ``budget`` characters.
+        key: the config key that names it.
 
     Raises:
         TooFewDocuments: it cannot spare any.
@@ -120,7 +114,7 @@ def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
             held += chars[candidate]
     if not chosen or held < min(_LEAST_CHARS, enough):
         raise TooFewDocuments(
-            f"{KEY} = {share:g} needs documents that training can spare, and training.dataset has only "
+            f"{KEY} = {share:g} needs documents that training can spare, and {key} has only "
             f"{len(candidates)} different one{'s' * (len(candidates) != 1)}: divide the text into more files or "
             f"records, or set {KEY} = 0"
         )
@@ -128,12 +122,13 @@ def choose(texts: Iterable[str], share: float, budget: int) -> Holdout:
     return Holdout(share=share, documents=len(hashes), hashes=frozenset(chosen), rows=rows, text_share=held / total)
 
 
-def sample(places: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> list[str]:
+def sample(places: Sequence[Iterable[str]], holdout: Holdout, budget: int, key: str = _DATASET) -> list[str]:
     """Return held-out documents to evaluate on, each once: all of a small dataset, else some from every place.
 
     Args:
         places: the dataset's texts from several places that are spread over it.
         budget: about how many characters to read in all. Few documents are all read.
+        key: the config key that names the dataset.
 
     Raises:
         EnvironmentProblem: there is none.
@@ -150,7 +145,7 @@ def sample(places: Sequence[Iterable[str]], holdout: Holdout, budget: int) -> li
                 break
     if not found:
         raise EnvironmentProblem(
-            f"{KEY} = {holdout.share:g} holds out none of the documents that were searched in training.dataset: raise "
+            f"{KEY} = {holdout.share:g} holds out none of the documents that were searched in {key}: raise "
             f"it, or set it to 0 and name held-out data in validation.dataset"
         )
     return [found[each] for each in sorted(found)]

@@ -6,8 +6,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from elastic_train.config import TrainingConfig, ValidationConfig
+from elastic_train.config.source_schema import SourceConfig
 
 TEXT_COLUMN = "text"
+VALIDATION = "validation"
+"""The one section whose data is not trained on."""
 
 _NAMED = 12
 _NAME_CHARS = 60
@@ -26,10 +29,10 @@ class Selection:
     """Read a folder as the first release did. The positions in its checkpoints count those files."""
 
     @classmethod
-    def of(cls, settings: TrainingConfig | ValidationConfig) -> Selection:
-        """Return the selection that a section of the config makes."""
+    def of(cls, settings: TrainingConfig | SourceConfig | ValidationConfig, section: str = "") -> Selection:
+        """Return the selection that a section of the config makes. A source of a mixture needs its ``section``."""
         return cls(
-            section="training" if isinstance(settings, TrainingConfig) else "validation",
+            section=section or (VALIDATION if isinstance(settings, ValidationConfig) else "training"),
             column=settings.dataset_column,
             split=settings.dataset_split,
             subset=settings.dataset_subset,

@@ -1,12 +1,11 @@
-"""Finds and checks the datasets and the tokenizer that a config names.
+"""Finds the datasets that a config names, and reads their first records.
 
-The command line runs these checks before it starts a process, so nothing heavy is imported here.
+The command line does so before it starts a process, so nothing heavy is imported here.
 """
 
 from __future__ import annotations
 
 import difflib
-import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,18 +15,15 @@ from pathlib import Path
 from typing import Literal
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
-from elastic_train.config.model_schema import ModelConfig, shape_of
-from elastic_train.config.validation_checks import names_held_out_data
+from elastic_train.config.mixture import training_sources
+from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.csv_files import read_csv
 from elastic_train.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, kind_of
 from elastic_train.data.folder_layout import choose_files
 from elastic_train.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
 from elastic_train.data.folder_listing import list_folder
-from elastic_train.data.holdout import Holdout, choose
 from elastic_train.data.selection import EVERYTHING, Selection, listed
 from elastic_train.data.text_files import Record, read_json, read_text
-from elastic_train.data.tokenizer import Tokenizer
-from elastic_train.data.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
 
@@ -38,16 +34,6 @@ TITAN_DATASETS = {"c4": "", "c4_test": "tests/assets/c4_test", "c4_validation": 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+")
 _CHECKED_FILES = 32
 """The quick check opens this many files, spread over the dataset. The conversion reads all."""
-_TRIAL_FILES = 4
-_TRIAL_RECORDS = 16
-_TRIAL_CHARS = 500
-"""Of each record."""
-_PREVIEW_BYTES = 1 << 25
-_PREVIEW_CHARS = 1 << 28
-"""Compressed files hold more text than their size says."""
-_PREVIEW_ROWS = 256
-_NAMED_FILES = 3
-_ENGLISH = "The quick brown fox jumps over the lazy dog, and then it reads 3 books about the history of the world."
 
 
 class DataError(Exception):
@@ -85,8 +71,8 @@ class Source:
     chat_template: str = ""
     """Of conversations, once a run has settled on them: the template's source."""
 
-    always_begins: bool = False
-    """Whether each text gets the begin token even if prompts do not, as in the runs of earlier releases."""
+    begins_as_prompts: bool = False
+    """Whether a text gets a begin token only if prompts do. In the runs of earlier releases each text gets one."""
 
     holdout: float = 0.0
     """Of training data: the share of its documents that is held out."""
@@ -120,92 +106,17 @@ class Source:
         return replace(self, files=())
 
 
-def check_inputs(config: RunConfig) -> list[str]:
-    """Run the quick checks of training data, validation data and tokenizer, and return notes for the user.
-
-    Raises:
-        EnvironmentProblem: one of them cannot be used.
-    """
-    training = source_of(config.training)
-    check_source(training)
-    notes = list[str]()
-    if names_held_out_data(config):
-        check_source(validation := source_of(config.validation))
-        notes += validation_warnings(config, training, validation)
-    if config.validation.holdout:
-        preview_holdout(config, training)
-    assets = config.model.hf_assets_path
-    return notes + (check_tokenizer(assets, config.model, trial_text(training)) if assets else [])
+def training_sources_found(config: RunConfig) -> list[Source]:
+    """Find each source of the training data, with its weights. Raises as ``find_source`` does."""
+    return [
+        replace(source_of(settings, section), weights=settings.weights)
+        for section, settings in training_sources(config).items()
+    ]
 
 
-def sections_read(config: RunConfig) -> list[TrainingConfig | ValidationConfig]:
-    """Return the sections of a config whose datasets are read."""
-    return [config.training, config.validation] if names_held_out_data(config) else [config.training]
-
-
-def preview_holdout(config: RunConfig, training: Source) -> Holdout:
-    """Return what will be held out, without converting anything. Only small local data is counted out here.
-
-    Raises:
-        EnvironmentProblem: it has too few documents, or a file cannot be read.
-    """
-    share = config.validation.holdout
-    if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
-        return Holdout(share=share)
-    paths = _spread(training, len(training.files))
-    with name_bad_encodings(training):
-        holdout = choose(
-            (text for path in paths for text in _texts(training, path, _PREVIEW_ROWS)), share, _PREVIEW_CHARS
-        )
-    holdout.check_readers(config.orchestrator.replicas * config.data_parallel_degree)
-    return holdout
-
-
-def validation_warnings(config: RunConfig, training: Source, validation: Source) -> list[str]:
-    """Return what is surprising about evaluating on the dataset ``validation``."""
-    notes, settings = list[str](), config.validation
-    if settings.holdout:
-        notes.append(
-            f"evaluations read {validation.subject}, not what validation.holdout keeps out of training: set that "
-            "to 0 to train on all documents"
-        )
-    remedy = "remove the validation.dataset keys" + ("" if settings.holdout else ", and set validation.holdout = 0.01")
-    if shared := _shared(training, validation):
-        notes.append(
-            f"validation.dataset and training.dataset both read {shared}, so the loss is not of held-out data: {remedy}"
-        )
-    if validation.is_streamed and settings.steps == -1:
-        notes.append(
-            f"each evaluation streams all of {validation.subject}, every {settings.freq} inner steps: limit it with "
-            "validation.steps"
-            + ("" if settings.holdout else ", or evaluate on training data with validation.holdout = 0.01")
-        )
-    return notes
-
-
-def _shared(training: Source, validation: Source) -> str:
-    """Name what both datasets read; empty: nothing, as far as names show."""
-    if training.is_local and validation.is_local:
-        # Links share size and time, and resolving every path of a large dataset would be slow.
-        stamps = {(file.size, file.modified_ns) for file in validation.files}
-        ours, theirs = (
-            {
-                os.path.realpath(file.place(source.path))
-                for file in source.files
-                if (file.size, file.modified_ns) in stamps
-            }
-            for source in (training, validation)
-        )
-        return listed(map(os.path.basename, sorted(ours & theirs)), _NAMED_FILES)
-    one, other = training.selection, validation.selection
-    splits = {one.split or "train", other.split or "train"}
-    same_part = (one.subset, one.files) == (other.subset, other.files) and (len(splits) == 1 or "all" in splits)
-    return training.name if same_part and (training.name, training.path) == (validation.name, validation.path) else ""
-
-
-def source_of(settings: TrainingConfig | ValidationConfig) -> Source:
-    """Find the dataset of a config's section. Raises as ``find_source`` does."""
-    return find_source(settings.dataset, settings.dataset_path, Selection.of(settings))
+def source_of(settings: TrainingConfig | SourceConfig | ValidationConfig, section: str = "") -> Source:
+    """Find the dataset of a config's section; see ``Selection.of``. Raises as ``find_source`` does."""
+    return find_source(settings.dataset, settings.dataset_path, Selection.of(settings, section))
 
 
 def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> Source:
@@ -247,9 +158,9 @@ def check_source(source: Source) -> None:
     """
     if not source.is_local:
         return
-    paths = _spread(source, _CHECKED_FILES)
+    paths = spread_files(source, _CHECKED_FILES)
     with name_bad_encodings(source):
-        found = [_first_texts(source, path, 1) for path in paths]
+        found = [first_texts(source, path, 1) for path in paths]
     if not any(found) and len(paths) < _CHECKED_FILES:
         raise EnvironmentProblem(f"{source.subject} holds nothing: its files are empty")
 
@@ -278,41 +189,7 @@ def read_records(path: Path, kind: str, selection: Selection) -> Iterator[Record
     return read_json(path, selection) if kind == "json" else read_csv(path, selection)
 
 
-def trial_text(source: Source) -> str:
-    """Return some text like the dataset's, to try a tokenizer on; empty for a hub dataset, which may be anything.
-
-    Raises:
-        EnvironmentProblem: a file cannot be read.
-    """
-    if not source.is_local:
-        return "" if source.kind == "hub" else _ENGLISH
-    texts = (text for path in _spread(source, _TRIAL_FILES) for text in _first_texts(source, path, _TRIAL_RECORDS))
-    return "\n".join(text[:_TRIAL_CHARS] for text in texts).encode(errors="ignore").decode()
-
-
-def check_tokenizer(hf_assets_path: str, model: ModelConfig | None = None, text: str = "") -> list[str]:
-    """Check the tokenizer in the folder, and return notes. An empty path stands for the embedded one.
-
-    Args:
-        text: a sample of the data.
-
-    Raises:
-        EnvironmentProblem: the folder has none that can be read, it names no token that ends a document, it has more
-            tokens than the model, or it loses much of the text.
-    """
-    if not hf_assets_path:
-        return []
-    refuse_bare_vocabulary(Path(hf_assets_path).expanduser())
-    tokenizer = Tokenizer.read(hf_assets_path)
-    if model is not None and tokenizer.size > (room := shape_of(model).vocabulary):
-        raise EnvironmentProblem(
-            f'the tokenizer in model.hf_assets_path "{hf_assets_path}" has {tokenizer.size} tokens, and the model '
-            f"has room for {room}: set model.vocab_size to {tokenizer.size} or more"
-        )
-    return try_tokenizer(Path(tokenizer.folder), text)
-
-
-def _spread(source: Source, count: int) -> list[Path]:
+def spread_files(source: Source, count: int) -> list[Path]:
     """Return up to ``count`` files that are not empty, from the first to the last."""
     files = [file for file in source.files if file.size]
     if len(files) > count:
@@ -320,11 +197,12 @@ def _spread(source: Source, count: int) -> list[Path]:
     return [Path(file.place(source.path)) for file in files]
 
 
-def _first_texts(source: Source, path: Path, count: int) -> list[str]:
-    return list(islice(_texts(source, path, count), count))
+def first_texts(source: Source, path: Path, count: int) -> list[str]:
+    """Return the first documents of a file."""
+    return list(islice(texts_in(source, path, count), count))
 
 
-def _texts(source: Source, path: Path, rows: int) -> Iterator[str]:
+def texts_in(source: Source, path: Path, rows: int) -> Iterator[str]:
     """Yield the documents of a file. A table is read ``rows`` at a time."""
     try:
         if source.kind not in TABLES:

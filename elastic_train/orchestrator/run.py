@@ -17,9 +17,9 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import lacking
 from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.preparation import mended_notes, prepare
 from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
-from elastic_train.data.sources import check_inputs
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenizer import copy_tokenizer
 from elastic_train.events import EventLog, LineFile, Record

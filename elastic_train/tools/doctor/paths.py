@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.mixture import training_sources
+from elastic_train.data.input_checks import (
+    check_tokenizer,
+    preview_holdout,
+    sections_read,
+    trial_texts,
+    validation_warnings,
+)
 from elastic_train.data.run_data import extent
+from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import (
     Source,
     check_all_encodings,
     check_source,
-    check_tokenizer,
-    preview_holdout,
-    sections_read,
     source_of,
-    trial_text,
-    validation_warnings,
 )
 from elastic_train.observe import messages
 from elastic_train.orchestrator.certificates import tls_note
@@ -77,19 +82,18 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the data sets exist, without contacting a hub."""
     if config is None:
         return
-    found: list[Source] = []
-    for settings in sections_read(config):
+    found: dict[str, Source] = {}
+    for section, settings in sections_read(config).items():
         try:
-            source = source_of(settings)
+            source = source_of(settings, section)
             check_source(source)
             check_all_encodings(source)
-            holds_out = settings is config.training and config.validation.holdout
+            holds_out = section != VALIDATION and config.validation.holdout
             holdout = preview_holdout(config, source) if holds_out else None
         except EnvironmentProblem as refusal:
             yield problem(refusal)
             continue
-        found.append(source)
-        section, dataset = source.selection.section, settings.dataset
+        found[section], dataset = source, settings.dataset
         if source.kind == "hub" or (source.kind == "torchtitan" and not source.path and dataset != "c4_test"):
             yield ok(
                 f"{section}: {dataset} is on a hub, which was not contacted; hosts must reach it, or have it cached"
@@ -98,9 +102,9 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
             read = f" ({extent(source)})" if source.is_local else ""
             yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
         if holdout is not None:
-            yield ok(holdout.note(config))
-    if len(found) > 1:
-        for note in validation_warnings(config, *found):
+            yield ok(holdout.note(config, source.selection.key))
+    if validation := found.pop(VALIDATION, None):
+        for note in validation_warnings(config, list(found.values()), validation):
             fact, _, remedy = note.rpartition(": ")
             yield warning(fact, remedy)
 
@@ -109,13 +113,13 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
     """Check that the tokenizer fits the model and the training data."""
     if config is None:
         return
+    texts: dict[str, str] = {}
+    for section, settings in training_sources(config).items():
+        # judge_data reports these problems.
+        with contextlib.suppress(EnvironmentProblem):
+            texts |= trial_texts([source_of(settings, section)])
     try:
-        text = trial_text(source_of(config.training))
-    except EnvironmentProblem:
-        # judge_data reports it.
-        text = ""
-    try:
-        notes = check_tokenizer(config.model.hf_assets_path, config.model, text)
+        notes = check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return

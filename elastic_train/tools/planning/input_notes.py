@@ -5,16 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.data.run_data import extent
-from elastic_train.data.sources import (
-    Source,
-    check_source,
+from elastic_train.data.input_checks import (
     check_tokenizer,
     preview_holdout,
     sections_read,
-    source_of,
-    trial_text,
+    trial_texts,
     validation_warnings,
+)
+from elastic_train.data.run_data import extent
+from elastic_train.data.selection import VALIDATION
+from elastic_train.data.sources import (
+    Source,
+    check_source,
+    source_of,
 )
 
 
@@ -24,26 +27,25 @@ def input_notes(config: RunConfig) -> list[str]:
     Raises:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
     """
-    notes, text = list[str](), ""
-    found: list[Source] = []
-    for settings in sections_read(config):
+    notes, found = list[str](), dict[str, Source]()
+    for section, settings in sections_read(config).items():
         try:
-            source = source_of(settings)
+            source = source_of(settings, section)
         except EnvironmentProblem as problem:
             notes.append(_unless_present(settings.dataset, problem))
             continue
         check_source(source)
-        found.append(source)
+        found[section] = source
         if source.is_local:
             notes.append(f"{source.selection.key} reads {extent(source)}")
-        if settings is config.training:
-            text = trial_text(source)
-            if config.validation.holdout:
-                notes.append(preview_holdout(config, source).note(config))
-    if len(found) > 1:
-        notes += validation_warnings(config, *found)
+        if section != VALIDATION and config.validation.holdout:
+            notes.append(preview_holdout(config, source).note(config, source.selection.key))
+    training = [source for section, source in found.items() if section != VALIDATION]
+    if VALIDATION in found:
+        notes += validation_warnings(config, training, found[VALIDATION])
+    texts = trial_texts(training)
     try:
-        notes += check_tokenizer(config.model.hf_assets_path, config.model, text)
+        notes += check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as problem:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
     return notes

@@ -15,7 +15,8 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, FaultsConfig, Loaded, RunConfig, load_config
 from elastic_train.config.keys import changed, value_text
 from elastic_train.data.holdout import TooFewDocuments
-from elastic_train.data.sources import preview_holdout, source_of
+from elastic_train.data.input_checks import preview_holdout
+from elastic_train.data.sources import source_of
 
 SEED = "debug.seed"
 # Compared runs must start alike, so they cannot each draw a seed.

@@ -20,9 +20,10 @@ from hypothesis import strategies as st
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.data import preparation
 from elastic_train.data.documents import open_documents
+from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import Selection
-from elastic_train.data.sources import SUFFIXES, check_dataset, check_inputs, find_source, read_records
+from elastic_train.data.sources import SUFFIXES, check_dataset, find_source, read_records
 
 TEXTS = ['grün, "so"; 中', "two\nlines"]
 LINES = "".join(json.dumps({"id": 1, "text": text}, ensure_ascii=False) + "\n" for text in TEXTS)

@@ -9,11 +9,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from elastic_train.config import EnvironmentProblem, ModelConfig
+from elastic_train.data.input_checks import check_tokenizer
 from elastic_train.data.sources import (
     TITAN_DATASETS,
     Source,
     check_dataset,
-    check_tokenizer,
     find_source,
 )
 
@@ -36,7 +36,8 @@ def problem_of(dataset: str, dataset_path: str = "") -> str:
 def test_checks_import_nothing_heavy() -> None:
     code = (
         "import sys\n"
-        "from elastic_train.data.sources import check_dataset, check_tokenizer\n"
+        "from elastic_train.data.input_checks import check_tokenizer\n"
+        "from elastic_train.data.sources import check_dataset\n"
         "check_dataset('stdlib', ''); check_tokenizer('')\n"
         f"print([name for name in {HEAVY!r} if name in sys.modules])\n"
     )

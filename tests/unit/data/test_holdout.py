@@ -29,11 +29,12 @@ from elastic_train.config import (
 from elastic_train.data import holdout, holdout_files
 from elastic_train.data.documents import held_out_of, open_documents, open_held_out
 from elastic_train.data.holdout import Holdout, choose, sample
+from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.preparation import prepare
 from elastic_train.data.run_data import RunData, as_first_release, from_json, selection_changes, settle, to_json
-from elastic_train.data.sources import Source, check_inputs, find_source
+from elastic_train.data.sources import Source, find_source
 from elastic_train.data.stream_search import search
 from elastic_train.data.virtual_shards import Documents
 from elastic_train.replica.held_out import HeldOutData
@@ -206,18 +207,15 @@ def test_three_files_feed_two_replicas_wherever_the_held_out_one_is(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("texts", "replicas", "problem"),
+    ("texts", "problem"),
     [
-        (["a" * 5000], 1, "has only 1 different one: divide the text"),
-        (["a" * 5000] * 200, 1, "has only 1 different one: divide the text"),
-        (["a" * 30_000, "b"], 1, "needs documents that training can spare"),
-        (["a" * 2000, "b" * 2000, "c" * 2000], 3, "leaves 2 for 3 readers"),
+        (["a" * 5000], "has only 1 different one: divide the text"),
+        (["a" * 5000] * 200, "has only 1 different one: divide the text"),
+        (["a" * 30_000, "b"], "needs documents that training can spare"),
     ],
 )
-def test_too_few_documents_are_refused_before_the_start(
-    tmp_path: Path, texts: list[str], replicas: int, problem: str
-) -> None:
-    config = config_of(write_lines(tmp_path / "few.jsonl", texts), replicas=replicas)
+def test_too_few_documents_are_refused_before_the_start(tmp_path: Path, texts: list[str], problem: str) -> None:
+    config = config_of(write_lines(tmp_path / "few.jsonl", texts))
 
     for check in (check_inputs, input_notes):
         with pytest.raises(EnvironmentProblem, match=f"{problem}.* set validation.holdout = 0"):

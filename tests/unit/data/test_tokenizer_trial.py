@@ -12,8 +12,8 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig
+from elastic_train.data.input_checks import check_inputs, check_tokenizer
 from elastic_train.data.preparation import ensure_tokenizer
-from elastic_train.data.sources import check_inputs, check_tokenizer
 from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.data.tokenizer_trial import token_ids
 from elastic_train.tools.planning.input_notes import input_notes
@@ -39,7 +39,7 @@ def test_ranks_get_whole_documents_whatever_the_files_set(tmp_path: Path, encodi
     config = {**ENDS, "chat_template": "{% generation %}"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(config), encoding=encoding)
 
-    assert check_tokenizer(str(tmp_path), text="a b ab a") == []
+    assert check_tokenizer(str(tmp_path), texts={"training.dataset": "a b ab a"}) == []
     found = Tokenizer.read(tmp_path)
     copy = ensure_tokenizer(found)
     ranks = HuggingFaceTokenizer(tokenizer_path=str(copy))
@@ -83,7 +83,7 @@ def test_no_merge_is_taken_for_a_comment(tmp_path: Path) -> None:
 def test_a_small_loss_is_a_note(tmp_path: Path) -> None:
     make(tmp_path)
 
-    (note,) = check_tokenizer(str(tmp_path), text="a " * 19 + "x")
+    (note,) = check_tokenizer(str(tmp_path), texts={"training.dataset": "a " * 19 + "x"})
     assert "drops 5% of a sample" in note
 
 

@@ -1,0 +1,110 @@
+"""Recognizes conversations, and writes each as one JSON text that is the same whatever format it came from.
+
+A hash of that text decides what is held out, so the form must not change.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+CHAT_COLUMN = "messages"
+
+_FORM = 'write a list of objects with "role" and "content"'
+_SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "observation": "tool"}
+_BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
+"""Also matches what Python prints for such a list, so that its refusal names the cause."""
+
+
+def is_conversation(value: Any, column: str) -> bool:
+    """Return whether the value of a column is meant as a conversation. It may still be a faulty one."""
+    if isinstance(value, str):
+        return _BEGINS.match(value) is not None
+    return isinstance(value, list) and (column == CHAT_COLUMN or any(isinstance(item, dict) for item in value))
+
+
+def conversation_text(value: Any) -> str:
+    """Return the stored form of a conversation: a list of messages, or the JSON of one.
+
+    A message begins with ``role`` and ``content``, which is a text. Its other fields follow by name. Within them the
+    order of keys stays, as chat templates print it. Fields that are null are dropped at any depth, because a table
+    gives each object the fields of all others.
+
+    Raises:
+        ValueError: it is no conversation; the message says why, and what to do.
+    """
+    try:
+        messages = _parsed(value) if isinstance(value, str) else value
+        if not isinstance(messages, list):
+            raise ValueError(f"the conversation is not a list but {_type_of(messages)}: {_FORM}")
+        if not messages:
+            raise ValueError("the conversation has no messages: remove it")
+        stored = [_message(message, f"message {number}") for number, message in enumerate(messages, start=1)]
+        return json.dumps(stored, ensure_ascii=False, separators=(",", ":"))
+    except RecursionError as error:
+        raise ValueError("the conversation is nested too deeply: remove it") from error
+
+
+def messages_of(stored: str) -> list[dict[str, Any]]:
+    """Return the messages in a result of ``conversation_text``."""
+    messages: list[dict[str, Any]] = json.loads(stored)
+    return messages
+
+
+def _parsed(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        reason = getattr(error, "msg", "a number is too long")
+        raise ValueError(f"the conversation is a text, but not JSON ({reason}): write it with json.dumps") from error
+
+
+def _message(value: Any, name: str) -> dict[str, Any]:
+    # datasets stores messages with fields of varying types as JSON.
+    fields = _plain(_parsed(value) if isinstance(value, str) and value.startswith("{") else value)
+    if not isinstance(fields, dict):
+        raise ValueError(f"{name} is not an object but {_type_of(fields)}: {_FORM}")
+    if "role" not in fields and isinstance(fields.get("from"), str):
+        speaker = fields.pop("from")
+        fields["role"] = _SHAREGPT_ROLES.get(speaker, speaker)
+        if "value" in fields:
+            fields["content"] = fields.pop("value")
+    role = fields.pop("role", None)
+    if not isinstance(role, str) or not role:
+        raise ValueError(f'{name} has no "role": give it one, such as "user" or "assistant"')
+    # A call of a tool needs no words, and most templates fail on a message without any content.
+    content = fields.pop("content", "" if fields.get("tool_calls") else None)
+    if content is None:
+        raise ValueError(f'{name} has no "content": put its text there')
+    return {"role": role, "content": _text(content, name), **dict(sorted(fields.items()))}
+
+
+def _text(content: Any, name: str) -> str:
+    """Return a content as one text. OpenAI's format may divide it into parts."""
+    if isinstance(content, str):
+        return content
+    if not isinstance(content, list):
+        raise ValueError(f'the "content" of {name} is not text but {_type_of(content)}: write it as a string')
+    texts = [part.get("text") if isinstance(part, dict) else part for part in content]
+    if not all(isinstance(text, str) for text in texts):
+        raise ValueError(f'the "content" of {name} has a part that is not text, such as an image: remove that part')
+    return "".join(map(str, texts))
+
+
+def _plain(value: Any) -> Any:
+    """Return a value in JSON's types, without fields that are null."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, dict):
+        return {str(key): _plain(item) for key, item in value.items() if item is not None}
+    if isinstance(value, list):
+        # pyarrow returns a map as a list of pairs.
+        is_map = bool(value) and isinstance(value[0], tuple)
+        return _plain(dict(value)) if is_map else [_plain(item) for item in value]
+    # Tables also have bytes, dates and decimals.
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
+
+
+def _type_of(value: Any) -> str:
+    return "null" if value is None else type(value).__name__

@@ -1,0 +1,78 @@
+"""The quick checks cover every source of a mixture, and name the one that they mean."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
+from elastic_train.config.source_schema import SourceConfig
+from elastic_train.data.input_checks import check_inputs
+from elastic_train.data.sources import training_sources_found
+from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
+from elastic_train.tools.planning.input_notes import input_notes
+from tests.unit.data.test_data_folders import make
+from tests.unit.data.test_tokenizer_trial import make as make_tokenizer
+
+
+def mixture(*datasets: Path, tokenizer: Path | str = "", **validation: Any) -> RunConfig:
+    sources = [SourceConfig(dataset=str(dataset), weight=number + 1) for number, dataset in enumerate(datasets)]
+    return RunConfig(
+        model=ModelConfig(hf_assets_path=str(tokenizer)),
+        training=TrainingConfig(sources=tuple(sources)),
+        validation=ValidationConfig(enable=bool(validation), **validation),
+    )
+
+
+def records(path: Path, *texts: str, column: str = "text") -> Path:
+    path.write_text("".join(json.dumps({column: text}) + "\n" for text in texts))
+    return path
+
+
+def findings(config: RunConfig) -> str:
+    return "\n".join(f"{each.text}: {each.remedy}" for each in (*judge_data(config), *judge_tokenizer(config)))
+
+
+def assert_refused(config: RunConfig, complaint: str) -> None:
+    for check in (check_inputs, input_notes):
+        with pytest.raises(EnvironmentProblem) as caught:
+            check(config)
+        assert complaint in str(caught.value)
+    assert complaint in findings(config)
+
+
+def test_each_source_has_its_section_its_weights_and_its_training_split(tmp_path: Path) -> None:
+    folders = [make(tmp_path / name, "train.txt", "test.txt") for name in "ab"]
+
+    found = training_sources_found(mixture(*folders))
+
+    assert [(source.selection.section, source.weights, source.split) for source in found] == [
+        ("training.sources[0]", ((0, 1),), "train"),
+        ("training.sources[1]", ((0, 2),), "train"),
+    ]
+
+
+def test_a_fault_names_its_source(tmp_path: Path) -> None:
+    good = records(tmp_path / "good.jsonl", *(f"a {number} " * 50 for number in range(100)))
+
+    assert_refused(mixture(good, records(tmp_path / "b.jsonl", "a", column="body")), "sources[1].dataset_column")
+    assert_refused(mixture(good, records(tmp_path / "c.jsonl", "a"), holdout=0.1), "sources[1].dataset has only 1")
+
+
+def test_the_tokenizer_is_tried_on_each_source_alone(tmp_path: Path) -> None:
+    make_tokenizer(tmp_path)
+    datasets = records(tmp_path / "a.jsonl", "a b " * 100), records(tmp_path / "b.jsonl", "xyz")
+
+    assert_refused(mixture(*datasets, tokenizer=tmp_path), "100% of a sample of training.sources[1].dataset")
+
+
+def test_notes_name_their_source(tmp_path: Path) -> None:
+    one, other = (records(tmp_path / f"{name}.jsonl", *(f"{each} " * 50 for each in range(100))) for name in "ab")
+    config = mixture(one, other, holdout=0.1, dataset=str(other))
+
+    for notes in ("\n".join(input_notes(config)), findings(config)):
+        assert "keeps 10 of the 100 documents of training.sources[0].dataset" in notes
+        assert "keeps 10 of the 100 documents of training.sources[1].dataset" in notes
+        assert notes.count("both read") == notes.count("and training.sources[1].dataset both read b.jsonl") == 1
+    assert "and training.sources[1].dataset both read" in check_inputs(config)[-1]
