@@ -18,6 +18,7 @@
 - ``text_files``: reads text and JSON files
 - ``csv_files``: reads CSV and TSV files
 - ``table_files``: reads Parquet and Arrow files
+- ``conversations``: recognizes conversations, and gives each one stored form
 - ``token_files``: reads tokens that were made beforehand, by memory map
 - ``token_formats``: finds the ids in such files, by header, index or metadata
 - ``token_content``: infers the width of ids from a file's bytes
