@@ -352,8 +352,6 @@ def _encodable(value: Any) -> Any:
     """Replace halves of surrogate pairs, which no console or page can encode."""
     if isinstance(value, list):
         return [_encodable(item) for item in value]
-    if isinstance(value, dict) and "name" in value:
-        return value | {"name": _encodable(value["name"])}
     return _SURROGATE.sub("\ufffd", value) if isinstance(value, str) and not value.isascii() else value
 
 
@@ -394,7 +392,7 @@ def _is_source(value: Any) -> bool:
 
 
 _OF_A_SOURCE = ("tokens", "epochs", "planned_epochs", "loss")
-_OF_A_POINT = ("outer_step", "inner_step", "loss", "tokens", "held_out_tokens", "held_out_key")
+_OF_A_POINT = ("outer_step", "inner_step", "loss", "tokens", "held_out_tokens", "held_out_key", "mixture", "sources")
 _is_count = _whole(0, 2**63 - 1)
 _is_slot = _whole(0, REPLICA_LIMIT - 1)
 _is_time = _number(0, 1e10)
@@ -425,7 +423,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     lambda value: isinstance(value, bool): "standby out_of_memory resumable",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
-    "model data weights held_out_data held_out_key",
+    "model data weights held_out_data held_out_key mixture",
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",
     _number(0, 2**63): "epochs planned_epochs",

@@ -1,4 +1,4 @@
-"""Whether the model learns, according to the log: its held-out loss from the start on, and what harmed it.
+"""Whether the model learns, according to the log: its held-out loss from the start on, its data, and what harmed it.
 
 A resumed run's log begins with a digest of the runs before it (`Earlier`), so that it needs none of their folders.
 """
@@ -6,21 +6,26 @@ A resumed run's log begins with a digest of the runs before it (`Earlier`), so t
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, NamedTuple, Self
 
 from elastic_train.config import RunConfig
+from elastic_train.config.mixture import source_names, training_sources
 from elastic_train.config.model_schema import model_title, shape_of
 from elastic_train.config.parameter_count import total
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.events import Record
-from elastic_train.run_records import OuterSteps, Validation, number
+from elastic_train.run_records import OuterSteps, SourceLoss, Validation, by_source, number
 
 CURVE_CELLS = 200
-"""A thinned curve has a point in at most this many stretches of steps, and three more."""
+"""A thinned curve has a point in at most this many stretches of steps, three more, and each source's first."""
 
 RANDOM_WEIGHTS = "random"
+
+SOURCES_NAMED = 8
+"""Of a mixture, where one line tells of it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,17 +49,33 @@ class Subject:
     @classmethod
     def of_config(cls, config: RunConfig) -> Self:
         """Describe a run that begins at step 0."""
-        training, validation = config.training, config.validation
+        validation = config.validation
         held_out = f"{100 * validation.holdout:g} % of the documents" if validation.enable else ""
         if names_held_out_data(config):
             held_out = _dataset(validation.dataset, validation.dataset_path)
         return cls(
             model=model_title(config.model),
             parameters=total(shape_of(config.model)),
-            data=_dataset(training.dataset, training.dataset_path),
+            data=_training_data(config),
             weights=config.checkpoint.initial_load_path or RANDOM_WEIGHTS,
             held_out_data=held_out,
         )
+
+
+def _training_data(config: RunConfig) -> str:
+    first, *others = training_sources(config).values()
+    if not others:
+        return _dataset(first.dataset, first.dataset_path)
+    names = source_names(config)
+    more = f" and {len(names) - SOURCES_NAMED} more" if len(names) > SOURCES_NAMED else ""
+    return f"a mixture of {', '.join(names[:SOURCES_NAMED])}{more}"
+
+
+def _source_losses(record: Record) -> tuple[SourceLoss, ...]:
+    return tuple(
+        SourceLoss(name=name, loss=math.nan if each.get("loss") is None else each["loss"], tokens=each.get("tokens"))
+        for name, each in by_source(record).items()
+    )
 
 
 def _dataset(name: str, path: str | None) -> str:
@@ -73,20 +94,43 @@ class LossPoint(NamedTuple):
     held_out_tokens: int | None = None
     held_out_key: str | None = None
     """With `held_out_tokens`, it identifies what an evaluation read."""
+    mixture: str | None = None
+    """A digest of the sources that an evaluation read, and of how much of each; None for one dataset."""
+    sources: tuple[SourceLoss, ...] = ()
+    """A thinned curve has them only where a source's loss begins, and at its end."""
 
     @classmethod
     def of(cls, record: Record) -> Self:
         """Read a point of a run_resumed event."""
         known = {name: record.get(name) for name in cls._fields}
-        return cls(**known | {"loss": math.nan if known["loss"] is None else known["loss"]})  # type: ignore[arg-type]
+        loss = math.nan if known["loss"] is None else known["loss"]
+        return cls(**known | {"loss": loss, "sources": _source_losses(record)})  # type: ignore[arg-type]
 
     def as_record(self) -> Record:
-        return {name: value for name, value in self._asdict().items() if value is not None}
+        known = self._asdict() | {"sources": [asdict(source) for source in self.sources] or None}
+        return {name: value for name, value in known.items() if value is not None}
+
+    def by_source(self) -> dict[str, LossPoint]:
+        """Return each source's part as an evaluation of its own."""
+        whole = self._replace(mixture=None, sources=())
+        return {each.name: whole._replace(loss=each.loss, held_out_tokens=each.tokens) for each in self.sources}
 
     def is_comparable(self, other: LossPoint) -> bool:
         """Return whether two evaluations read the same data, as far as the log says."""
         pairs = ((self.held_out_tokens, other.held_out_tokens), (self.held_out_key, other.held_out_key))
-        return all(mine == theirs for mine, theirs in pairs if mine and theirs)
+        return self.mixture == other.mixture and all(mine == theirs for mine, theirs in pairs if mine and theirs)
+
+
+def _beginnings(points: Sequence[LossPoint]) -> dict[str, int]:
+    """Return for each source of the last point the place of its first evaluation on the same text."""
+    sought, found = points[-1].by_source() if points else {}, dict[str, int]()
+    for place, point in enumerate(points):
+        if len(found) == len(sought):
+            break
+        for name, part in point.by_source().items():
+            if name in sought and part.is_comparable(sought[name]):
+                found.setdefault(name, place)
+    return found
 
 
 def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
@@ -94,8 +138,11 @@ def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
 
     A stretch is a power of two wide. So a curve stays even, however often it is extended and thinned again.
     """
+    # The losses of many sources at every point would not fit a line of the log.
+    ends = {len(points) - 1, *_beginnings(points).values()}
+    points = [each._replace(sources=()) if each.sources and k not in ends else each for k, each in enumerate(points)]
     if len(points) <= CURVE_CELLS:
-        return list(points)
+        return points
     width = 1 << (max(point.inner_step for point in points) // CURVE_CELLS).bit_length()
     highest: dict[int, int] = {}
     for place, point in enumerate(points):
@@ -103,7 +150,7 @@ def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
         if cell not in highest or _height(point) > _height(points[highest[cell]]):
             highest[cell] = place
     lowest = min(range(len(points)), key=lambda place: _height(points[place]))
-    return [points[place] for place in sorted({0, lowest, len(points) - 1, *highest.values()})]
+    return [points[place] for place in sorted({0, lowest, *ends, *highest.values()})]
 
 
 def _height(point: LossPoint) -> float:
@@ -155,6 +202,10 @@ def _joined(before: Sequence[LossPoint], after: Sequence[LossPoint]) -> list[Los
     return [*(point for point in before if not after or point.outer_step < after[0].outer_step), *after]
 
 
+def _of_one_source(point: LossPoint, name: str) -> LossPoint:
+    return point._replace(sources=(SourceLoss(name=name, loss=point.loss, tokens=point.held_out_tokens),))
+
+
 class HeldOutLoss(NamedTuple):
     """The evaluations to tell of."""
 
@@ -167,6 +218,22 @@ class HeldOutLoss(NamedTuple):
     def is_comparable(self) -> bool:
         """Whether the first and the last evaluation read the same data."""
         return self.first.is_comparable(self.last)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceUse:
+    """A source of the training data, over all resumes. None: the log does not say."""
+
+    name: str
+    tokens: int | None
+    """In the model."""
+    share: float | None
+    """Of the tokens of all sources."""
+    epochs: float | None
+    planned_epochs: float | None
+    first: LossPoint | None
+    """Its first evaluation on the same text as `last`."""
+    last: LossPoint | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -197,7 +264,7 @@ class Spike:
 
 
 class Learning:
-    """The losses of the shared model, and the fences and spikes of a run. `RunState` feeds it."""
+    """The losses of the shared model, what it has read, and the fences and spikes of a run. `RunState` feeds it."""
 
     def __init__(self, outer_steps: OuterSteps) -> None:
         self.subject = Subject()
@@ -210,6 +277,30 @@ class Learning:
         self.fences: list[FenceRecord] = []
         self.spikes: list[Spike] = []
         self._outer_steps = outer_steps
+        self._read: dict[str, Record] = {}
+        """The sources of the latest data_read event, by name."""
+        self._read_at = 0
+        """Its outer step."""
+        self._repeating: set[str] = set()
+        self._first_by_source: dict[str, LossPoint] = {}
+
+    @property
+    def sources(self) -> list[SourceUse]:
+        """The sources that the latest count or the latest evaluation names; none in a log of an older release."""
+        latest = {} if self.held_out is None or self.held_out.last.mixture is None else self.held_out.last.by_source()
+        in_all = sum(each.get("tokens") or 0 for each in self._read.values())
+        return [
+            SourceUse(
+                name=name,
+                tokens=(tokens := read.get("tokens")),
+                share=tokens / in_all if tokens is not None and in_all else None,
+                epochs=read.get("epochs"),
+                planned_epochs=read.get("planned_epochs"),
+                first=self._first_by_source.get(name),
+                last=latest.get(name),
+            )
+            for name, read in (self._read | {name: {} for name in latest if name not in self._read}).items()
+        ]
 
     def go_on_from(self, earlier: Earlier) -> None:
         """Put the runs before a resume in front of this one."""
@@ -230,6 +321,9 @@ class Learning:
             if step.loss is not None and outer_step <= until:
                 intervals.append(LossPoint(outer_step, step.inner_step, step.loss, tokens_at.get(outer_step)))
         evaluations = [point for point in self._evaluations(tokens_at) if point.outer_step <= until]
+        if len(self._read) == 1:
+            # A resume may add a source. The loss of this one then goes on from here.
+            evaluations = [point if point.sources else _of_one_source(point, *self._read) for point in evaluations]
         return Earlier(evaluations=evaluations, intervals=intervals, fences=len(self.fences), spikes=len(self.spikes))
 
     def from_the_start(self, tokens_before: int | None) -> Earlier:
@@ -245,12 +339,31 @@ class Learning:
             inner_step=event["inner_step"],
             loss=math.nan if loss is None else loss,
             tokens=event.get("tokens"),
+            sources=_source_losses(event),
         )
-        so_far, point = self.held_out, self._point(self.validations[event["outer_step"]], None)
+        so_far, point = self.held_out, self.evaluation(event["outer_step"], None)
         if so_far is None or point.outer_step <= so_far.last.outer_step or not point.is_comparable(so_far.last):
             self._sum_up()
         else:
             self.held_out = HeldOutLoss(so_far.first, min(so_far.lowest, point, key=_height), point)
+
+    def evaluation(self, outer_step: int, tokens: int | None) -> LossPoint:
+        """Return one of `validations` as a point, with that many tokens in the model."""
+        each, key = self.validations[outer_step], self.subject.held_out_key or None
+        read = sorted(f"{source.name} {source.tokens}" for source in each.sources)
+        mixture = f"{zlib.crc32(ascii(read).encode()):08x}" if len(read) > 1 else None
+        return LossPoint(outer_step, each.inner_step, each.loss, tokens, each.tokens, key, mixture, each.sources)
+
+    def read(self, event: Record) -> None:
+        """Apply a data_read event. Another replica's count of a later outer step may have come first."""
+        if event["outer_step"] >= self._read_at:
+            self._read, self._read_at = by_source(event), event["outer_step"]
+
+    def repeats(self, source: str) -> bool:
+        """Apply a data_repeats event. Return whether it only repeats that of another reader."""
+        is_known = source in self._repeating
+        self._repeating.add(source)
+        return is_known
 
     def fenced(self, t: float, event: Record) -> None:
         """Apply a fenced event."""
@@ -277,16 +390,15 @@ class Learning:
         """Take back what a restore has superseded."""
         self.validations = {k: each for k, each in self.validations.items() if k <= outer_step}
         self.spikes = [replace(each, is_undone=True) if each.outer_step > outer_step else each for each in self.spikes]
+        if self._read_at > outer_step:
+            self._read, self._read_at = {}, outer_step
         self._sum_up()
 
     def _sum_up(self) -> None:
         points = _joined((self.earlier or Earlier()).evaluations, self._evaluations({}))
         alike = [point for point in points if point.is_comparable(points[-1])]
         self.held_out = HeldOutLoss(points[0], min(alike, key=_height), points[-1]) if points else None
+        self._first_by_source = {name: points[place].by_source()[name] for name, place in _beginnings(points).items()}
 
     def _evaluations(self, tokens_at: dict[int, int]) -> list[LossPoint]:
-        return [self._point(each, tokens_at.get(outer_step)) for outer_step, each in sorted(self.validations.items())]
-
-    def _point(self, each: Validation, tokens: int | None) -> LossPoint:
-        key = self.subject.held_out_key or None
-        return LossPoint(each.outer_step, each.inner_step, each.loss, tokens, each.tokens, key)
+        return [self.evaluation(outer_step, tokens_at.get(outer_step)) for outer_step in sorted(self.validations)]

@@ -124,6 +124,20 @@ class CheckpointRecord:
         )
 
 
+def by_source(record: Record) -> dict[str, Record]:
+    """Return the entries of the field `sources` by name, without the bytes of a file's name that are no text."""
+    return {each["name"].encode(errors="replace").decode(): each for each in record.get("sources", ())}
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceLoss:
+    """One source's part of an evaluation."""
+
+    name: str
+    loss: float
+    tokens: int | None
+
+
 @dataclass(frozen=True, kw_only=True)
 class Validation:
     """The loss of the global model on held-out data after an outer step."""
@@ -134,6 +148,8 @@ class Validation:
     loss: float
     tokens: int | None = None
     """Held-out ones."""
+    sources: tuple[SourceLoss, ...] = ()
+    """Of a mixture."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -373,6 +389,17 @@ class SlotRecord:
             # Backwards from the commit: the reduction came last.
             self.timeline.move(sync.t, sync.reduce_s, "sync")
             self.timeline.move(sync.t, sync.wait_s, "wait")
+
+    def retried(self, t: float, lost_s: float) -> None:
+        """Take in a failed attempt at a sync."""
+        if self.timeline.is_in("train"):
+            self.timeline.move(t, lost_s, "wait")
+            self.retry_s += lost_s
+
+    def finished(self, event: Record) -> None:
+        """Take in a replica_finished event. A replica that caught up with its peers has no commit of the last step."""
+        step, outer_step = event.get("inner_step", self.view.step), event.get("outer_step", self.view.outer_step)
+        self.view = replace(self.view, finished=True, step=step, outer_step=outer_step)
 
     def evaluated(self, t: float, seconds: float) -> None:
         """Take in an evaluation. That of the starting weights may come before the replica counts as training."""

@@ -308,9 +308,7 @@ class RunState:
     def _on_replica_finished(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
         if current:
-            # A replica that caught up with its peers has no commit of the last step.
-            step, outer_step = event.get("inner_step", slot.view.step), event.get("outer_step", slot.view.outer_step)
-            slot.view = replace(slot.view, finished=True, step=step, outer_step=outer_step)
+            slot.finished(event)
 
     def _on_procs_started(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
@@ -324,11 +322,10 @@ class RunState:
         self._recoveries.reach(self._key(event), "t_ready", t)
 
     def _on_quorum_changed(self, t: float, event: Record) -> None:
-        if self.quorum is None or event["quorum_id"] > self.quorum.quorum_id:
+        # Every member reports it.
+        self.is_echo = self.quorum is not None and event["quorum_id"] <= self.quorum.quorum_id
+        if not self.is_echo:
             self.quorum = QuorumRecord(quorum_id=event["quorum_id"], participants=tuple(event["participants"]), t=t)
-        else:
-            # Every member reports it.
-            self.is_echo = True
 
     def _on_sync_committed(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
@@ -345,10 +342,8 @@ class RunState:
     def _on_sync_retried(self, t: float, event: Record) -> None:
         self.sync_retries += 1
         slot, current = self._slot_of(event)
-        lost_s = event.get("duration_s", 0.0)
-        if current and slot.timeline.is_in("train"):
-            slot.timeline.move(t, lost_s, "wait")
-            slot.retry_s += lost_s
+        if current:
+            slot.retried(t, event.get("duration_s", 0.0))
 
     def _on_wait_started(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
@@ -379,7 +374,6 @@ class RunState:
 
     def _on_failure_detected(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
-        replica = slot.view.slot
         failed = event.get("incarnation", slot.view.incarnation)
         fault = slot.fault if slot.fault is not None and slot.fault.incarnation == failed else None
         if fault is not None:
@@ -388,7 +382,7 @@ class RunState:
         if current:
             self._waits.end_all(slot, t)
             slot.failed(t, t_fault)
-        self._recoveries.begin(event, (replica, failed), t=t, t_fault=t_fault, fault=fault)
+        self._recoveries.begin(event, (slot.view.slot, failed), t=t, t_fault=t_fault, fault=fault)
 
     def _on_restart_scheduled(self, t: float, event: Record) -> None:
         # The event names the next incarnation, which becomes current only when it starts.
@@ -436,6 +430,12 @@ class RunState:
         slot, current = self._slot_of(event)
         if current:
             slot.evaluated(t, event.get("duration_s", 0.0))
+
+    def _on_data_read(self, t: float, event: Record) -> None:
+        self.learning.read(event)
+
+    def _on_data_repeats(self, t: float, event: Record) -> None:
+        self.is_echo = self.learning.repeats(event["source"])
 
     def _on_fenced(self, t: float, event: Record) -> None:
         self.learning.fenced(t, event)

@@ -7,6 +7,7 @@
 - ``terminal``: output that neither fails nor passes on control characters
 - ``headline``: the held-out loss and what a run trains, in words
 - ``messages``: events and figures as sentences
+- ``data_use``: the epochs of a dataset, or the sources of a mixture, in words
 - ``table``: the replicas as a table for a terminal
 - ``live``: the console of a run, and ``watch``
 - ``summary``: the summary at the end of a run

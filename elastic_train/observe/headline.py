@@ -64,7 +64,11 @@ def when(point: LossPoint) -> str:
 
 
 def loss_at(point: LossPoint) -> str:
-    return f"{'not finite' if math.isnan(point.loss) else f'{point.loss:.4f}'} at {when(point)}"
+    return f"{loss_figure(point.loss)} at {when(point)}"
+
+
+def loss_figure(loss: float) -> str:
+    return "not finite" if math.isnan(loss) else f"{loss:.4f}"
 
 
 def held_out_fields(run_state: RunState) -> dict[str, Any] | None:

@@ -21,7 +21,7 @@ from rich.text import Text
 from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
-from elastic_train.observe import headline, messages, table, vocabulary
+from elastic_train.observe import data_use, headline, messages, table, vocabulary
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run, read_controller, whether_alive
@@ -35,6 +35,7 @@ logger = logging.getLogger(__name__)
 
 _REFRESHES_PER_S = 4
 _MESSAGES_SHOWN = 8
+_SOURCES_SHOWN = 4
 _PROGRESS_S = 5.0
 """Between two plain lines of progress."""
 _ONE_LINE_BACK = Control((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
@@ -205,14 +206,17 @@ class LiveView:
         self.console.print(Text(text), soft_wrap=True)
 
     def _view(self) -> RenderableType:
-        room = max(1, self.console.size.height - _OTHER_LINES)
+        height = self.console.size.height
         with self._lock:
+            # Sources get a third of the lines that a tall terminal has to spare.
+            sources = max(_SOURCES_SHOWN, (height - _OTHER_LINES) // 3)
+            room = max(1, height - _OTHER_LINES - len(data_use.lines(self.run_state, sources)))
             is_gone = self.is_abandoned
             now = None if is_gone else self._clock.now() + self.run_state.clock_offset_s
             spikes = [spike for spike in self.run_state.learning.spikes[-1:] if not spike.is_undone]
             return Group(
                 table.heading(self.run_state, now, is_abandoned=is_gone),
-                Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now),
+                Text(self._progress, no_wrap=True, overflow="ellipsis") or table.progress(self.run_state, now, sources),
                 Text(),
                 table.replicas(self.run_state, now, room, width=self.console.width, is_abandoned=is_gone),
                 Text(),

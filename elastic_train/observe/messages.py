@@ -10,7 +10,7 @@ from pathlib import PurePath
 
 from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import Record
-from elastic_train.learning import FenceRecord, Spike
+from elastic_train.learning import SOURCES_NAMED, FenceRecord, Spike
 from elastic_train.observe import headline, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import RATE
@@ -409,11 +409,14 @@ def _caught_up(event: Record, run_state: RunState) -> str:
 def _validated(event: Record, run_state: RunState) -> str:
     took = f" in {seconds(event['duration_s'])}" if "duration_s" in event else ""
     by, losses = f"evaluated by replica {event['replica']}{took}", run_state.learning.held_out
+    validation = run_state.learning.validations[event["outer_step"]]
+    if parts := [f"{each.name} {headline.loss_figure(each.loss)}" for each in validation.sources]:
+        by = f"by source: {', '.join(parts[:SOURCES_NAMED])}{', ...' * (len(parts) > SOURCES_NAMED)}; {by}"
     if losses is not None and losses.last.outer_step == event["outer_step"]:
-        return f"held-out loss {headline.course(losses)}; {by}"
+        other = "" if losses.is_comparable else " on other data"
+        return f"held-out loss {headline.course(losses)}{other}; {by}"
     # The evaluation of a later step was logged first.
-    loss = run_state.learning.validations[event["outer_step"]].loss
-    return f"held-out loss was {loss:.4f} at step {event['inner_step']}; {by}"
+    return f"held-out loss was {validation.loss:.4f} at step {event['inner_step']}; {by}"
 
 
 def _run_started(event: Record, run_state: RunState) -> str:
@@ -456,6 +459,7 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "caught_up": _caught_up,
     "checkpoint_saved": lambda e, state: f"outer step {e['outer_step']} saved to {places.inside(e['path'], state)}",
     "validated": _validated,
+    "data_repeats": lambda e, _: f"{e['source']} begins its second epoch: its data repeats from here on",
     "fault_injected": _fault_injected,
     "drain_started": _drain_started,
     "replica_left": lambda e, _: f"replica {e['replica']} has left, with the state of outer step {e['outer_step']}",

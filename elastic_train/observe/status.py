@@ -17,7 +17,7 @@ from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.observe import headline, messages, places, table, vocabulary
+from elastic_train.observe import data_use, headline, messages, places, table, vocabulary
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.summary import INCIDENTS_SHOWN, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
@@ -139,6 +139,7 @@ def present(run_state: RunState, controller: Controller | None, now: float | Non
             "run_dir": run_state.run_dir,
             "folder": places.folder(run_state),
             "subject": dataclasses.asdict(learning.subject),
+            "sources": data_use.source_fields(run_state),
             "earlier": None if learning.earlier is None else learning.earlier.counts(),
             "started_t": run_state.started_t,
             "training_t": run_state.training_t,

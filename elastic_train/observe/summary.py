@@ -7,7 +7,7 @@ import statistics
 from pathlib import Path
 
 from elastic_train.learning import Earlier
-from elastic_train.observe import headline, messages, places
+from elastic_train.observe import data_use, headline, messages, places
 from elastic_train.observe.terminal import printable
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES
 from elastic_train.recovery_times import Recovery
@@ -58,6 +58,7 @@ def _outcome(run_state: RunState) -> list[str]:
     ]
     if shown := messages.tokens_in_model(run_state):
         lines.append(shown + _skipped_steps(run_state))
+    lines += data_use.lines(run_state)
     if run_state.losses is not None:
         first_loss, last_loss = run_state.losses
         since = f" since step {run_state.first_step}" if run_state.first_step else ""

@@ -9,7 +9,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from elastic_train.observe import headline, messages, places, vocabulary
+from elastic_train.observe import data_use, headline, messages, places, vocabulary
 from elastic_train.observe.palette import TERMINAL
 from elastic_train.observe.terminal import printable
 from elastic_train.run_records import ReplicaView
@@ -41,8 +41,8 @@ def heading(run_state: RunState, now: float | None, *, is_abandoned: bool = Fals
     return Text("\n".join(lines), style="bold", no_wrap=True, overflow="ellipsis")
 
 
-def progress(run_state: RunState, now: float | None) -> RenderableType:
-    """Render a bar over the nominal steps, the time left, the tokens in the model, and the training's figures."""
+def progress(run_state: RunState, now: float | None, sources: int | None = None) -> RenderableType:
+    """Render a bar over the nominal steps, the time left, the training's figures, and at most that many `sources`."""
     count = Text(
         f"step {run_state.inner_step}/{run_state.steps or '?'}  outer step {run_state.outer_step}", no_wrap=True
     )
@@ -56,6 +56,7 @@ def progress(run_state: RunState, now: float | None) -> RenderableType:
         lines[1] = _STARTING if run_state.ended_t is None and not run_state.recoveries else ""
     if run_state.started_t is not None:
         lines.append(f"started {messages.date_and_time(run_state.started_t)}")
+    lines += data_use.lines(run_state, sources)
     figures = Text("\n".join(filter(None, lines)), no_wrap=True, overflow="ellipsis")
     if not run_state.steps:
         return Group(count, figures)

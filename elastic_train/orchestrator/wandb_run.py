@@ -120,12 +120,13 @@ class WandbRun:
                     row | _tokens(self._tokens_until(self._outer_step)) | {wandb_sender.STEP: event["inner_step"]}
                 )
             case "validated":
-                point = LossPoint.of(event)._replace(
-                    tokens=self._tokens_until(event["outer_step"]),
-                    held_out_tokens=event.get("tokens"),
-                    held_out_key=self._run_state.learning.subject.held_out_key,
-                )
+                point = run_state.learning.evaluation(event["outer_step"], self._tokens_until(event["outer_step"]))
                 self._put(self._held_out_row(point) | {"validation_metrics/loss": event.get("loss")})
+            case "data_read" if event["outer_step"] == run_state.outer_step:
+                sources = run_state.learning.sources
+                read = {f"source_tokens/{each.name}": each.tokens for each in sources if each.tokens is not None}
+                made = {f"source_epochs/{each.name}": each.epochs for each in sources if each.epochs is not None}
+                self._put(read | made | {wandb_sender.STEP: run_state.committed_step})
 
     def _held_out_row(self, point: LossPoint) -> Record:
         """Names without a slash come first in the service's workspace."""
@@ -134,6 +135,8 @@ class WandbRun:
         row = {"held_out_loss": point.loss}
         if point.is_comparable(first):
             row["held_out_loss_change"] = point.loss - first.loss
+        if point.mixture is not None:
+            row |= {f"source_held_out_loss/{source.name}": source.loss for source in point.sources}
         return row | _tokens(point.tokens) | {wandb_sender.STEP: point.inner_step}
 
     def _tokens_until(self, outer_step: int) -> int | None:

@@ -108,6 +108,25 @@ def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: 
     ]
 
 
+def test_a_mixture_has_a_table_that_follows_the_log(page: Page, run_dir: Path) -> None:
+    expect.set_options(timeout=PATIENCE_MS)
+    log = LineFile(run_dir / "events.jsonl")
+    started, *later = walkthrough.mixed_events("<b>code</b>")
+    log.append(started)
+    log.append(walkthrough.data_read(0.0, 0, web=(0, 0.0, 2.3)))
+    with dashboard(run_dir) as address:
+        page.goto(address)
+        expect(page.locator("#steps")).to_contain_text("; 0 of 2.3 epochs")
+        expect(page.locator("#mixture")).to_be_hidden()
+        for seq, each in enumerate(later):
+            log.append(each | {"seq": seq})
+        log.close()
+        cells = ["<b>code</b>", "240", "30.0%", "2.04 of 2.3", "9.0000 -> 4.0000"]
+        expect(page.locator("#sources tr").last.locator("td")).to_have_text(cells)
+        expect(page.locator("#mixture")).to_be_visible()
+        expect(page.locator("#feed li", has_text="second epoch")).to_have_count(1)
+
+
 def test_a_resumed_run_leads_with_its_held_out_loss_from_the_start(page: Page, run_dir: Path) -> None:
     expect.set_options(timeout=PATIENCE_MS)
     log = LineFile(run_dir / "events.jsonl")

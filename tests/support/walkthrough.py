@@ -147,6 +147,32 @@ def resumed_events() -> list[Record]:
     ]
 
 
+def data_read(after: float, outer_step: int, **sources: tuple[int, float, float | None]) -> Record:
+    """Each source has its tokens, epochs and planned epochs."""
+    keys = ("tokens", "epochs", "planned_epochs")
+    read = [{"name": name, **dict(zip(keys, figures, strict=True))} for name, figures in sources.items()]
+    return event(after, "data_read", 0, outer_step=outer_step, sources=read)
+
+
+def validated(after: float, outer_step: int, **losses: float) -> Record:
+    """An evaluation of a mixture, on 64 tokens in all."""
+    sources = [{"name": name, "loss": loss, "tokens": 64 // len(losses)} for name, loss in losses.items()]
+    at = {"outer_step": outer_step, "inner_step": 20 * outer_step}
+    return event(after, "validated", 0, **at, loss=sum(losses.values()) / len(losses), tokens=64, sources=sources)
+
+
+def mixed_events(code: str = "code") -> list[Record]:
+    """`events`, on a mixture of the stream `web` and a small source, which two readers begin to repeat."""
+    more = [
+        data_read(5.1, 0, **{"web": (0, 0.0, None), code: (0, 0.0, 2.3)}),
+        validated(5.1, 0, **{"web": 8.0, code: 9.0}),
+        *(event(9.0, "data_repeats", r, source=code) for r in (1, 2)),
+        data_read(13.1, 3, **{"web": (560, 0.0, None), code: (240, 2.04, 2.3)}),
+        validated(13.2, 3, **{"web": 5.0, code: 4.0}),
+    ]
+    return sorted([*events(), *more], key=lambda each: each["t"])
+
+
 def metrics_records() -> list[Record]:
     return [
         *(metrics(5.2, r, 1, 8.0 + r / 10) for r in (0, 1, 2)),

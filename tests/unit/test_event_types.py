@@ -25,5 +25,5 @@ def test_what_the_package_writes_is_among_the_event_types():
 
 
 def test_what_a_log_holds_is_among_the_event_types():
-    for event in walkthrough.events():
+    for event in walkthrough.mixed_events():
         assert event.keys() <= EVENTS[event["event"]].fields.keys() | EVERYWHERE

@@ -26,7 +26,7 @@ from tests.support import walkthrough
 from tests.support.mutations import DEEP, changed, damaged, fuzz, values
 
 CLOCK = ManualClock(walkthrough.START + 20)
-LOG, METRICS = walkthrough.events(), walkthrough.metrics_records()
+LOG, METRICS = walkthrough.mixed_events(), walkthrough.metrics_records()
 NOTE = {"t": 1.0, "event": "note", "text": "x"}
 
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from elastic_train import lineage
 from elastic_train.clock import Clock
 from elastic_train.events import plain
-from elastic_train.observe import headline, messages
+from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.dashboard.next_quorum import next_quorum
 from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, LaneNews, Lanes, Rows, Series
 from elastic_train.observe.history import FIGURES, Commit, LoggedStep, RunHistory, active
@@ -169,6 +169,8 @@ class PageState:
                 "held_out": headline.held_out(run_state),
                 "subject": headline.subject(run_state),
                 "tokens": messages.tokens_in_model(run_state),
+                "epochs": data_use.epochs(run_state),
+                "sources": data_use.rows(run_state),
                 "incidents": messages.incidents(run_state, _INCIDENTS_SHOWN),
             },
         }

@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from elastic_train.event_types import CAUSES
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.observe.dashboard.page_state import PageState
+from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.run_records import ReplicaView
 from elastic_train.timeline import EVALUATE
@@ -32,6 +33,15 @@ _HELD_OUT = {
     "first_step": "Inner step of that evaluation; 0: the starting weights",
 }
 """By their names in `held_out_fields`."""
+
+_SOURCES = {
+    "tokens": "Tokens of the source in the model, also from before a resume",
+    "epochs": "Passes over the source so far",
+    "planned_epochs": "Passes over the source at the end of the run, if all replicas train",
+    "held_out_loss": "Held-out loss on a source of a mixture, at the latest evaluation",
+    "held_out_first_loss": "The same at its first evaluation on that text, over all resumes",
+}
+"""The metrics of each source, by their names in `source_fields`."""
 
 _FIGURES: Mapping[str, tuple[str, Callable[[ReplicaView], float | None]]] = {
     "incarnation": ("Restarts of the replica", lambda view: view.incarnation),
@@ -78,11 +88,21 @@ class RunCollector(Collector):
         self._page_state.read()
         held_out = held_out_fields(self._page_state.history.run_state) or {}
         yield from (_gauge(f"held_out_{name}", text, held_out.get(name)) for name, text in _HELD_OUT.items())
+        yield from self._sources()
         yield from self._run()
         yield from self._progress()
         yield from self._replicas()
         yield from self._hosts()
         yield from self._events()
+
+    def _sources(self) -> Iterator[Metric]:
+        sources = source_fields(self._page_state.history.run_state)
+        for name, text in _SOURCES.items():
+            family = GaugeMetricFamily(f"elastic_train_source_{name}", text, labels=["source"])
+            for source in sources:
+                if source[name] is not None:
+                    family.add_metric([source["name"]], source[name])
+            yield family
 
     def _run(self) -> Iterator[Metric]:
         run_state, now = self._page_state.history.run_state, self._page_state.now

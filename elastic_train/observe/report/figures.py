@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.history import RunHistory, active
 from elastic_train.timeline import BUCKETS, EVALUATE, in_buckets
@@ -45,6 +46,8 @@ class Figures:
     """Of the global model, when it was last evaluated in this run folder."""
     held_out: Mapping[str, Any] | None
     """The same from its first evaluation to its last, over all resumes."""
+    sources: Sequence[Mapping[str, Any]]
+    """Tokens, epochs and held-out loss of each, over all resumes."""
     fences: int
     spikes: int
     faults: int
@@ -106,6 +109,7 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         loss=next((c.loss for c in reversed(commits) if c.loss is not None), run_state.last_loss),
         held_out_loss=None if run_state.validation is None else run_state.validation.loss,
         held_out=held_out_fields(run_state),
+        sources=source_fields(run_state),
         fences=len(run_state.learning.fences),
         spikes=len(run_state.learning.spikes),
         faults=len(run_state.faults),

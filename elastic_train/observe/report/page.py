@@ -19,7 +19,7 @@ from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import plain
-from elastic_train.observe import headline, messages, palette, places, vocabulary
+from elastic_train.observe import data_use, headline, messages, palette, places, vocabulary
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread
 from elastic_train.observe.report.pictures import slowest
@@ -128,7 +128,7 @@ def facts(run: Run) -> str:
         parts[0] += f" on {places.listed(hosts)}"
     if run_state.training_t is not None:
         parts.append(f"training began after {messages.seconds(run_state.training_t - run.start)}")
-    parts.append(messages.tokens_in_model(run_state))
+    parts += [messages.tokens_in_model(run_state), data_use.epochs(run_state)]
     if "lr" in run.settings.get("optimizer", {}):
         parts.append(f"peak learning rate {run.settings['optimizer']['lr']}")
     return "; ".join(filter(None, parts))
@@ -155,6 +155,9 @@ def _flat(settings: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, An
         if path or key not in _NO_TRAINING:
             if isinstance(value, dict):
                 yield from _flat(value, f"{path}{key}.")
+            elif isinstance(value, list) and value and all(isinstance(each, dict) for each in value):
+                for number, each in enumerate(value):
+                    yield from _flat(each, f"{path}{key}[{number}].")
             else:
                 yield f"{path}{key}", value
 
@@ -252,6 +255,7 @@ def render(runs: Sequence[Run], pictures: Mapping[str, Picture], made_at: float)
         pictures={name: (_inline(each.svg), _inline(each.narrow_svg)) for name, each in pictures.items()},
         held_out=headline.held_out(run_state),
         subject=headline.subject(run_state),
+        sources=data_use.rows(run_state),
         incidents=messages.incidents(run_state, _INCIDENTS_SHOWN),
         facts=facts(run),
         replicas=[_replica(slot, run) for slot in run_state.replicas],

@@ -298,6 +298,7 @@ def test_every_event_can_be_told() -> None:
         "validated": {"outer_step": 1, "inner_step": 20, "loss": None},
         "fault_injected": {"kind": "kill", "point": "step"},
         "control": {"request": "inject", "rank": 0, "kind": "kill"},
+        "data_repeats": {"source": "web"},
         "note": {"text": "t"},
     }
     untold = {"first_step"}

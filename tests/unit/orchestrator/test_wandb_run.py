@@ -18,7 +18,7 @@ from elastic_train.orchestrator.wandb_run import WandbRun, init_settings, run_id
 from elastic_train.replica.checkpoint.storage import WANDB_FILE, Checkpoint, CheckpointInfo
 from elastic_train.run_state import RunState
 from tests.support.contexts import context_in
-from tests.support.walkthrough import event
+from tests.support.walkthrough import data_read, event, validated
 
 STAND_IN = """
 import json, os, signal, types
@@ -149,6 +149,17 @@ def test_a_resumed_run_sends_the_earlier_curve_to_a_run_that_lacks_it(
     sent = [row for row in rows if "held_out_loss" in row]
     assert [row["step"] for row in sent] == steps
     assert sent[-1] == {"step": 40, "tokens": 200, "held_out_loss": 6.0, "held_out_loss_change": -2.0}
+
+
+def test_each_source_has_its_curves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = [data_read(1.0, 1, web=(50, 0.5, None), code=(20, 2.0, 3.0)), data_read(1.0, 0, web=(0, 0.0, None))]
+    first, then = [validated(0.0, 0, web=8.0, books=9.0)], [*counts, validated(2.0, 1, web=5.0, code=4.0)]
+    *_, read, evaluated, _ = train(tmp_path / "run", monkeypatch, first=first, then=then)
+
+    tokens, epochs = {"source_tokens/web": 50, "source_tokens/code": 20}, {"source_epochs/web": 0.5}
+    assert read == tokens | epochs | {"source_epochs/code": 2.0, wandb_sender.STEP: 5}
+    assert (evaluated["source_held_out_loss/web"], evaluated["source_held_out_loss/code"]) == (5.0, 4.0)
+    assert "held_out_loss_change" not in evaluated
 
 
 def test_rows_wait_until_the_service_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

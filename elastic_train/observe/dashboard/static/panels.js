@@ -55,7 +55,7 @@ export function drawRun(model) {
   at("done").style.width = `${run.steps ? Math.min(100, (100 * run.inner_step) / run.steps) : 0}%`;
   const steps = `Step ${count(run.inner_step)}${run.steps ? ` of ${count(run.steps)}` : ""}, outer step ${count(run.outer_step)}${run.first_step ? ` (resumed at step ${count(run.first_step)})` : ""}`;
   const { sentences } = model;
-  write(at("steps"), [steps, sentences.tokens].filter(Boolean).join("; "));
+  write(at("steps"), [steps, sentences.tokens, sentences.epochs].filter(Boolean).join("; "));
   write(at("subject"), sentences.subject);
   write(at("held-out"), capital(sentences.held_out));
   at("held-out").dataset.trend = run.held_out?.trend ?? "";
@@ -64,6 +64,19 @@ export function drawRun(model) {
   write(at("quorum"), model.next_quorum.text);
   drawTimes(model);
   drawFigures(model);
+  drawSources(sentences.sources);
+}
+
+// The server has worded the cells, as for the console and the report.
+function drawSources(rows) {
+  const columns = Object.keys(rows[0] ?? {}), head = at("source-columns"), body = at("sources");
+  at("mixture").hidden = !rows.length;
+  if (body.children.length !== rows.length || head.textContent !== columns.map(capital).join("")) {
+    head.replaceChildren(...columns.map((column) => Object.assign(make("th", capital(column)), { scope: "col" })));
+    body.replaceChildren(...rows.map(() => make("tr")));
+    for (const row of body.children) for (const column of columns) row.appendChild(make("td")).dataset.label = capital(column);
+  }
+  rows.forEach((row, index) => columns.forEach((column, place) => write(body.children[index].cells[place], row[column])));
 }
 
 export function drawTimes(model) {
