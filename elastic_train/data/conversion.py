@@ -18,12 +18,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.conversation_files import conversations_in, read_conversations
 from elastic_train.data.corpus import flush
 from elastic_train.data.file_formats import TABLES
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import read_records
 from elastic_train.data.table_files import read_table
-from elastic_train.data.text_files import read_json_lines
+from elastic_train.data.text_files import Record, json_line_cells, texts_of_cells
 
 SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record", pa.int64())])
 """A document, the number of its file in the dataset's list, and its record there, counted from 1."""
@@ -51,6 +52,8 @@ class ConversionPart:
     lines_before: int = 0
     column: str = TEXT_COLUMN
     section: str = "training"
+    is_chat: bool = False
+    """Whether the column holds conversations. Each is stored as the JSON text of its messages."""
 
     @property
     def selection(self) -> Selection:
@@ -76,8 +79,9 @@ def convert(part: ConversionPart, target: Path) -> Converted:
         OSError: a file cannot be read, or the target cannot be written.
     """
     documents = text_bytes = mended = 0
+    batches = _table_batches if part.kind in TABLES and not part.is_chat else _text_batches
     with pa.OSFile(str(target), "wb") as file, pa.ipc.new_stream(file, SCHEMA) as stream:
-        for batch, replaced in _table_batches(part) if part.kind in TABLES else _text_batches(part):
+        for batch, replaced in batches(part):
             stream.write_batch(batch)
             documents += batch.num_rows
             text_bytes += pc.sum(pc.binary_length(batch.column(0))).as_py()
@@ -110,12 +114,15 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
 def _documents(part: ConversionPart) -> Iterator[tuple[int, int, str]]:
     """Yield file, record and text of each document."""
     for file, path in enumerate(map(Path, part.paths), start=part.first):
-        if part.start or part.stop is not None:
-            records = read_json_lines(path, part.selection, part.start, part.stop, part.lines_before)
-        else:
-            records = read_records(path, part.kind, part.selection)
-        for number, text in records:
+        for number, text in _records(part, path):
             yield file, number, text
+
+
+def _records(part: ConversionPart, path: Path) -> Iterator[Record]:
+    if part.start or part.stop is not None:
+        cells = json_line_cells(path, part.selection, part.start, part.stop, part.lines_before)
+        return conversations_in(path, cells) if part.is_chat else texts_of_cells(path, cells, part.selection)
+    return (read_conversations if part.is_chat else read_records)(path, part.kind, part.selection)
 
 
 def _grouped(documents: Iterable[tuple[int, int, str]]) -> Iterator[list[tuple[int, int, str]]]:

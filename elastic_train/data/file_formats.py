@@ -21,7 +21,7 @@ from typing import IO, Literal, cast
 
 from elastic_train.config import EnvironmentProblem
 
-FileKind = Literal["text", "json", "csv", "parquet", "arrow"]
+FileKind = Literal["text", "json", "csv", "parquet", "arrow", "tokens"]
 
 SUFFIXES: dict[str, FileKind] = {
     ".txt": "text",
@@ -35,8 +35,9 @@ SUFFIXES: dict[str, FileKind] = {
     ".parquet": "parquet",
     ".arrow": "arrow",
 }
+"""Of the files that hold documents."""
 TABLES = ("parquet", "arrow")
-"""The kinds that pyarrow reads. The others are encoded text."""
+"""The kinds that pyarrow reads. The other documents are encoded text."""
 COMPRESSED = (".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz")
 
 _COMPRESSION = re.compile(
@@ -53,6 +54,7 @@ _MARKS = {
 UTF8 = "utf-8-sig"
 _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v\d+\r?\n")
 _HEAD_BYTES = 64
+_PEEK_BYTES = 8192
 _PIECE = 1 << 20
 _SCAN_BYTES = 1 << 30
 _SCAN_FILE_BYTES = 1 << 16
@@ -70,7 +72,7 @@ def format_suffix(name: str) -> str:
 
 
 def kind_of(name: str) -> FileKind | None:
-    """Return how a file of this name is read; None if it is not."""
+    """Return how the documents in a file of this name are read; None if the name does not say."""
     return SUFFIXES.get(format_suffix(name))
 
 
@@ -87,6 +89,14 @@ def is_plain(path: Path) -> bool:
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     return not _COMPRESSION.match(head) and _encoding(head) == UTF8
+
+
+def is_binary(path: Path) -> bool:
+    """Return whether the beginning of a file shows that it is no text. Raises as ``open_bytes`` does."""
+    with open_bytes(path) as (file, encoding):
+        head = file.read(_PEEK_BYTES)
+    # A PDF may begin with pages of ASCII.
+    return encoding == UTF8 and (b"\0" in head or head.startswith(b"%PDF-"))
 
 
 @contextmanager

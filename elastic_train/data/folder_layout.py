@@ -16,21 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.file_formats import SUFFIXES, FileKind, format_suffix, kind_of
-from elastic_train.data.folder_listing import DataFile, size_text
+from elastic_train.data.file_formats import SUFFIXES, FileKind, format_suffix, is_binary, kind_of
+from elastic_train.data.folder_listing import DataFile, is_token_file, size_text
 from elastic_train.data.selection import VALIDATION, Selection, listed
+from elastic_train.data.split_names import SPLITS, splits_by_name
+from elastic_train.data.token_formats import is_companion
 
 _ALL = "all"
-_SPLITS = {
-    **dict.fromkeys(("train", "training"), "train"),
-    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
-    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
-}
 _HELD_OUT = ("validation", "test")
-_WORD = re.compile(r"[^-._/ \d]+")
-_SHARD = re.compile(r"(.+)-\d{5}-of-\d{5}")
-_NO_SPLITS = (".py", ".md")
-"""In source code and manuals, "test" and "dev" are topics."""
 _METADATA = re.compile(
     r"(dataset_infos?|dataset_dict|state|meta|metadata|manifest|config|stats)\.(json|jsonl|csv)"
     r"|cache-[0-9a-f]{16}.*\.arrow|licen[cs]e(\.md|\.txt)?"
@@ -39,6 +32,9 @@ _FIRST_SUFFIXES = (".txt", ".md", ".py", ".jsonl", ".json", ".parquet")
 _STRAY_SHARE = 0.1
 """Files of other formats are left out up to this share of the bytes. Above it, the user must choose."""
 _EXAMPLES = 3
+_OTHER_FORMAT = "of another format"
+_SCRIPTS = (".py", ".md")
+"""The program that made token files, and its manual, often lie beside them."""
 
 _Card = Mapping[str, Mapping[str, list[str]]]
 """The file patterns of each split of each subset. The default subset also has the name ""."""
@@ -62,16 +58,17 @@ def choose_files(path: Path, name: str, files: Sequence[DataFile], selection: Se
     Raises:
         EnvironmentProblem: no file is left, the choice is ambiguous, or most of the data has an unknown format.
     """
-    choice = _Choice(f'{selection.key} "{name}"', files, selection)
-    split = ""
+    subject = f'{selection.key} "{name}"'
+    choice = _Choice(subject, files, selection)
     if selection.as_first_release:
-        choice.keep(lambda file: os.path.splitext(file.name)[1].lower() in _FIRST_SUFFIXES, "of another format")
-    else:
-        choice.by_pattern()
-        choice.without_metadata()
-        split = choice.by_split(choice.by_subset(_card(path)))
-    kind = choice.by_format()
-    return ChosenFiles(kind=kind, files=tuple(choice.files), split=split, left_out=choice.left_out())
+        choice.keep(lambda file: os.path.splitext(file.name)[1].lower() in _FIRST_SUFFIXES, _OTHER_FORMAT)
+        return choice.result(choice.by_format(), "")
+    choice.by_pattern()
+    if choice.is_mostly_tokens(path):
+        choice.as_tokens()
+    elif selection.files:
+        choice.with_named_text(path)
+    return choice.finish(path)
 
 
 class _Choice:
@@ -82,6 +79,8 @@ class _Choice:
         self._subject = subject
         self._selection = selection
         self._reasons: defaultdict[str, list[DataFile]] = defaultdict(list)
+        self._remedies: list[str] = []
+        self._kinds = {file.name: kind_of(file.name) for file in files}
 
     def keep(self, wanted: Callable[[DataFile], object], reason: str) -> None:
         kept: list[DataFile] = []
@@ -89,8 +88,16 @@ class _Choice:
             (kept if wanted(file) else self._reasons[reason]).append(file)
         self.files = kept
 
-    def left_out(self) -> str:
-        return "; ".join(_described(files, reason) for reason, files in self._reasons.items())
+    def finish(self, path: Path) -> ChosenFiles:
+        """Keep one subset, split and format."""
+        if any(_is_data(file) and self._kinds[file.name] for file in self.files):
+            self.keep(_is_data, "of metadata")
+        split = self.by_split(self.by_subset(_card(path)))
+        return self.result(self.by_format(), split)
+
+    def result(self, kind: FileKind, split: str) -> ChosenFiles:
+        left_out = [*(_described(files, reason) for reason, files in self._reasons.items()), *self._remedies]
+        return ChosenFiles(kind=kind, files=tuple(self.files), split=split, left_out="; ".join(left_out))
 
     def by_pattern(self) -> None:
         pattern, key = self._selection.files, f"{self._selection.key}_files"
@@ -103,12 +110,45 @@ class _Choice:
                 f'{self._subject} has no file that matches {key} = "{pattern}": it has {listed(names, 5) or "none"}'
             )
 
-    def without_metadata(self) -> None:
-        def is_data(file: DataFile) -> bool:
-            return not _METADATA.fullmatch(os.path.basename(file.name).lower())
+    def is_mostly_tokens(self, path: Path) -> bool:
+        """Return whether the token files are the data. Documents that can be read without them come first."""
+        names, is_named = {file.name for file in self.files}, bool(self._selection.files)
+        tokens = _size(file for file in self.files if is_token_file(file.name))
+        rest = [file for file in self.files if not is_token_file(file.name) and not is_companion(file.name, names)]
+        if tokens <= _size(file for file in rest if is_named or self._kinds[file.name]):
+            return False
+        try:
+            documents = _Choice(self._subject, self.files, self._selection).finish(path).files
+        except EnvironmentProblem:
+            return True
+        return _size(documents) < _STRAY_SHARE * tokens and all(
+            format_suffix(file.name) in _SCRIPTS or not _is_data(file) or is_companion(file.name, names)
+            for file in documents
+        )
 
-        if any(is_data(file) and kind_of(file.name) for file in self.files):
-            self.keep(is_data, "of metadata")
+    def as_tokens(self) -> None:
+        """Read the token files. Their indexes belong to them, and so are not left out."""
+        names = set(self._kinds)
+        self._kinds = {name: "tokens" if is_token_file(name) else None for name in names}
+        self.files = [file for file in self.files if not is_companion(file.name, names)]
+        for reason, files in list(self._reasons.items()):
+            files[:] = [file for file in files if not is_companion(file.name, names)]
+            if not files:
+                del self._reasons[reason]
+
+    def with_named_text(self, path: Path) -> None:
+        """Take the files of unknown formats that the pattern names as text, unless it names mostly records."""
+        sizes = self._sizes(filter(_is_data, self.files))
+        if sizes and sizes.most_common(1)[0][0] != "text":
+            return
+        unknown = [file for file in self.files if not self._kinds[file.name]]
+        self._kinds |= {file.name: "text" for file in unknown if _is_text(Path(file.place(path)))}
+        if not self._sizes(self.files):
+            raise EnvironmentProblem(
+                f'{self._subject}: {self._selection.key}_files = "{self._selection.files}" matches only files that '
+                f"are binary or cannot be read ({listed((file.name for file in unknown), _EXAMPLES)}): convert them "
+                "to UTF-8 text"
+            )
 
     def by_subset(self, card: _Card) -> Mapping[str, list[str]]:
         """Keep one subset, and return the patterns of its splits if the card has them."""
@@ -138,9 +178,12 @@ class _Choice:
         asked, key = self._selection.split, f"{self._selection.key}_split"
         if asked == _ALL:
             return ""
-        splits = _splits_of(self.files, declared)
-        present = sorted({splits[file.name] for file in self.files if kind_of(file.name)})
-        wanted = asked if asked in present else _SPLITS.get(asked.lower(), asked)
+        splits = splits_by_name({file.name: self._kinds[file.name] for file in self.files})
+        for split, patterns in declared.items():
+            if split:
+                splits |= {name: SPLITS.get(split, split) for name in splits if _matches(name, patterns)}
+        present = sorted({splits[file.name] for file in self.files if self._kinds[file.name]})
+        wanted = asked if asked in present else SPLITS.get(asked.lower(), asked)
         if asked and wanted not in present:
             # A name of the user's own, or one of several like train_sft and train_gen.
             named = re.compile(rf"(^|[-._/ ]){re.escape(asked)}[-._/ \d]")
@@ -158,7 +201,10 @@ class _Choice:
             kept = {next((split for split in _HELD_OUT if split in present), "")}
         if present and kept.isdisjoint(present):
             raise EnvironmentProblem(f'{self._subject} has the splits {listed(present)}: set {key} to one, or "{_ALL}"')
-        for split in sorted({*splits.values()} - kept):
+        self.keep(lambda file: self._kinds[file.name] or splits[file.name] in kept, _OTHER_FORMAT)
+        if not asked and self._selection.section != VALIDATION and not kept.issuperset(present):
+            self._remedies.append(f'{key} = "{_ALL}" reads every split')
+        for split in sorted({*present} - kept):
             staying = {name for name, its in splits.items() if its != split}
             self.keep(_named(staying), f"of the split {split}" if split else "of no split")
         read = kept.intersection(present)
@@ -167,30 +213,35 @@ class _Choice:
     def by_format(self) -> FileKind:
         """Keep the one format that the folder is made of."""
         key = f"{self._selection.key}_files"
-        sizes: Counter[FileKind] = Counter()
-        for file in self.files:
-            if found := kind_of(file.name):
-                sizes[found] += file.size
-        if not sizes:
-            others = f" (not read: {_described(self.files, 'of another format')})" if self.files else ""
+        if not (sizes := self._sizes(self.files)):
+            others = f" (not read: {_described(self.files, _OTHER_FORMAT)})" if self.files else ""
+            named = f', or set {key} = "*" to read those as plain text' if self.files else ""
             raise EnvironmentProblem(
-                f"{self._subject} is a folder without documents{others}: put files in {', '.join(SUFFIXES)} there"
+                f"{self._subject} is a folder without documents{others}: put files in {', '.join(SUFFIXES)} "
+                f"there{named}"
             )
         ((kind, size),) = sizes.most_common(1)
-        example = next(os.path.basename(file.name) for file in self.files if kind_of(file.name) == kind)
+        example = next(os.path.basename(file.name) for file in self.files if self._kinds[file.name] == kind)
         suffix = example[example.lower().rindex(format_suffix(example)) :]
         remedy = f'set {key} to a pattern such as "*{suffix}"'
         if sizes.total() - size > _STRAY_SHARE * sizes.total():
             raise EnvironmentProblem(f"{self._subject} holds {listed(sizes)} files: {remedy}, or keep one kind there")
-        others_size = sum(file.size for file in self.files) - size
-        self.keep(lambda file: kind_of(file.name) == kind, "of another format")
-        if others_size > size and not self._selection.files and not self._selection.as_first_release:
+        others = [file for file in self.files if self._kinds[file.name] != kind]
+        self.keep(lambda file: self._kinds[file.name] == kind, _OTHER_FORMAT)
+        if _size(others) > size and not self._selection.files and not self._selection.as_first_release:
+            named = ', or to "*" to read those as plain text too' if kind == "text" else ""
             raise EnvironmentProblem(
-                f"{self._subject} has {size_text(size)} that can be read, and {size_text(others_size)} in "
-                f"{_described(self._reasons['of another format'], 'of another format')}: convert those, or {remedy} "
-                "to go without them"
+                f"{self._subject} has {size_text(size)} that can be read, and {size_text(_size(others))} in "
+                f"{_described(others, _OTHER_FORMAT)}: convert those, or {remedy} to go without them{named}"
             )
         return kind
+
+    def _sizes(self, files: Iterable[DataFile]) -> Counter[FileKind]:
+        sizes: Counter[FileKind] = Counter()
+        for file in files:
+            if kind := self._kinds[file.name]:
+                sizes[kind] += file.size
+        return sizes
 
 
 def _named(names: set[str]) -> Callable[[DataFile], bool]:
@@ -206,25 +257,20 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(name, pattern.removeprefix("./").replace("**/", "*")) for pattern in patterns)
 
 
-def _splits_of(files: Sequence[DataFile], declared: Mapping[str, list[str]]) -> dict[str, str]:
-    """Return the split of each file; empty if it has none."""
-    splits = {file.name: _split_by_name(file.name) for file in files}
-    shards = {name: found[1] for name in splits if (found := _SHARD.match(os.path.basename(name)))}
-    if "train" in shards.values():
-        # Beside train-00000-of-00002, unsupervised-00000-of-00001 is a split too.
-        splits |= {name: split for name, split in shards.items() if not splits[name]}
-    for split, patterns in declared.items():
-        if split:
-            splits |= {name: _SPLITS.get(split, split) for name in splits if _matches(name, patterns)}
-    return splits
+def _is_data(file: DataFile) -> bool:
+    return not _METADATA.fullmatch(os.path.basename(file.name).lower())
 
 
-def _split_by_name(name: str) -> str:
-    """A folder that is named just like a split decides. Otherwise the last such word in the path does."""
-    if format_suffix(name) in _NO_SPLITS:
-        return ""
-    words = [*_WORD.findall(name.lower()), *name.lower().split("/")[:-1]]
-    return next((_SPLITS[word] for word in reversed(words) if word in _SPLITS), "")
+def _size(files: Iterable[DataFile]) -> int:
+    return sum(file.size for file in files)
+
+
+def _is_text(path: Path) -> bool:
+    try:
+        return not is_binary(path)
+    except (EnvironmentProblem, OSError):
+        # Such a file may only lie beside the texts.
+        return False
 
 
 def _card(folder: Path) -> _Card:

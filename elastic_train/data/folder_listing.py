@@ -13,13 +13,16 @@ from typing import NamedTuple
 import xxhash
 
 from elastic_train.data.file_formats import kind_of
+from elastic_train.data.token_formats import SUFFIXES as TOKEN_SUFFIXES
 
 _SAMPLE = 4096
 # Opening a file of a network file system is mostly waiting.
 _READERS = 16
 _AT_A_TIME = 256
 
-Identity = tuple[int, int]
+_Identity = tuple[int, int, int]
+"""Device and inode, and how surely the name is read (``_rank``)."""
+_UNKNOWN, _TOKENS, _DOCUMENTS = range(3)
 
 
 class DataFile(NamedTuple):
@@ -44,7 +47,8 @@ class DataFile(NamedTuple):
 def list_folder(path: Path) -> list[DataFile]:
     """List the files, also behind links. Hidden files and READMEs are not looked at.
 
-    A file or folder that can be reached by several names has the first one that leads over no link.
+    A file or folder that can be reached by several names has the first one that leads over no link. But a name
+    of an unknown format never hides one that is read.
 
     Raises:
         OSError: a folder or a link cannot be followed.
@@ -54,7 +58,16 @@ def list_folder(path: Path) -> list[DataFile]:
     if walk.met_link:
         walk = _Walk(elsewhere=frozenset(walk.seen))
         walk.visit(path)
-    return walk.files
+    return [
+        file
+        for file, (device, inode, rank) in walk.files
+        if not any((device, inode, higher) in walk.seen for higher in range(rank + 1, _DOCUMENTS + 1))
+    ]
+
+
+def is_token_file(name: str) -> bool:
+    """Return whether the name is that of a file of token ids."""
+    return name.lower().endswith(TOKEN_SUFFIXES)
 
 
 def sampled(path: Path, files: Sequence[DataFile]) -> tuple[DataFile, ...]:
@@ -79,16 +92,16 @@ def size_text(count: int) -> str:
 class _Walk:
     """One pass over a folder, in the order of the names, a folder's own files before those of its subfolders."""
 
-    def __init__(self, elsewhere: Collection[Identity] | None = None) -> None:
+    def __init__(self, elsewhere: Collection[_Identity] | None = None) -> None:
         """``elsewhere``: entries reachable without a link, and so skipped behind one; None: do not follow links."""
-        self.files: list[DataFile] = []
-        self.seen: set[Identity] = set()
+        self.files: list[tuple[DataFile, _Identity]] = []
+        self.seen: set[_Identity] = set()
         self.met_link = False
         self._elsewhere = elsewhere
 
     def visit(self, folder: Path | str, below: str = "", behind_link: bool = False) -> None:
         if not below:
-            self._is_new(os.stat(folder), behind_link)
+            self._is_new(_identity(os.stat(folder), _DOCUMENTS), behind_link)
         folders = []
         for entry in _visible(folder):
             if entry.is_symlink() and self._elsewhere is None:
@@ -98,28 +111,36 @@ class _Walk:
             if not is_folder and entry.name.startswith("README"):
                 # A README describes the data and is not part of it.
                 continue
-            if not is_folder and entry.is_symlink() and not kind_of(entry.name) and not os.path.exists(entry.path):
-                # A broken link is an error only if it would be read.
+            rank = _DOCUMENTS if is_folder else _rank(entry.name)
+            if rank != _DOCUMENTS and entry.is_symlink() and not os.path.exists(entry.path):
+                # A broken link is an error only if it is read. For a token file, the folder's other files decide that.
+                if rank == _TOKENS:
+                    self.files.append((DataFile(below + entry.name, 0, 0), _identity(os.lstat(entry), rank)))
                 continue
             found = entry.stat()
-            # A name of an unknown format must not hide the same file's readable name.
-            claims = is_folder or kind_of(entry.name) is not None
-            if not (is_folder or stat.S_ISREG(found.st_mode)) or not self._is_new(found, is_behind, claims):
+            identity = _identity(found, rank)
+            if not (is_folder or stat.S_ISREG(found.st_mode)) or not self._is_new(identity, is_behind):
                 continue
             if is_folder:
                 folders.append((entry, is_behind))
             else:
-                self.files.append(DataFile(below + entry.name, found.st_size, found.st_mtime_ns))
+                self.files.append((DataFile(below + entry.name, found.st_size, found.st_mtime_ns), identity))
         for entry, is_behind in folders:
             self.visit(entry.path, f"{below}{entry.name}/", is_behind)
 
-    def _is_new(self, found: os.stat_result, behind_link: bool, claims: bool = True) -> bool:
-        identity = (found.st_dev, found.st_ino)
+    def _is_new(self, identity: _Identity, behind_link: bool) -> bool:
         if identity in self.seen or (behind_link and self._elsewhere and identity in self._elsewhere):
             return False
-        if claims:
-            self.seen.add(identity)
+        self.seen.add(identity)
         return True
+
+
+def _rank(name: str) -> int:
+    return _DOCUMENTS if kind_of(name) else _TOKENS if is_token_file(name) else _UNKNOWN
+
+
+def _identity(found: os.stat_result, rank: int) -> _Identity:
+    return found.st_dev, found.st_ino, rank
 
 
 def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig, ValidationConfig
+from elastic_train.config.flavors import EMBEDDED_VOCABULARY
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.model_schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
+from elastic_train.data.conversation_files import read_conversations
+from elastic_train.data.conversations import messages_of
 from elastic_train.data.holdout import Holdout, choose
 from elastic_train.data.selection import VALIDATION, listed
 from elastic_train.data.sources import (
@@ -26,13 +30,15 @@ from elastic_train.data.sources import (
     texts_in,
     training_sources_found,
 )
+from elastic_train.data.token_files import check_token_files
 from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.data.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
 
 _TRIAL_FILES = 4
 _TRIAL_RECORDS = 16
+_TRIAL_MESSAGES = 4
 _TRIAL_CHARS = 500
-"""Of each record."""
+"""Of each text or message."""
 _PREVIEW_BYTES = 1 << 25
 _PREVIEW_CHARS = 1 << 28
 """Compressed files hold more text than their size says."""
@@ -50,14 +56,17 @@ def check_inputs(config: RunConfig) -> list[str]:
     training, notes = training_sources_found(config), list[str]()
     for source in training:
         check_source(source)
+    sources = list(training)
     if names_held_out_data(config):
         check_source(validation := source_of(config.validation))
+        sources.append(validation)
         notes += validation_warnings(config, training, validation)
     if config.validation.holdout:
         for source in training:
             preview_holdout(config, source)
-    assets = config.model.hf_assets_path
-    return notes + (check_tokenizer(assets, config.model, trial_texts(training)) if assets else [])
+    if assets := config.model.hf_assets_path:
+        notes += check_tokenizer(assets, config.model, trial_texts(training))
+    return notes + [note for source in sources for note in check_tokens(config, source)]
 
 
 def sections_read(config: RunConfig) -> dict[str, SourceConfig | ValidationConfig]:
@@ -66,18 +75,25 @@ def sections_read(config: RunConfig) -> dict[str, SourceConfig | ValidationConfi
 
 
 def preview_holdout(config: RunConfig, training: Source) -> Holdout:
-    """Return what will be held out, without converting anything. Only small local data is counted out here.
+    """Return what will be held out, without converting anything. Only small local documents are counted out here.
 
     Raises:
         EnvironmentProblem: it has too few documents, or a file cannot be read.
     """
     share = config.validation.holdout
-    if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
+    if not training.is_local or training.kind == "tokens" or sum(file.size for file in training.files) > _PREVIEW_BYTES:
         return Holdout(share=share)
     paths = spread_files(training, len(training.files))
     with name_bad_encodings(training):
         texts = (text for path in paths for text in texts_in(training, path, _PREVIEW_ROWS))
         return choose(texts, share, _PREVIEW_CHARS, training.selection.key)
+
+
+def holdout_notes(config: RunConfig, source: Source) -> list[str]:
+    """Tell which documents will be held out of a dataset, if any. Raises as ``preview_holdout`` does."""
+    if not config.validation.holdout or source.selection.section == VALIDATION or source.kind == "tokens":
+        return []
+    return [preview_holdout(config, source).note(config, source.selection.key)]
 
 
 def validation_warnings(config: RunConfig, training: Sequence[Source], validation: Source) -> list[str]:
@@ -134,10 +150,14 @@ def trial_texts(sources: Sequence[Source]) -> dict[str, str]:
 
 
 def _trial_text(source: Source) -> str:
-    """Empty for a hub dataset, which may be anything."""
+    """Empty for token files, and for a hub dataset, which may be anything."""
+    if source.kind in ("hub", "tokens"):
+        return ""
     if not source.is_local:
-        return "" if source.kind == "hub" else _ENGLISH
-    texts = (text for path in spread_files(source, _TRIAL_FILES) for text in first_texts(source, path, _TRIAL_RECORDS))
+        return _ENGLISH
+    texts = [text for path in spread_files(source, _TRIAL_FILES) for text in first_texts(source, path, _TRIAL_RECORDS)]
+    if source.is_chat:
+        texts = [message["content"] for stored in texts for message in messages_of(stored)[:_TRIAL_MESSAGES]]
     return "\n".join(text[:_TRIAL_CHARS] for text in texts).encode(errors="ignore").decode()
 
 
@@ -165,3 +185,65 @@ def check_tokenizer(
     # Without a text the trial still shows that the tokenizer loads.
     trials = (texts or {"": ""}).items()
     return [note for key, text in trials for note in try_tokenizer(Path(tokenizer.folder), text, key)]
+
+
+def check_tokens(config: RunConfig, source: Source) -> list[str]:
+    """Check that token files, or the first conversations, give tokens that can be trained on. Return notes.
+
+    Call it after ``check_source`` and ``check_tokenizer``.
+
+    Raises:
+        EnvironmentProblem: an id is beyond the vocabulary; or the chat template is missing, fails, or finds no answer.
+    """
+    assets = config.model.hf_assets_path
+    try:
+        if source.kind == "tokens":
+            notes = check_token_files(source.paths, Tokenizer.read(assets).size if assets else EMBEDDED_VOCABULARY)
+        else:
+            notes = _check_conversations(source, assets, config.training.seq_len) if source.is_chat else []
+    except EnvironmentProblem as problem:
+        raise EnvironmentProblem(f"{source.selection.key}: {problem}") from problem
+    return [f"{source.selection.key}: {note}" for note in notes]
+
+
+def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> list[str]:
+    if not hf_assets_path:
+        raise EnvironmentProblem(
+            "conversations need a chat template, but the embedded tokenizer has none: set model.hf_assets_path to the "
+            "tokenizer of a chat model"
+        )
+    # Only conversations need Jinja.
+    from elastic_train.data.encoding import Encoder, chat_template_of
+
+    folder = Path(hf_assets_path).expanduser().absolute()
+    template = chat_template_of(folder)
+    if not source.is_local:
+        return []
+    encoder = Encoder.load(folder, template)
+    lengths, roles, has_answer = list[int](), set[str](), False
+    for path in spread_files(source, _TRIAL_FILES):
+        for number, stored in islice(read_conversations(path, source.kind, source.selection), _TRIAL_RECORDS):
+            try:
+                ids, counts = encoder.conversation(stored)
+            except ValueError as error:
+                raise EnvironmentProblem(
+                    f"{path}, record {number}: {error}; change the record, or the template in {folder}"
+                ) from error
+            lengths.append(len(ids))
+            roles.update(message["role"] for message in messages_of(stored))
+            has_answer = has_answer or any(counts)
+    if lengths and not has_answer:
+        remedy = (
+            f"check that the chat template in {folder} prints the answers"
+            if "assistant" in roles
+            else f'give the answers the role "assistant" (found: {listed(sorted(roles))})'
+        )
+        raise EnvironmentProblem(
+            f"only the assistant's tokens count in the loss, and the first conversations have none: {remedy}"
+        )
+    if not (longer := sum(length > seq_len for length in lengths)):
+        return []
+    return [
+        f"{longer} of {len(lengths)} sampled conversations have more tokens than training.seq_len = {seq_len} (up to "
+        f"{max(lengths)}), and are split over samples: raise it, so that an answer sees its question"
+    ]

@@ -6,6 +6,7 @@ The command line does so before it starts a process, so nothing heavy is importe
 from __future__ import annotations
 
 import difflib
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,13 +18,16 @@ from typing import Literal
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.source_schema import SourceConfig
+from elastic_train.data.conversation_files import holds_conversations, read_conversations
+from elastic_train.data.conversations import CHAT_COLUMN
 from elastic_train.data.csv_files import read_csv
-from elastic_train.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, kind_of
+from elastic_train.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
 from elastic_train.data.folder_layout import choose_files
 from elastic_train.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
-from elastic_train.data.folder_listing import list_folder
-from elastic_train.data.selection import EVERYTHING, Selection, listed
+from elastic_train.data.folder_listing import is_token_file, list_folder
+from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
 from elastic_train.data.text_files import Record, read_json, read_text
+from elastic_train.data.token_formats import describe, is_companion
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
 
@@ -32,6 +36,8 @@ STDLIB = "stdlib"
 TITAN_DATASETS = {"c4": "", "c4_test": "tests/assets/c4_test", "c4_validation": ""}
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+")
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
+_WITH_COLUMNS = ("json", "csv", *TABLES)
 _CHECKED_FILES = 32
 """The quick check opens this many files, spread over the dataset. The conversion reads all."""
 
@@ -94,12 +100,17 @@ class Source:
     @property
     def is_local(self) -> bool:
         """Return whether the dataset is made of files of the user's."""
-        return self.kind in SUFFIXES.values()
+        return self.kind == "tokens" or self.kind in SUFFIXES.values()
 
     @property
     def subject(self) -> str:
         """Return key and value, with which an error begins."""
         return f'{self.selection.key} "{self.name}"'
+
+    @property
+    def paths(self) -> list[Path]:
+        """Return where its files are."""
+        return [Path(file.place(self.path)) for file in self.files]
 
     def brief(self) -> Source:
         """Return the dataset without the list of its files."""
@@ -120,7 +131,7 @@ def source_of(settings: TrainingConfig | SourceConfig | ValidationConfig, sectio
 
 
 def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> Source:
-    """Find a dataset; looks at names, not into data files.
+    """Find a dataset; looks at names, and at the first record for whether it holds conversations.
 
     Raises:
         EnvironmentProblem: nothing is there that can be read, or the selection does not apply to it.
@@ -137,12 +148,28 @@ def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHI
         source = Source(kind="stdlib", name=dataset, selection=selection)
     elif dataset and path.exists():
         source = _find_files(dataset, path.absolute(), selection)
+    elif dataset and os.path.isfile(f"{path}.bin"):
+        # Megatron names a pair of files by their prefix.
+        source = _find_files(dataset, Path(f"{path}.bin").absolute(), selection)
     elif _may_be_on_hub(dataset):
-        source = Source(kind="hub", name=dataset, selection=selection)
+        source = Source(kind="hub", name=dataset, selection=selection, is_chat=selection.column == CHAT_COLUMN)
     else:
         raise EnvironmentProblem(_unknown(dataset, key))
     _check_selection(source)
-    return source
+    return _with_column(source) if source.kind in _WITH_COLUMNS else source
+
+
+def listed_files(source: Source) -> dict[str, DataFile]:
+    """Return all files at the place of a local dataset by name, also those that its selection leaves out.
+
+    A resumed run reads the files that it began with, and an earlier release may have chosen them by other rules.
+
+    Raises:
+        EnvironmentProblem: the folder cannot be listed.
+    """
+    with _unreadable_named(source.subject):
+        files = list_folder(Path(source.path)) if os.path.isdir(source.path) else source.files
+    return {file.name: file for file in files}
 
 
 def check_dataset(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> None:
@@ -158,6 +185,9 @@ def check_source(source: Source) -> None:
     """
     if not source.is_local:
         return
+    if source.kind == "tokens":
+        describe(source.paths)
+        return
     paths = spread_files(source, _CHECKED_FILES)
     with name_bad_encodings(source):
         found = [first_texts(source, path, 1) for path in paths]
@@ -167,8 +197,8 @@ def check_source(source: Source) -> None:
 
 def check_all_encodings(source: Source, at_least: int = 1) -> None:
     """Raise ``EnvironmentProblem`` if ``at_least`` files of a dataset are not Unicode text, and list them."""
-    if source.kind not in TABLES:
-        check_encodings([Path(file.place(source.path)) for file in source.files], at_least)
+    if source.kind not in (*TABLES, "tokens"):
+        check_encodings(source.paths, at_least)
 
 
 @contextmanager
@@ -205,8 +235,9 @@ def first_texts(source: Source, path: Path, count: int) -> list[str]:
 def texts_in(source: Source, path: Path, rows: int) -> Iterator[str]:
     """Yield the documents of a file. A table is read ``rows`` at a time."""
     try:
-        if source.kind not in TABLES:
-            yield from (text for _, text in read_records(path, source.kind, source.selection))
+        if source.is_chat or source.kind not in TABLES:
+            read = read_conversations if source.is_chat else read_records
+            yield from (text for _, text in read(path, source.kind, source.selection))
             return
         # The import takes a quarter of a second, so do it only for tables.
         from elastic_train.data.table_files import read_table
@@ -217,15 +248,27 @@ def texts_in(source: Source, path: Path, rows: int) -> Iterator[str]:
         raise EnvironmentProblem(f"{path} cannot be read: {error.strerror or error}") from error
 
 
+def _with_column(source: Source) -> Source:
+    """Return a dataset of records with the column that is read, and whether that holds conversations."""
+    paths = spread_files(source, _CHECKED_FILES)
+    is_chat = holds_conversations(paths, source.kind, source.selection)
+    if is_chat is None and source.selection.column == TEXT_COLUMN:
+        messages = replace(source.selection, column=CHAT_COLUMN)
+        if holds_conversations(paths, source.kind, messages):
+            return replace(source, selection=messages, is_chat=True)
+    return replace(source, is_chat=bool(is_chat))
+
+
 def _check_selection(source: Source) -> None:
     """Refuse a key that would have no effect on this dataset."""
     selection = source.selection
     is_folder = source.is_local and bool(source.files[0].name)
     defaults = Selection(section=selection.section).settings()
     for key, value in selection.settings().items():
-        applies = source.is_local and source.kind != "text" if key.endswith("_column") else is_folder
+        applies = source.kind in _WITH_COLUMNS if key.endswith("_column") else is_folder
         if value != defaults[key] and not applies and source.kind != "hub":
-            what = "plain text" if key.endswith("_column") else "a single file"
+            content = "token ids" if source.kind == "tokens" else "plain text"
+            what = content if key.endswith("_column") else "a single file"
             raise EnvironmentProblem(
                 f'{key} = "{value}" does not apply to {source.subject}, which is '
                 f"{what if source.is_local else 'built in'}: remove that key"
@@ -243,22 +286,10 @@ def _find_titan(dataset: str, dataset_path: str, selection: Selection) -> Source
 
 
 def _find_files(dataset: str, path: Path, selection: Selection) -> Source:
-    subject = f'{selection.key} "{dataset}"'
-    try:
+    with _unreadable_named(f'{selection.key} "{dataset}"'):
         if not path.is_dir():
-            if (kind := kind_of(path.name)) is None:
-                raise EnvironmentProblem(
-                    f"{subject} has a suffix that is not read: use a file in {', '.join(SUFFIXES)}; text, JSON and CSV "
-                    "may be compressed as .gz, .zst, .bz2 or .xz"
-                )
-            found = path.stat()
-            files = (DataFile("", found.st_size, found.st_mtime_ns),)
-            return Source(kind=kind, name=dataset, path=str(path), selection=selection, files=files)
+            return _find_file(dataset, path, selection)
         chosen = choose_files(path, dataset, list_folder(path), selection)
-    except OSError as error:
-        raise EnvironmentProblem(
-            f"{subject}: {error.filename} cannot be read ({error.strerror}): repair or remove it"
-        ) from error
     return Source(
         kind=chosen.kind,
         name=dataset,
@@ -270,14 +301,49 @@ def _find_files(dataset: str, path: Path, selection: Selection) -> Source:
     )
 
 
+def _find_file(dataset: str, path: Path, selection: Selection) -> Source:
+    if is_companion(path.name):
+        beside = (path.with_suffix(""), path.with_suffix(".bin"))
+        path = next((each for each in beside if is_token_file(each.name) and each.is_file()), path)
+    kind: FileKind | None = "tokens" if is_token_file(path.name) else kind_of(path.name)
+    # Reading a pipe would wait, and take its beginning away.
+    if kind is None and (not path.is_file() or is_binary(path)):
+        raise EnvironmentProblem(
+            f'{selection.key} "{dataset}" is {"binary" if path.is_file() else "no regular file"}, and has no suffix '
+            f"that is read: save it as UTF-8 text, or use a file in {', '.join(SUFFIXES)}; text, JSON and CSV may be "
+            "compressed as .gz, .zst, .bz2 or .xz"
+        )
+    found = path.stat()
+    files = (DataFile("", found.st_size, found.st_mtime_ns),)
+    return Source(kind=kind or "text", name=dataset, path=str(path), selection=selection, files=files)
+
+
+@contextmanager
+def _unreadable_named(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise EnvironmentProblem(
+            f"{subject}: {error.filename} cannot be read ({error.strerror}): repair or remove it"
+        ) from error
+
+
 def _may_be_on_hub(name: str) -> bool:
-    return _HUB_NAME.fullmatch(name) is not None and kind_of(name) is None
+    return _HUB_NAME.fullmatch(name) is not None and not _has_suffix(name)
+
+
+def _has_suffix(name: str) -> bool:
+    return kind_of(name) is not None or is_token_file(name) or is_companion(name)
 
 
 def _unknown(dataset: str, key: str) -> str:
+    if _URL.match(dataset):
+        is_hub = dataset.startswith(("hf://", "https://huggingface.co/", "https://hf.co/"))
+        remedy = 'write its name on the hub, like "org/name"' if is_hub else "mount or download it, and write that path"
+        return f'{key} "{dataset}" is a URL, which is not read: {remedy}'
     if "*" in dataset:
         return f'{key} "{dataset}" does not exist: set it to the folder, and {key}_files to the pattern'
-    if "/" in dataset or kind_of(dataset):
+    if "/" in dataset or _has_suffix(dataset):
         return f'{key} "{dataset}" does not exist: check the path (relative to {Path.cwd()})'
     known = [STDLIB, *TITAN_DATASETS]
     near = difflib.get_close_matches(dataset, known, n=1)

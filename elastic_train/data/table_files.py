@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -28,17 +30,40 @@ def read_table(path: Path, kind: str, selection: Selection, rows: int) -> Iterat
         EnvironmentProblem: the file is damaged, or has no such column of strings.
         OSError: it cannot be read.
     """
+    for texts in _column(path, kind, selection, rows):
+        if str(texts.type.value_type if pa.types.is_dictionary(texts.type) else texts.type) not in _STRINGS:
+            raise EnvironmentProblem(
+                f'{path}: the "{selection.column}" column is not a string but {texts.type}: set {selection.key}_column '
+                "to one with text"
+            )
+        with _damage_named(path, kind):
+            yield _valid(texts)
+
+
+def table_values(path: Path, kind: str, selection: Selection, rows: int) -> Iterator[Any]:
+    """Yield the values of the selected column, whatever its type. Raises as ``read_table`` does."""
+    for values in _column(path, kind, selection, rows):
+        with _damage_named(path, kind):
+            yield from values.to_pylist()
+
+
+def _column(path: Path, kind: str, selection: Selection, rows: int) -> Iterator[pa.Array]:
     with path.open("rb") as file:
         head = file.read(256)
     if not head:
         return
     refuse_pointer(path, head)
+    with _damage_named(path, kind):
+        for values in _parquet(path, selection, rows) if kind == "parquet" else _arrow(path, selection, head):
+            for start in range(0, len(values), rows):
+                yield values.slice(start, rows)
+
+
+@contextmanager
+def _damage_named(path: Path, kind: str) -> Iterator[None]:
     try:
-        is_parquet = kind == "parquet"
-        for texts in _parquet(path, selection, rows) if is_parquet else _arrow(path, selection, head):
-            for start in range(0, len(texts), rows):
-                yield _valid(texts.slice(start, rows))
-    except (pa.ArrowException, OSError) as error:
+        yield
+    except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
         # pyarrow reports some damage as an OSError without a number.
         if getattr(error, "errno", None):
             raise
@@ -71,12 +96,6 @@ def _arrow(path: Path, selection: Selection, head: bytes) -> Iterator[pa.Array]:
 def _check_column(path: Path, schema: pa.Schema, selection: Selection) -> None:
     if schema.names.count(selection.column) != 1:
         raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', schema.names)}")
-    kind = schema.field(selection.column).type
-    if str(kind.value_type if pa.types.is_dictionary(kind) else kind) not in _STRINGS:
-        raise EnvironmentProblem(
-            f'{path}: the "{selection.column}" column is not a string but {kind}: set {selection.key}_column to one '
-            "with text"
-        )
 
 
 def _valid(texts: pa.Array) -> tuple[pa.Array, int]:

@@ -23,6 +23,8 @@ DOCUMENT_CHARS = 32_768
 
 Record = tuple[int, str]
 """A document's number in its file, from 1, and its text."""
+Cell = tuple[str, int, Any]
+"""What a file's records are called in an error, a record's number, and its value in the selected column."""
 
 _ARRAY_CHARS = 1 << 20
 """Characters read at a time from a JSON array."""
@@ -69,13 +71,29 @@ def read_json(path: Path, selection: Selection = EVERYTHING) -> Iterator[Record]
     A record's number is that of its line, or else its place in the file. A text that is null is empty. Memory is
     bounded by the longest record.
     """
-    return _read_values(path, selection) if spans_lines(path) else read_json_lines(path, selection)
+    return texts_of_cells(path, json_cells(path, selection), selection)
 
 
-def read_json_lines(
+def texts_of_cells(path: Path, cells: Iterable[Cell], selection: Selection) -> Iterator[Record]:
+    """Yield the texts in some records of a JSON file."""
+    for unit, number, value in cells:
+        if value is not None and not isinstance(value, str):
+            raise EnvironmentProblem(
+                f'{path}, {unit} {number}: "{selection.column}" is not a string but {type(value).__name__}: set '
+                f"{selection.key}_column to a field with text"
+            )
+        yield number, value or ""
+
+
+def json_cells(path: Path, selection: Selection) -> Iterator[Cell]:
+    """Yield the selected field of each record of a JSON file, whatever its type."""
+    return _read_values(path, selection) if spans_lines(path) else json_line_cells(path, selection)
+
+
+def json_line_cells(
     path: Path, selection: Selection, start: int = 0, stop: int | None = None, lines_before: int = 0
-) -> Iterator[Record]:
-    """Yield the texts of the lines between two offsets. These are beginnings of lines in a plain file."""
+) -> Iterator[Cell]:
+    """Yield the selected field of the lines between two offsets. These are beginnings of lines in a plain file."""
     for number, line in _lines(path, start, stop, lines_before):
         # Old line ends (a carriage return alone) are no ends of lines to the file, but separate records too.
         for part in io.StringIO(line, newline=None) if "\r" in line else (line,):
@@ -87,7 +105,7 @@ def read_json_lines(
                 except (ValueError, RecursionError) as error:
                     without_nul(path, content)
                     raise _no_json(f"{path}, line {number}", _reason(error)) from error
-                yield number, _text_of(path, "line", number, record, selection)
+                yield _cell(path, "line", number, record, selection)
 
 
 def spans_lines(path: Path) -> bool:
@@ -119,7 +137,7 @@ def _lines(path: Path, start: int, stop: int | None, lines_before: int) -> Itera
                 return
 
 
-def _read_values(path: Path, selection: Selection) -> Iterator[Record]:
+def _read_values(path: Path, selection: Selection) -> Iterator[Cell]:
     with open_text(path) as file:
         text = _ArrayText(file)
         is_array = text.following() == "["
@@ -136,7 +154,7 @@ def _read_values(path: Path, selection: Selection) -> Iterator[Record]:
             except (ValueError, RecursionError) as error:
                 without_nul(path, getattr(error, "doc", ""))
                 raise _no_json(f"{path}, record {number}", _reason(error)) from error
-            yield number, _text_of(path, "record", number, record, selection)
+            yield _cell(path, "record", number, record, selection)
             following = text.following()
             if following == ",":
                 text.take()
@@ -200,16 +218,12 @@ def _reason(error: Exception) -> str:
     return error.msg if isinstance(error, json.JSONDecodeError) else "a value is too long or nested too deeply"
 
 
-def _text_of(path: Path, unit: str, number: int, record: Any, selection: Selection) -> str:
+def _cell(path: Path, unit: str, number: int, record: Any, selection: Selection) -> Cell:
     column = selection.column
     if not isinstance(record, dict):
         fault = f'no "{column}" field, since it is no object; {_LIST_FORMS}'
     elif column not in record:
         fault = selection.lacks_column("field", record)
-    elif isinstance(text := record[column], str):
-        return text
-    elif text is None:
-        return ""
     else:
-        fault = f'"{column}" is not a string but {type(text).__name__}: set {selection.key}_column to a field with text'
+        return unit, number, record[column]
     raise EnvironmentProblem(f"{path}, {unit} {number}: {fault}")

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.mixture import training_sources
 from elastic_train.data.input_checks import (
     check_tokenizer,
-    preview_holdout,
+    check_tokens,
+    holdout_notes,
     sections_read,
     trial_texts,
     validation_warnings,
@@ -88,8 +88,7 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
             source = source_of(settings, section)
             check_source(source)
             check_all_encodings(source)
-            holds_out = section != VALIDATION and config.validation.holdout
-            holdout = preview_holdout(config, source) if holds_out else None
+            held_out = holdout_notes(config, source)
         except EnvironmentProblem as refusal:
             yield problem(refusal)
             continue
@@ -101,8 +100,7 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
         else:
             read = f" ({extent(source)})" if source.is_local else ""
             yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
-        if holdout is not None:
-            yield ok(holdout.note(config, source.selection.key))
+        yield from map(ok, held_out)
     if validation := found.pop(VALIDATION, None):
         for note in validation_warnings(config, list(found.values()), validation):
             fact, _, remedy = note.rpartition(": ")
@@ -110,14 +108,16 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
 
 
 def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
-    """Check that the tokenizer fits the model and the training data."""
+    """Check that the tokenizer fits the model and the data."""
     if config is None:
         return
-    texts: dict[str, str] = {}
-    for section, settings in training_sources(config).items():
+    texts, sources = dict[str, str](), list[Source]()
+    for section, settings in sections_read(config).items():
         # judge_data reports these problems.
         with contextlib.suppress(EnvironmentProblem):
-            texts |= trial_texts([source_of(settings, section)])
+            check_source(source := source_of(settings, section))
+            sources.append(source)
+            texts |= trial_texts([source] if section != VALIDATION else [])
     try:
         notes = check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as refusal:
@@ -127,6 +127,11 @@ def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:
     yield ok(f"{place}{_everywhere(config)}" if place else "the embedded one")
     for note in notes:
         yield warning(note, "use a tokenizer that was trained on such text")
+    for source in sources:
+        try:
+            yield from map(warning, check_tokens(config, source))
+        except EnvironmentProblem as refusal:
+            yield problem(refusal)
 
 
 def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:

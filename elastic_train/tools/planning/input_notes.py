@@ -7,7 +7,8 @@ from pathlib import Path
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.data.input_checks import (
     check_tokenizer,
-    preview_holdout,
+    check_tokens,
+    holdout_notes,
     sections_read,
     trial_texts,
     validation_warnings,
@@ -38,8 +39,7 @@ def input_notes(config: RunConfig) -> list[str]:
         found[section] = source
         if source.is_local:
             notes.append(f"{source.selection.key} reads {extent(source)}")
-        if section != VALIDATION and config.validation.holdout:
-            notes.append(preview_holdout(config, source).note(config, source.selection.key))
+        notes += holdout_notes(config, source)
     training = [source for section, source in found.items() if section != VALIDATION]
     if VALIDATION in found:
         notes += validation_warnings(config, training, found[VALIDATION])
@@ -48,7 +48,8 @@ def input_notes(config: RunConfig) -> list[str]:
         notes += check_tokenizer(config.model.hf_assets_path, config.model, texts)
     except EnvironmentProblem as problem:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
-    return notes
+        return notes
+    return notes + [note for source in found.values() for note in check_tokens(config, source)]
 
 
 def _unless_present(path: str, problem: EnvironmentProblem) -> str:

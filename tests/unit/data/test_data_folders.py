@@ -62,8 +62,11 @@ def test_a_name_that_is_not_read_hides_no_file(tmp_path: Path) -> None:
     make(tmp_path, "a.bin", "README", "_SUCCESS", ".hidden")
     (tmp_path / "b.txt").symlink_to("a.bin")
     (tmp_path / "c.png").symlink_to("gone.png")
+    make(tmp_path, "GPL-3", "blob")
+    (tmp_path / "GPL").symlink_to("GPL-3")
+    (tmp_path / "train.bin").symlink_to("blob")
 
-    assert names(tmp_path) == ["a.bin", "b.txt"]
+    assert names(tmp_path) == ["GPL-3", "b.txt", "train.bin"]
 
 
 @pytest.mark.parametrize("place", [0, 50_000, 99_999])

@@ -1,4 +1,5 @@
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,7 @@ from elastic_train.data.sources import (
     Source,
     check_dataset,
     find_source,
+    first_texts,
 )
 
 HEAVY = ("torch", "torchtitan", "datasets", "tokenizers", "pyarrow", "numpy")
@@ -75,6 +77,9 @@ def test_names_of_torchtitan_take_another_path(tmp_path: Path) -> None:
         ("./nowhere", "", "does not exist"),
         ("data/train.jsonl", "", "does not exist"),
         ("a/b/c", "", "does not exist"),
+        ("data/train.bin", "", "does not exist"),
+        ("s3://bucket/data/*", "", "is a URL, which is not read: mount"),
+        ("hf://datasets/org/name", "", 'its name on the hub, like "org/name"'),
     ],
 )
 def test_unknown_names_and_missing_paths(dataset: str, dataset_path: str, says: str) -> None:
@@ -105,10 +110,24 @@ def test_folder_with_two_kinds(tmp_path: Path) -> None:
     assert "holds text, json files" in problem_of(str(tmp_path))
 
 
-def test_unsupported_suffix(tmp_path: Path) -> None:
-    (tmp_path / "a.xlsx").write_text("text\na\n")
+@pytest.mark.parametrize(("name", "content"), [("a.xlsx", b"PK\3\4\x14\0"), ("a.pdf", b"%PDF-1.4\n"), ("a", b"a\0")])
+def test_a_binary_file_is_refused(tmp_path: Path, name: str, content: bytes) -> None:
+    (tmp_path / name).write_bytes(content)
 
-    assert ".jsonl" in problem_of(str(tmp_path / "a.xlsx"))
+    assert "is binary, and has no suffix that is read: save it as UTF-8 text" in problem_of(str(tmp_path / name))
+
+
+@pytest.mark.parametrize(("name", "encoding"), [("GPL-3", "utf-8"), ("perlfaq.pod", "utf-16")])
+def test_a_named_file_of_another_suffix_is_text(tmp_path: Path, name: str, encoding: str) -> None:
+    (tmp_path / name).write_text("grün", encoding=encoding)
+
+    assert first_texts(find_source(str(tmp_path / name), ""), tmp_path / name, 2) == ["grün"]
+
+
+def test_a_pipe_is_not_opened(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+
+    assert "is no regular file" in problem_of(str(tmp_path / "pipe"))
 
 
 def test_empty_files(tmp_path: Path) -> None:

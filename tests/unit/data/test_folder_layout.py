@@ -7,7 +7,8 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.selection import Selection
-from elastic_train.data.sources import Source, find_source
+from elastic_train.data.sources import Source, check_source, find_source, listed_files
+from tests.support.token_files import write_megatron
 from tests.unit.data.test_data_folders import make
 
 
@@ -28,6 +29,13 @@ def names(folder: Path, **selected: str) -> list[str]:
         ("wiki.train.txt", "wiki.valid.txt", "wiki.test.txt"),
         ("training_data/latest.csv", "training_data/Dev.csv", "training_data/test1.csv"),
         ("corpus.jsonl", "validation.jsonl", "eval.jsonl"),
+        ("corpus.txt", "ptb.valid.txt", "test-00000-of-00002.txt"),
+        ("TinyStories-train.txt", "TinyStories-valid.txt", "TinyStories-Test.txt.gz"),
+        ("pubmed_training.txt", "pubmed_dev.txt", "pubmed_testing.txt"),
+        ("news_train/a.txt", "news_val/a.txt", "test_data/a.txt"),
+        ("corpus.jsonl", "corpus_val.jsonl", "news_test_01.jsonl"),
+        ("train_sft.parquet", "validation_matched.parquet", "test_gen.parquet"),
+        ("fineweb_train_000001.bin", "fineweb_val_000000.bin", "test.bin"),
     ],
 )
 def test_held_out_files_are_not_trained_on(tmp_path: Path, train: str, validation: str, test: str) -> None:
@@ -35,11 +43,36 @@ def test_held_out_files_are_not_trained_on(tmp_path: Path, train: str, validatio
 
     assert names(tmp_path) == [train]
     assert found(tmp_path).left_out == (
-        f"1 file of the split test ({test}); 1 file of the split validation ({validation})"
+        f"1 file of the split test ({test}); 1 file of the split validation ({validation}); "
+        'training.dataset_split = "all" reads every split'
     )
     assert names(tmp_path, section="validation") == names(tmp_path, split="valid") == [validation]
     assert names(tmp_path, split="test") == [test]
     assert len(names(tmp_path, split="all")) == 3
+
+
+@pytest.mark.parametrize("suffix", [".txt", ".csv", ".jsonl.gz"])
+def test_a_topic_is_no_split(tmp_path: Path, suffix: str) -> None:
+    stems = ["intro", "dev-guide", "blood-test-results", "Test-Tutorial", "Test2-Transition", "performance-evaluation"]
+    make(tmp_path, *(stem + suffix for stem in [*stems, "staff-training", "dev-notes/a"]))
+
+    assert found(tmp_path).left_out == ""
+
+
+def test_ordinary_texts_beside_splits(tmp_path: Path) -> None:
+    ordinary = ["blood-test.txt", "dev-guide.txt", "train.txt", "training-guide.txt"]
+    make(tmp_path, *ordinary, "test.txt")
+
+    assert names(tmp_path) == ordinary
+    assert names(tmp_path, section="validation") == ["test.txt"]
+
+
+def test_files_that_are_not_chosen_can_still_be_found(tmp_path: Path) -> None:
+    source = found(make(tmp_path, "blood-test.txt", "test.txt"))
+
+    assert [file.name for file in source.files] == ["blood-test.txt"]
+    assert list(listed_files(source)) == ["blood-test.txt", "test.txt"]
+    assert list(listed_files(found(tmp_path / "test.txt"))) == [""]
 
 
 def test_splits_of_other_names(tmp_path: Path) -> None:
@@ -82,6 +115,9 @@ def test_metadata_is_no_second_kind(tmp_path: Path) -> None:
     [
         (["a.txt", "large.pdf"], {}, r'5 B that can be read, and 9 B in 1 file .*large\.pdf.*_files .* "\*\.txt"'),
         (["a.txt", "b.json.gz"], {}, r'holds text, json files: set training\.dataset_files .* "\*\.json\.gz"'),
+        (["GPL-3", "a.pod"], {}, r'without documents .*GPL-3.* set training\.dataset_files = "\*" to read those as'),
+        (["a.txt", "large.pod"], {}, r'or to "\*" to read those as plain text too'),
+        (["a.bin"], {"column": "body"}, "which is token ids"),
         (["a.txt"], {"files": "*.md"}, r"no file that matches .* it has a\.txt"),
         (["train.txt"], {"split": "test"}, 'no split "test" but train'),
         (["test.txt", "dev.txt"], {}, "has the splits test, validation"),
@@ -100,3 +136,60 @@ def test_a_pattern_settles_it(tmp_path: Path) -> None:
     make(tmp_path, "a.txt", "b/c.txt", "d.jsonl", "a very large file.pdf")
 
     assert names(tmp_path, files="*.txt") == names(tmp_path, files="**/*.txt") == ["a.txt", "b/c.txt"]
+
+
+def test_a_pattern_names_text_of_any_suffix(tmp_path: Path) -> None:
+    make(tmp_path, "GPL-3", "a.pod", "b.txt", "metadata.json", "wiki.test.raw", "wiki.train.raw")
+    (tmp_path / "c.png").write_bytes(b"\x89PNG\0" * 100)
+
+    assert (found(tmp_path, files="*.pod").kind, names(tmp_path, files="*.pod")) == ("text", ["a.pod"])
+    assert names(tmp_path, files="*") == ["GPL-3", "a.pod", "b.txt", "wiki.train.raw"]
+    assert names(tmp_path, files="*.raw", section="validation") == ["wiki.test.raw"]
+    assert "1 file of another format (c.png)" in found(tmp_path, files="*").left_out
+    with pytest.raises(EnvironmentProblem, match=r"matches only files that are binary .*c\.png"):
+        names(tmp_path, files="*.png")
+
+
+def test_a_pattern_over_records_names_no_text(tmp_path: Path) -> None:
+    assert names(make(tmp_path, "en/a.jsonl", "en/a long list.sha256"), files="en/*") == ["en/a.jsonl"]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "files", "read"),
+    [
+        ({"train.bin": 900, "val.bin": 99, "prepare.py": 9, "meta.pkl": 9}, "", ["train.bin"]),
+        ({"a.ds": 900, "a.ds.index": 9, "a.ds.metadata": 9, "metadata.json": 9, "log": 9}, "*", ["a.ds"]),
+        ({"a.npy": 900, "a.csv.gz": 9}, "*", ["a.npy"]),
+        ({"a.txt": 900, "a.bin": 99}, "*.bin", ["a.bin"]),
+        ({"a.txt": 900, "model.bin": 99, "b.npy": 99}, "", ["a.txt"]),
+        ({"a.txt": 9, "test_embeddings.npy": 900}, "", ["a.txt"]),
+        ({"a.txt": 9, "model.bin": 900}, "*", ["a.txt"]),
+        ({"a.pod": 900, "model.bin": 99}, "*", ["a.pod"]),
+    ],
+)
+def test_tokens_or_the_text_beside_them(tmp_path: Path, sizes: dict[str, int], files: str, read: list[str]) -> None:
+    for name, size in sizes.items():
+        (tmp_path / name).write_bytes((b"\0" if name.endswith((".bin", ".npy", ".ds")) else b"a") * size)
+
+    source = found(tmp_path, files=files)
+
+    assert [file.name for file in source.files] == read
+    assert source.kind == ("text" if read[0].endswith((".txt", ".pod")) else "tokens")
+    assert source.is_local
+
+
+def test_megatrons_pair_by_any_of_its_names(tmp_path: Path) -> None:
+    file = write_megatron(tmp_path / "web_text_document", [[1, 2, 3]])
+
+    for place in (tmp_path, file, file.with_suffix(""), file.with_suffix(".idx")):
+        source = found(place)
+        assert (source.kind, source.paths, source.left_out) == ("tokens", [file], "")
+    assert found(tmp_path, files="*.bin").left_out == ""
+
+
+def test_a_token_file_that_was_not_downloaded_is_no_silent_gap(tmp_path: Path) -> None:
+    write_megatron(tmp_path / "a", [[1, 2, 3]])
+    (tmp_path / "b.bin").symlink_to("gone")
+
+    with pytest.raises(EnvironmentProblem, match=r"b\.bin"):
+        check_source(found(tmp_path))

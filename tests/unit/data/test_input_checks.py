@@ -12,8 +12,11 @@ from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.sources import training_sources_found
 from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
 from elastic_train.tools.planning.input_notes import input_notes
+from tests.support.token_files import write_megatron
 from tests.unit.data.test_data_folders import make
 from tests.unit.data.test_tokenizer_trial import make as make_tokenizer
+
+TEMPLATE = "{% for m in messages %}{{ m.role }} {{ m.content }} </s> {% endfor %}"
 
 
 def mixture(*datasets: Path, tokenizer: Path | str = "", **validation: Any) -> RunConfig:
@@ -25,7 +28,7 @@ def mixture(*datasets: Path, tokenizer: Path | str = "", **validation: Any) -> R
     )
 
 
-def records(path: Path, *texts: str, column: str = "text") -> Path:
+def records(path: Path, *texts: object, column: str = "text") -> Path:
     path.write_text("".join(json.dumps({column: text}) + "\n" for text in texts))
     return path
 
@@ -76,3 +79,46 @@ def test_notes_name_their_source(tmp_path: Path) -> None:
         assert "keeps 10 of the 100 documents of training.sources[1].dataset" in notes
         assert notes.count("both read") == notes.count("and training.sources[1].dataset both read b.jsonl") == 1
     assert "and training.sources[1].dataset both read" in check_inputs(config)[-1]
+
+
+def test_ids_are_checked_against_the_tokenizer(tmp_path: Path) -> None:
+    make_tokenizer(tmp_path)
+    fitting, large = (write_megatron(tmp_path / f"to {top}", [[1, top]]) for top in (2047, 2048))
+
+    config = mixture(fitting, holdout=0.1)
+    assert check_inputs(config) == []
+    assert input_notes(config) == ["training.sources[0].dataset reads 1 file, 4 B"]
+    assert_refused(mixture(fitting, large), f"training.sources[1].dataset: {large} has the id 2,048")
+    assert_refused(mixture(fitting, dataset=str(large)), f"validation.dataset: {large} has the id 2,048")
+    assert_refused(mixture(fitting, tokenizer=tmp_path), "has 5 tokens: set model.hf_assets_path")
+
+
+def chat(folder: Path, template: str, answer: str = "b", role: str = "assistant") -> RunConfig:
+    make_tokenizer(folder)
+    (folder / "chat_template.jinja").write_text(template)
+    messages = [{"role": "user", "content": "a"}, {"role": role, "content": answer}]
+    return mixture(records(folder / "a.jsonl", messages[:1], messages, column="messages"), tokenizer=folder)
+
+
+def test_the_tokenizer_is_tried_on_what_is_said(tmp_path: Path) -> None:
+    assert check_inputs(chat(tmp_path, TEMPLATE)) == []
+    assert_refused(chat(tmp_path, TEMPLATE, answer="xy"), "drops 50% of a sample")
+
+
+def test_conversations_that_cannot_be_trained_on(tmp_path: Path) -> None:
+    picky = "{% if messages | length > 1 %}{{ raise_exception('too long') }}{% endif %}" + TEMPLATE
+
+    assert_refused(chat(tmp_path, ""), "sources[0].dataset: conversations need a chat template")
+    assert_refused(mixture(tmp_path / "a.jsonl"), "the embedded tokenizer has none: set model.hf_assets_path")
+    assert_refused(chat(tmp_path, picky), "a.jsonl, record 2: the chat template fails on the conversation: too long")
+    assert_refused(chat(tmp_path, TEMPLATE, role="bot"), 'the role "assistant" (found: bot, user)')
+    assert_refused(
+        RunConfig(training=TrainingConfig(dataset="org/name", dataset_column="messages")), "need a chat template"
+    )
+
+
+def test_long_conversations_are_a_note(tmp_path: Path) -> None:
+    config = chat(tmp_path, TEMPLATE, answer="b " * 5000)
+
+    for notes in (check_inputs(config), input_notes(config), [findings(config)]):
+        assert "1 of 2 sampled conversations have more tokens than training.seq_len" in notes[-1]

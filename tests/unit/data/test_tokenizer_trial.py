@@ -112,5 +112,5 @@ def test_a_dry_run_names_what_is_left_out_and_what_is_not_downloaded_yet(tmp_pat
 
     data, tokenizer = input_notes(RunConfig(model=model, training=TrainingConfig(dataset=str(tmp_path))))
 
-    assert data.endswith("reads 1 file of the split train, 1 B; not read: 1 file of the split test (test.txt)")
+    assert "reads 1 file of the split train, 1 B; not read: 1 file of the split test (test.txt)" in data
     assert tokenizer.startswith("a run would not start: model.hf_assets_path")
