@@ -5,12 +5,14 @@ help and errors appear at once.
 
 - ``init_command``: init
 - ``first_config``: the config that init writes
+- ``first_data``: the datasets of that config
 - ``train_commands``: run, submit
 - ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
 - ``run_list``: the table that list prints
 - ``plan_commands``: doctor, manifests, simulate, sweep
 - ``model_commands``: export, generate
 - ``config_flags``: a flag for every config key
+- ``repeated_flags``: refuses a flag with two values
 - ``path_arguments``: settles paths, and finds the example configs
 - ``suggestions``: answers to unknown commands and flags
 - ``console``: standard streams that survive legacy locales and write errors
@@ -31,6 +33,7 @@ from elastic_train import __version__
 from elastic_train.cli import model_commands, plan_commands, run_commands, train_commands
 from elastic_train.cli.console import ignore_write_errors, prepare_streams
 from elastic_train.cli.init_command import init
+from elastic_train.cli.repeated_flags import refuse_repeated
 from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
@@ -53,6 +56,15 @@ _GROUPS = {
 
 
 class _GroupedCommands(click.Group):
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, command, rest = super().resolve_command(ctx, args)
+        # A shell's completion parses unfinished lines.
+        if command is not None and not ctx.resilient_parsing:
+            refuse_repeated(command, rest, ctx)
+        return name, command, rest
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(len(name) for names in _GROUPS.values() for name in names)
         for title, names in _GROUPS.items():

@@ -82,7 +82,7 @@ class ConfigCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as click does, but a boolean needs no value. For a flag of another tool, say what to write here."""
         try:
-            rest = super().parse_args(ctx, list(_with_boolean_values(args)))
+            rest = super().parse_args(ctx, list(with_boolean_values(args)))
         except click.NoSuchOption as error:
             if problem := foreign_flag(error.option_name, args, str(self.name)):
                 raise ConfigError(problem) from error
@@ -124,7 +124,7 @@ def _show_all_keys(ctx: click.Context, param: click.Parameter, wanted: bool) -> 
         ctx.exit()
 
 
-def _with_boolean_values(args: Sequence[str]) -> Iterator[str]:
+def with_boolean_values(args: Sequence[str]) -> Iterator[str]:
     """Yield the arguments, with `--a.b` as `--a.b=true` and `--a.no-b` as `--a.b=false`, as torchtitan reads them.
 
     click's optional values would take CONFIG as the value in `--checkpoint.enable CONFIG`.

@@ -6,21 +6,30 @@ import itertools
 import os
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
 
-from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
+from elastic_train.cli.first_data import (
+    SELECTING,
+    absolute,
+    check_with_flags,
+    chosen_sources,
+    refuse_unwritable,
+    shared_flags,
+)
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, SourceConfig, load_config
 from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER
-from elastic_train.config.keys import value_text
+from elastic_train.config.keys import source_lines, value_text
+from elastic_train.config.mixture import SOURCES, source_names, training_sources
 from elastic_train.config.model_schema import shape_of
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import check_inputs, preview_holdout
-from elastic_train.data.selection import Selection
-from elastic_train.data.sources import check_dataset, source_of
+from elastic_train.data.run_data import extent
+from elastic_train.data.sources import STDLIB, Source, source_of
 from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
@@ -29,8 +38,6 @@ from elastic_train.tools.planning.memory import memory_of
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
 _NODE_GPUS = 8
-_SELECTING = ("column", "subset", "split", "files")
-"""Each is a flag of init, and the end of a key training.dataset_*."""
 _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
 """A comma in brackets belongs to a range, as in node[1-4,7]."""
 
@@ -44,11 +51,11 @@ _HEAD = """\
 class InitAnswers:
     """The user's choices. Empty or None: derive it from the others."""
 
-    data: str = "stdlib"
-    column: str = ""
-    subset: str = ""
-    split: str = ""
-    files: str = ""
+    data: tuple[str, ...] = (STDLIB,)
+    column: tuple[str, ...] = ()
+    subset: tuple[str, ...] = ()
+    split: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
     tokenizer: str = ""
     model: str = ""
     size: str = ""
@@ -68,9 +75,13 @@ class InitAnswers:
         """The chosen family, or the first that has the chosen size."""
         return self.model or next((name for name, flavors in FLAVORS.items() if self.size in flavors), "llama3")
 
-    def selection(self) -> dict[str, Any]:
+    def selection(self) -> dict[str, tuple[str, ...]]:
         """Return the choices that select a part of the data."""
-        return {name: value for name in _SELECTING if (value := getattr(self, name))}
+        return {name: getattr(self, name) for name in SELECTING}
+
+    def sources(self) -> list[SourceConfig]:
+        """Return the datasets to train on. Raises as `chosen_sources` does."""
+        return chosen_sources(self.data, self.selection())
 
     def is_elsewhere(self, path: str) -> bool:
         """Return whether `path` may exist on the cluster alone, so that it cannot be checked here."""
@@ -84,15 +95,21 @@ class _Entry(NamedTuple):
     """Never the user's text, which could break the line."""
 
 
+class FirstConfig(NamedTuple):
+    """A config that passes the checks of a run, and what to tell the user."""
+
+    text: str
+    reads: list[str]
+    """Lines on what the run will read."""
+    notes: list[str]
+
+
 def check_data(answers: InitAnswers) -> None:
     """Raise EnvironmentProblem if the data cannot be trained on."""
-    if answers.is_elsewhere(answers.data):
-        return
-    try:
-        check_dataset(_absolute(answers.data), "", Selection(**answers.selection()))
-    except EnvironmentProblem as problem:
-        flags = re.sub(rf"training\.dataset_({'|'.join(_SELECTING)})\b", r"--\1", str(problem))
-        raise EnvironmentProblem(flags) from problem
+    sources = answers.sources()
+    for source in sources:
+        if not answers.is_elsewhere(source.dataset):
+            check_with_flags(source, is_mixed=len(sources) > 1)
 
 
 def usual_size(answers: InitAnswers) -> str:
@@ -112,8 +129,8 @@ def usual_size(answers: InitAnswers) -> str:
     return next(name for name, shape in flavors.items() if shape.dim >= _LARGE_DIM and name not in FOR_ANY_TOKENIZER)
 
 
-def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
-    """Return the text of a config that passes the checks of a run, and notes for the user.
+def first_config(answers: InitAnswers) -> FirstConfig:
+    """Return the config for the answers.
 
     Raises:
         ConfigError: the answers give no valid config.
@@ -126,19 +143,55 @@ def first_config(answers: InitAnswers) -> tuple[str, list[str]]:
         raise ConfigError(f"--model {answers.family} has no --size {flavor}: choose {', '.join(flavors)}")
     entries = [*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]
     config, notes = _checked(entries), list[str]()
-    if not answers.is_elsewhere(answers.data):
-        try:
-            preview_holdout(config, source_of(config.training))
-        except TooFewDocuments:
-            entries = [entry for entry in entries if not entry.key.startswith("validation.")]
-            config = _checked(entries)
-            notes.append(
-                "the data has too few documents to hold any out, so the run cannot show whether its model gets "
-                "better: divide the text into more files or records"
-            )
-        if not answers.is_elsewhere(answers.tokenizer):
-            notes += check_inputs(config)
-    return _text(entries), [*notes, *_notes(answers, config)]
+    sources = training_sources(config)
+    here = {
+        section: source_of(source, section)
+        for section, source in sources.items()
+        if not answers.is_elsewhere(source.dataset)
+    }
+    if small := [source.name for source in here.values() if not _can_hold_out(config, source)]:
+        entries = [entry for entry in entries if not entry.key.startswith("validation.")]
+        config = _checked(entries)
+        notes.append(
+            f"{small[0] if len(sources) > 1 else 'the data'} has too few documents to hold any out, so the run cannot "
+            "show whether its model gets better: divide the text into more files or records"
+        )
+    if len(here) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
+        notes += check_inputs(config)
+    return FirstConfig(_text(entries), list(_reads(answers, config, here)), [*notes, *_notes(answers, config)])
+
+
+def _can_hold_out(config: RunConfig, source: Source) -> bool:
+    try:
+        preview_holdout(config, source)
+    except TooFewDocuments:
+        return False
+    return True
+
+
+def _reads(answers: InitAnswers, config: RunConfig, found: Mapping[str, Source]) -> Iterator[str]:
+    sections = training_sources(config)
+    if len(sections) > 1:
+        yield (
+            f"a mixture of {len(sections)} sources, each with an equal share of the tokens whatever its size: "
+            f"change their weights under [[{SOURCES}]]"
+        )
+        yield from (f"{flag} holds for each of them" for flag in shared_flags(answers.data, answers.selection()))
+    for section, name in zip(sections, source_names(config), strict=True):
+        source = found.get(section)
+        if source is not None and (source.is_local or source.kind == "hub"):
+            yield f"reads {name}: {extent(source)}" if source.is_local else f"streams {extent(source)}"
+
+
+def _data(sources: list[SourceConfig]) -> Iterator[_Entry]:
+    if len(sources) > 1:
+        comment = "A source's share of the tokens is its weight over the sum of all weights, whatever its size."
+        yield _Entry(SOURCES, sources, comment)
+        return
+    yield _Entry("training.dataset", sources[0].dataset, "A file, a folder, or a name on the Hugging Face hub.")
+    yield from (
+        _Entry(f"training.{name}", value) for name, value in sources[0].table().items() if name.startswith("dataset_")
+    )
 
 
 def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
@@ -148,8 +201,7 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     yield _Entry("model.name", answers.family)
     yield _Entry("model.flavor", flavor, f"{shape.summary}. Keys such as n_layers and dim change single sizes.")
     yield _Entry("model.hf_assets_path", _tokenizer(answers), "Folder of the tokenizer; empty: the embedded one.")
-    yield _Entry("training.dataset", _absolute(answers.data), "A file, a folder, or a name on the Hugging Face hub.")
-    yield from (_Entry(f"training.dataset_{name}", value) for name, value in answers.selection().items())
+    yield from _data(answers.sources())
     yield _Entry("training.steps", steps)
     yield _Entry("training.seq_len", 2048 if is_large else 128)
     yield _Entry("training.local_batch_size", 4, "Sequences of each rank in one step.")
@@ -234,9 +286,7 @@ def _gpus(answers: InitAnswers, flavor: str) -> int:
 def _checked(entries: list[_Entry]) -> RunConfig:
     """Load the entries as flags, so that an error names no line of a file that was never written."""
     flags = {entry.key: value_text(entry.value) for entry in entries}
-    for text in flags.values():
-        if any("\ud800" <= letter <= "\udfff" for letter in text):
-            raise ConfigError(f"{text!a} is not UTF-8, which a TOML file must be: rename it, or name a link to it")
+    refuse_unwritable(flags.values())
     with tempfile.NamedTemporaryFile(suffix=".toml") as empty:
         return load_config(Path(empty.name), flags, {}).config
 
@@ -245,14 +295,19 @@ def _text(entries: list[_Entry]) -> str:
     lines = []
     for section, group in itertools.groupby(entries, key=lambda entry: entry.key.rpartition(".")[0]):
         lines.append(f"\n[{section}]\n")
-        for key, value, comment in group:
+        # Keys below the tables of the sources would belong to the last of them.
+        for key, value, comment in sorted(group, key=lambda entry: entry.key == SOURCES):
+            if key == SOURCES:
+                tables = [line for source in value for line in source_lines(source)]
+                lines += [f"{line}\n" for line in ("", f"# {comment}", *tables[1:])]
+                continue
             lines += [f"# {comment}\n"] if comment else []
             lines.append(f"{key.rpartition('.')[2]} = {value_text(value)}\n")
     return _HEAD + "".join(lines)
 
 
 def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
-    for path in filter(answers.is_elsewhere, (answers.data, answers.tokenizer)):
+    for path in filter(answers.is_elsewhere, dict.fromkeys((*answers.data, answers.tokenizer))):
         yield f"{path} does not exist on this machine, so it was not checked"
     if answers.scheduler == "kubernetes" and not answers.volume:
         yield "checkpoints need a shared volume: set scheduler.kubernetes.volumes, and job.dump_folder on it"
@@ -278,11 +333,5 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
 
 def _tokenizer(answers: InitAnswers) -> str:
     """Return the tokenizer's folder, also if the user named its tokenizer.json."""
-    path = _absolute(answers.tokenizer)
+    path = absolute(answers.tokenizer)
     return os.path.dirname(path) if os.path.isfile(path) else path
-
-
-def _absolute(name: str) -> str:
-    """Return an existing path as an absolute one, so that the config works from any folder. Other names stay."""
-    path = os.path.expanduser(name)
-    return os.path.abspath(path) if os.path.exists(path) and name != InitAnswers.data else name

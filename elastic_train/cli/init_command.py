@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from elastic_train.cli.suggestions import command_line
-from elastic_train.config import EnvironmentProblem
+from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.flavors import FLAVORS, Flavor
 
 if TYPE_CHECKING:
@@ -41,11 +41,17 @@ _QUESTIONS = {
 
 @click.command(short_help="Write a first config, from questions or flags.")
 @click.argument("file", default="my_run.toml")
-@click.option("--data", "--dataset", metavar="PATH", help="File, folder or hub name. [default: Python's own sources]")
-@click.option("--column", help="Column or field of the data that holds the text. [default: text]")
-@click.option("--subset", help="Subset of the data, as on the hub.")
-@click.option("--split", help="Split of the data. [default: train]")
-@click.option("--files", metavar="PATTERN", help="Only these files of the data's folder.")
+@click.option(
+    "--data",
+    "--dataset",
+    metavar="PATH",
+    multiple=True,
+    help="File, folder or hub name. Several give a mixture with equal weights. [default: Python's own sources]",
+)
+@click.option("--column", multiple=True, help="Column or field of the data that holds the text. [default: text]")
+@click.option("--subset", multiple=True, help="Subset of the data, as on the hub.")
+@click.option("--split", multiple=True, help="Split of the data. [default: train]")
+@click.option("--files", metavar="PATTERN", multiple=True, help="Only these files of the data's folder.")
 @click.option("--tokenizer", metavar="DIR", help="Folder with a tokenizer.json. [default: the embedded one]")
 @click.option("--model", type=click.Choice(list(FLAVORS)), help="Family of the model. [default: llama3]")
 @click.option(
@@ -71,10 +77,14 @@ def init(file: str, force: bool, **flags: Any) -> int:
     """Write a short, commented config to FILE (my_run.toml), after checking the data and the tokenizer.
 
     On a terminal and without flags, it asks questions.
+
+    With several --data, give --column, --subset, --split or --files once for all, or once for each in the same order.
     """
     from elastic_train.cli.first_config import InitAnswers, first_config
+    from elastic_train.observe.terminal import printable
 
-    path, given = Path(os.path.expanduser(file)), {name: value for name, value in flags.items() if value is not None}
+    path = Path(os.path.expanduser(file))
+    given = {name: value for name, value in flags.items() if value not in (None, ())}
     asks = not given and _is_interactive()
     if path.is_dir():
         raise click.UsageError(f"{path} is a folder: name a file, such as {path / 'my_run.toml'}")
@@ -84,11 +94,12 @@ def init(file: str, force: bool, **flags: Any) -> int:
             raise click.UsageError(f"{path} exists: name another file, or overwrite it with --force")
     answers = _ask(InitAnswers()) if asks else InitAnswers(**given)
     _check_flags(answers)
-    text, notes = first_config(answers)
+    text, reads, notes = first_config(answers)
     with path.open("w" if force else "x", encoding="utf-8") as out:
         out.write(text)
-    for note in notes:
-        click.echo(f"note: {note}")
+    for line in (*reads, *(f"note: {note}" for note in notes)):
+        # The lines have names of the user's files, which must not control the terminal.
+        click.echo(printable(line))
     name = f"./{path}" if str(path).startswith("-") else path
     click.echo(f"wrote {path}")
     if answers.scheduler != "local":
@@ -132,12 +143,17 @@ def _ask(answers: InitAnswers) -> InitAnswers:
 def _until_right(answers: InitAnswers, name: str, question: str, check: Callable[[InitAnswers], object]) -> InitAnswers:
     """Repeat a question until its answer passes the check."""
     default = getattr(answers, name)
-    answer: dict[str, Any] = {}
+    default = default[0] if isinstance(default, tuple) else default
+    answer: dict[str, str] = {}
     while True:
         answer = answer or {name: click.prompt(question, default, show_default=bool(default)).strip()}
+        # The flags of the data can have several values, and a question gives one.
+        values: dict[str, Any] = {
+            key: (text,) if isinstance(getattr(answers, key), tuple) else text for key, text in answer.items()
+        }
         try:
-            check(changed := replace(answers, **answer))
-        except EnvironmentProblem as problem:
+            check(changed := replace(answers, **values))
+        except (ConfigError, EnvironmentProblem) as problem:
             click.echo(str(problem))
             # The problem may name a flag that mends it.
             flag = re.search(r"--(column|subset|split|files)\b", str(problem))

@@ -238,9 +238,9 @@ def read_flags(flags: Mapping[str, str]) -> Layer:
     for flag, text in flags.items():
         key = flag.replace("-", "_")
         if key == SOURCES:
-            layer.add(read_sources(Setting(_flag_value(text, keys()[key]), f"--{key}"), {}))
+            layer.add(read_sources(Setting(flag_value(text, keys()[key]), f"--{key}"), {}))
         elif key in keys():
-            layer.given[key] = Setting(_listed(key, _flag_value(text, keys()[key])), f"--{key}")
+            layer.given[key] = Setting(_listed(key, flag_value(text, keys()[key])), f"--{key}")
         else:
             layer.problems.append(f"--{flag}: {unknown(key)}")
     return layer
@@ -268,7 +268,8 @@ def _flatten(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]
             yield path, value
 
 
-def _flag_value(text: str, key: Key) -> Any:
+def flag_value(text: str, key: Key) -> Any:
+    """Return what the text of a flag means for a key. The value may be of a wrong type."""
     if key.is_boolean and (meant := toml_text.boolean(text)) is not None:
         return meant
     try:

@@ -29,6 +29,7 @@ import psutil
 from scripts.testbed import kubernetes_machine as machine
 from scripts.testbed.kubernetes_machine import MASTER, wait_for
 from scripts.testbed.kubernetes_programs import IMAGE, ClusterFailed, NoCluster, install, require, run, search_path
+from scripts.testbed.launched_run import merged_flags
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 
@@ -177,7 +178,7 @@ class KubernetesTestbed:
     def train(self, config: str | Path, *flags: str, namespace: str = "train", restricted: bool = False) -> str:
         """Start a run by ``elastic-train manifests`` and ``kubectl apply``. Returns kubectl's output."""
         own = ("--existing_namespace", *self.run_flags(namespace, restricted=restricted))
-        command = (sys.executable, "-m", "elastic_train", "manifests", config, *own, *flags)
+        command = (sys.executable, "-m", "elastic_train", "manifests", config, *merged_flags(*own, *flags))
         return self.kubectl("apply", "--filename=-", text=run(*command))
 
     def _claim(self, namespace: str, folder: Path) -> str:

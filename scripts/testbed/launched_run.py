@@ -22,6 +22,18 @@ def config_path(config: str) -> Path:
     return path if path.exists() else ROOT / "configs" / config
 
 
+def merged_flags(*words: str) -> list[str]:
+    """Flags with their values, without those that a later one overrides. The command line refuses a second value."""
+    flags: dict[str, list[str]] = {}
+    name = ""
+    for word in words:
+        if word.startswith("--"):
+            name = word.partition("=")[0].replace("-", "_")
+            flags.pop(name, None)
+        flags.setdefault(name, []).append(word)
+    return [word for flag in flags.values() for word in flag]
+
+
 class LaunchedRun(MarkedProcess):
     """One ``elastic-train run`` in a process of its own; leaving the context ends whatever is left of it."""
 
@@ -29,7 +41,7 @@ class LaunchedRun(MarkedProcess):
         """
         Args:
             config: a path, or a file name in ``configs/``, which runs ``WITHOUT_HOLDOUT`` unless a flag sets one.
-            flags: further command line arguments, as in ``["--training.steps", "40"]``.
+            flags: further command line arguments, as in ``["--training.steps", "40"]``. A later one overrides.
             prefix: words of a command that runs another one.
         """
         self.run_dir = run_dir
@@ -42,11 +54,9 @@ class LaunchedRun(MarkedProcess):
             "elastic_train",
             "run",
             str(config_path(config)),
-            "--run_dir",
-            str(run_dir),
-            *(() if Path(config).exists() else WITHOUT_HOLDOUT),
+            *merged_flags("--run_dir", str(run_dir), *(() if Path(config).exists() else WITHOUT_HOLDOUT), *flags),
         ]
-        super().__init__([*prefix, *command, *flags], run_dir.parent / f"{run_dir.name}.console")
+        super().__init__([*prefix, *command], run_dir.parent / f"{run_dir.name}.console")
 
     def wait_for_event(self, name: str, timeout_s: float, where: Callable[[Record], bool] = lambda _: True) -> Record:
         """The first event of that name for which ``where`` is true.

@@ -28,7 +28,7 @@ from elastic_train.orchestrator.scheduler.queue import JobPhase, JobRefused, Job
 from elastic_train.orchestrator.scheduler.slurm import SlurmQueue
 from scripts.testbed import slurm_programs
 from scripts.testbed.kubernetes_programs import ClusterFailed
-from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
+from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path, merged_flags
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
@@ -337,7 +337,9 @@ def in_apptainer(folder: Path) -> tuple[str, ...]:
 @pytest.mark.timeout(2 * END_S)
 def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: SlurmTestbed, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    flags = (*RUN, "--checkpoint.enable", "true", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image"))
+    flags = merged_flags(
+        *RUN, "--checkpoint.enable", "true", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image")
+    )
     command = [sys.executable, "-m", "elastic_train", "submit", str(config_path("llama3_tiny.toml")), *flags]
     submitted = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert submitted.returncode == 0, submitted.stderr

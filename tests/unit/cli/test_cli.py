@@ -427,7 +427,7 @@ def test_help_shows_fifteen_keys_and_names_the_rest(call, name):
         ("CONFIG --checkpoint.enable --training.steps 5", True),
         ("--checkpoint.enable false CONFIG", False),
         ("CONFIG --checkpoint.enable=false", False),
-        ("CONFIG --checkpoint.enable --checkpoint.no-enable", False),
+        ("CONFIG --checkpoint.no-enable", False),
     ],
 )
 def test_a_boolean_needs_no_value(call, config, runs, words, value):

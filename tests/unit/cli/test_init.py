@@ -124,6 +124,12 @@ def test_a_cluster_may_have_files_that_this_machine_lacks(call, flags):
         ("--scheduler ssh --hosts a,a", "more than once"),
         ("--partition gpu", "needs --scheduler slurm"),
         ("--scheduler slurm --partition \udcff", "is not UTF-8"),
+        ("--data \udcff", "is not UTF-8"),
+        ("--data=", "--data is empty"),
+        ("--data /no/data --data texts", "/no/data"),
+        ("--data texts --split a --split b", '--split is given as "a" and "b": give it once'),
+        ("--data o/a --data o/b --data o/c --split a --split b", "once for each of the 3 --data"),
+        ("--data o/a --data texts --column body", "given once holds for every --data"),
     ],
     ids=ascii,
 )
@@ -143,6 +149,48 @@ def test_the_column_is_a_flag_or_a_further_question(call, monkeypatch):
     assert call("init")[0] == 0
     assert written() == written("flags.toml")
     assert written().training.dataset_column == "body"
+
+
+def test_several_datasets_give_a_mixture(call, tmp_path):
+    Path("posts.jsonl").write_text("".join(f'{{"text": "Post {number}."}}\n' for number in range(50)))
+    code, out, _ = call("init", "--data", "posts.jsonl", "--data", "org/name", "--data", "./posts.jsonl")
+
+    config = written()
+    assert (code, config.training.steps, config.validation.holdout) == (0, 300, 0.01)
+    assert [(source.dataset, source.weight) for source in config.training.sources] == [
+        (str(tmp_path / "posts.jsonl"), 1),
+        ("org/name", 1),
+    ]
+    assert "a mixture of 2 sources" in out
+    assert "sum of all weights, whatever its size.\n[[training.sources]]\n" in Path("my_run.toml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("flags", "subsets"),
+    [
+        ("--data o/a --subset en --data o/b", ["en", "en"]),
+        ("--data o/a --subset en --data o/a --subset de", ["en", "de"]),
+        ("--data o/a --subset= --data o/b --subset de", ["", "de"]),
+    ],
+)
+def test_a_selecting_flag_holds_for_all_datasets_or_for_one_each(call, flags, subsets):
+    code, out, _ = call("init", *flags.split())
+    assert (code, [source.dataset_subset for source in written().training.sources]) == (0, subsets)
+    assert ("--subset holds for each of them" in out) == (subsets == ["en", "en"])
+
+
+def test_the_same_dataset_twice_is_no_mixture(call, tmp_path):
+    assert call("init", "--data", texts(), "--dataset", "texts/")[0] == 0
+    assert (written().training.dataset, written().training.sources) == (str(tmp_path / "texts"), ())
+
+
+def test_it_says_what_is_read_of_each_dataset(call):
+    Path(texts(), "test.txt").write_text("Held out.\n")
+    out = call("init", "--data", "texts", "--data", texts("more"), "--data", "/no/data", "--scheduler", "slurm")[1]
+    assert "reads texts: 1 file, 12 B; not read: 1 file of the split test (test.txt)" in out
+    assert "reads more: 1 file, 12 B\n" in out
+    assert "texts has too few documents" in out
+    assert "/no/data does not exist on this machine" in out
 
 
 def test_a_file_is_overwritten_only_on_request(call):
