@@ -15,9 +15,11 @@ from pathlib import Path
 from elastic_train.config import host_list, toml_text
 from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.key_conditions import remark
-from elastic_train.config.keys import Key, Section, sections, value_text
+from elastic_train.config.keys import Key, Section, sections, source_section, value_text
 from elastic_train.config.load import MAX_PROBLEMS, MAX_STRING, VARIABLES
+from elastic_train.config.mixture import SOURCES
 from elastic_train.config.path_keys import MAX_PATH
+from elastic_train.config.source_schema import MAX_SOURCES
 from elastic_train.config.torchtitan_names import REMOVED, RENAMED
 from elastic_train.event_types import GROUPS, table
 
@@ -78,6 +80,36 @@ With `checkpoint.initial_load_in_hf` and no `model.flavor`, the family and all s
 
 This needs the folder on the machine that loads the config. If only the cluster has it, write the sizes out.
 
+## Mixtures
+
+One table for each dataset takes the place of `training.dataset` and its five `dataset_*` keys:
+
+    [training]
+    steps = 10000
+
+    [[training.sources]]
+    dataset = "web/"
+    weight = 0.7
+
+    [[training.sources]]
+    dataset = "code.jsonl"
+    weight = 0.3
+    weight_from_step = {{ 9000 = 0.7 }}
+
+A key belongs to the last table above it, so the keys of `[training]` come first. [A source's keys](#trainingsources)
+are not flags. `--training.sources` takes the whole array:
+
+    elastic-train run my_run.toml --training.sources '[{{dataset = "web/", weight = 2}}, {{dataset = "code.jsonl"}}]'
+
+| given | result |
+|---|---|
+| `--training.sources` | replaces the file's sources, or its `training.dataset` with the `dataset_*` keys |
+| `--training.dataset` | replaces the file's sources, with a note |
+| both forms in one file, or both as flags | refused; a file may spell out the defaults |
+| a flag such as `--training.dataset_split` beside sources | refused: set it in each source |
+| the same data twice, or all weights 0 at some step | refused |
+| a weight from a step beyond `training.steps`; a source that always has weight 0 | a note |
+
 ## Paths
 
 Paths are settled when the config is loaded, and the run's `config.toml` has the result. A relative path starts at the
@@ -108,6 +140,7 @@ A config is TOML in UTF-8, UTF-16 or UTF-32, with any line ends. For another enc
 | characters of a number, or of a name without quotes | {toml_text.MAX_WORD} |
 | characters of a key that is a string; of a path | {MAX_STRING:,}; {MAX_PATH:,} |
 | an integer, or a number of seconds | 64 bits |
+| sources in `training.sources` | {MAX_SOURCES} |
 | hosts in `scheduler.hosts`, with ranges expanded | {host_list.MAX_HOSTS:,} |
 | characters of one host; of all together | {host_list.MAX_NAME}; {host_list.MAX_TEXT:,} |
 | digits of a number in `faults.at` | 18 |
@@ -147,14 +180,24 @@ def toml_reference() -> str:
             lines += ["", f"[{section.path}]", *_commented(f"{section.doc} {remark(section.path)}")]
         for key in section.keys:
             lines += ["", *_commented(f"{key.doc} {_remark(key)}"), _assignment(key)]
+        if section.path == "training":
+            lines += _source_example()
     return "\n".join(lines) + "\n"
+
+
+def _source_example() -> Iterator[str]:
+    """Yield a table of a mixture, all commented out."""
+    section = source_section()
+    yield from ("", f"#[[{section.path}]]", *_commented(section.doc))
+    for key in section.keys:
+        yield from ("", *_commented(f"{key.doc} ({key.wanted})"), f"#{key.field} = {_default(key)}".rstrip())
 
 
 def page() -> str:
     """The documentation of all sections and keys, in Markdown."""
     variables = [f"| `{variable}` | `{key}` |" for variable, key in VARIABLES.items()]
     parts = ["\n".join(["| variable | key |", "|---|---|", *variables])]
-    parts += ["\n".join(_table(section)) for section in sections().values() if section.keys]
+    parts += ["\n".join(_table(section)) for section in _documented()]
     return _PAGE_HEAD + "\n\n".join([*parts, "\n".join(_other_names())]) + "\n"
 
 
@@ -169,13 +212,24 @@ def with_event_tables(text: str) -> str:
     return text
 
 
+def _documented() -> Iterator[Section]:
+    for section in sections().values():
+        if section.keys:
+            yield section
+        if section.path == "training":
+            yield source_section()
+
+
 def _table(section: Section) -> Iterator[str]:
+    is_source = section.path == SOURCES
     about = f" **{text}**" if (text := remark(section.path)) else ""
-    yield f"## [{section.path}]\n\n{section.doc}{about}\n"
+    title = f"[{section.path}]" if is_source else section.path
+    yield f"## [{title}]\n\n{section.doc}{about}\n"
     yield "| key | default | meaning |"
     yield "|---|---|---|"
     for key in section.keys:
-        default = "not set" if key.default is None else f"`{value_text(key.default)}`"
+        unset = "required" if is_source else "not set"
+        default = unset if key.default is None else f"`{_default(key)}`"
         meaning = f"{key.doc} *{_sentence(key.wanted)}*" + (f" **{text}**" if (text := remark(key.path)) else "")
         yield f"| `{key.field}` | {default} | {meaning.replace('|', chr(92) + '|')} |"
 
@@ -192,8 +246,15 @@ def _other_names() -> Iterator[str]:
     yield from (f"| `{name}` | {_sentence(removed.remedy)} |" for name, removed in REMOVED.items())
 
 
+def _default(key: Key) -> str:
+    if key.default is None:
+        return ""
+    return "{}" if key.field == "weight_from_step" else value_text(key.default)
+
+
 def _assignment(key: Key) -> str:
-    return f"#{key.field} =" if key.default is None else f"{key.field} = {value_text(key.default)}"
+    # TOML would refuse tables [[training.sources]] below sources = [].
+    return f"#{key.field} =" if key.default is None or key.path == SOURCES else f"{key.field} = {_default(key)}"
 
 
 def _remark(key: Key) -> str:

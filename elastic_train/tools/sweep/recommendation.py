@@ -22,7 +22,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_train.config import RunConfig
-from elastic_train.config.keys import changed, sections, value_of, value_text
+from elastic_train.config.keys import changed, sections, source_lines, value_of, value_text
+from elastic_train.config.mixture import SOURCES
 from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.events import plain
 from elastic_train.observe import messages
@@ -257,11 +258,13 @@ def config_text(config: RunConfig, reason: str, left_open: Collection[str] = ())
 def _toml_lines(config: RunConfig, left_open: Collection[str]) -> Iterator[str]:
     # Naming one of these matters even at its default: otherwise the run chooses it.
     values = changed(config) | {key: value_of(config, key) for key in OPEN_KEYS}
-    values = {key: value for key, value in values.items() if key not in left_open}
+    values = {key: value for key, value in values.items() if key not in (*left_open, SOURCES)}
     for section in sections().values():
         told = [f"{key.field} = {value_text(values[key.path])}" for key in section.keys if key.path in values]
         if told:
             yield from ("", f"[{section.path}]", *told)
+        if section.path == "training":
+            yield from (line for source in config.training.sources for line in source_lines(source))
 
 
 def _caption(settings: Sequence[SweepSetting], what: str) -> str:

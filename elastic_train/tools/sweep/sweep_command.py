@@ -13,6 +13,8 @@ import psutil
 from rich.console import Console
 from rich.text import Text
 
+from elastic_train.config import RunConfig
+from elastic_train.config.mixture import training_sources
 from elastic_train.orchestrator import visible_devices
 from elastic_train.process_setup import usable_cores
 from elastic_train.tools.sweep import plot
@@ -87,12 +89,14 @@ def _print_results(
 def _which_loss(grid: Grid, trials: Mapping[str, Trial]) -> str:
     if any(trial.validation_loss is None for trial in trials.values()):
         return "of training, mean over the last intervals"
-    data = [(point.config.training, point.config.validation) for point in grid.points]
-    is_same = any(
-        (one.dataset, one.dataset_path) == (other.dataset, other.dataset_path) and not other.holdout
-        for one, other in data
-    )
+    is_same = any(_evaluates_training_data(point.config) for point in grid.points)
     return "of the final model on training data" if is_same else "on held-out data"
+
+
+def _evaluates_training_data(config: RunConfig) -> bool:
+    validation = config.validation
+    places = {(source.dataset, source.dataset_path) for source in training_sources(config).values()}
+    return (validation.dataset, validation.dataset_path) in places and not validation.holdout
 
 
 def _draw(

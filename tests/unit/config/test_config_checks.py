@@ -168,10 +168,6 @@ CONTRADICTIONS = {
         {"lighthouse.min_replicas": "3"},
         "lighthouse.min_replicas = 3 is more than orchestrator.replicas = 2",
     ),
-    "readers and shards": (
-        {"orchestrator.replicas": "9", "orchestrator.procs_per_replica": "8"},
-        "training.dataloader.virtual_shards = 64 is too few: 9 replicas of 8 data-parallel ranks are 72 readers",
-    ),
     "manager port": (
         {"diloco.manager_port": "29512"},
         "diloco.manager_port = 29512 can serve only one replica on a machine",

@@ -13,7 +13,7 @@ from elastic_train import titan_fixes  # isort: skip  (must come before the rest
 
 from torchtitan.distributed.activation_checkpoint import MemoryBudgetAC
 
-from elastic_train.config import ConfigError, RunConfig, key_conditions, load
+from elastic_train.config import ConfigError, RunConfig, SourceConfig, key_conditions, load
 from elastic_train.config.checks import check
 from elastic_train.config.keys import keys, sections
 from elastic_train.config.model_schema import SIZE_KEYS
@@ -26,6 +26,7 @@ VALUES = {
     "lighthouse.address": "http://head:1",
     "faults.at": ("0.0@5:exit",),
     "faults.kinds": ("exit",),
+    "training.sources": (SourceConfig(dataset="other"),),
     "parallelism.pipeline_parallel_schedule": "GPipe",
     "optimizer.stochastic_rounding": False,
     # Values that fit the other sizes, so that no refusal stands in for an effect.

@@ -110,7 +110,7 @@ def test_a_section_that_is_given_a_value(file):
 
 def test_a_key_that_is_given_a_table(file):
     message = refusal(file, "[diloco.sync_every]\nsteps = 5\n")
-    assert message == f'{file}:1: diloco.sync_every wants an integer of at least 1, got {{"steps" = 5}} (table)'
+    assert message == f"{file}:1: diloco.sync_every wants an integer of at least 1, got {{steps = 5}} (table)"
 
 
 @pytest.mark.parametrize(

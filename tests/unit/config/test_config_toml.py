@@ -102,7 +102,7 @@ def test_lines_of_keys_and_tables():
     assert lines["training.dataloader"] == 10
     assert lines["training.dataloader.virtual_shards"] == 11
     assert lines["parallelism.tensor_parallel_degree"] == 17
-    assert lines["faults.at"] == 19
+    assert (lines["faults"], lines["faults[0]"], lines["faults[0].at"]) == (18, 18, 19)
     assert lines["model"] == 21
     assert "diloco" not in lines
     assert "metrics" not in lines

@@ -142,6 +142,15 @@ def test_a_point_is_written_as_a_config_that_loads_back(config, tmp_path):
     assert load_config(file, {}, {}).config == point.config
 
 
+def test_mixtures_can_be_swept_and_recommended(config, tmp_path):
+    mixtures = [f'[{{dataset="stdlib"}}, {{dataset="o/a", weight_from_step={{9={weight}}}}}]' for weight in (2, 3)]
+    grid = make_grid(config, {"training.sources": ",".join(mixtures)}, {})
+    assert [point.config.training.sources[1].weights[1] for point in grid.points] == [(9, 2), (9, 3)]
+    file = tmp_path / "recommended.toml"
+    file.write_text(config_text(grid.points[1].to_use, "The best."))
+    assert load_config(file, {}, {}).config.training == grid.points[1].to_use.training
+
+
 def test_labels_are_short_but_unambiguous():
     assert label({"diloco.sync_every": "5", "diloco.outer_lr": "0.7"}) == "sync_every 5, outer_lr 0.7"
     assert label({"optimizer.name": "Adam", "model.name": "x"}) == "optimizer.name Adam, model.name x"
