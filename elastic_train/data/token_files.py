@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
@@ -154,16 +155,18 @@ class _OpenFiles:
     def __init__(self) -> None:
         self._files: dict[tuple[object, int], _OpenFile] = {}
         self._resident = 0
+        self._lock = threading.Lock()
 
     def fetch(self, key: tuple[object, int], file: TokenFile, start: int, stop: int) -> _OpenFile:
-        opened = self._files.get(key)
-        # Reads come at random, so no file is a better one to keep. Closing all needs no lock between threads.
-        if self._resident > _RESIDENT_BYTES or (opened is None and len(self._files) >= _OPEN_FILES):
-            self._files, self._resident, opened = {}, 0, None
-        if opened is None:
-            opened = self._files[key] = _OpenFile(file)
-        self._resident += opened.fetch(start, stop)
-        return opened
+        with self._lock:
+            opened = self._files.get(key)
+            # Reads come at random, so no file is a better one to keep.
+            if self._resident > _RESIDENT_BYTES or (opened is None and len(self._files) >= _OPEN_FILES):
+                self._files, self._resident, opened = {}, 0, None
+            if opened is None:
+                opened = self._files[key] = _OpenFile(file)
+            self._resident += opened.fetch(start, stop)
+            return opened
 
 
 _OPEN = _OpenFiles()
