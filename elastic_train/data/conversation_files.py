@@ -16,7 +16,7 @@ from elastic_train.data.text_files import Cell, Record, json_cells
 _ROWS = 256
 """Of a table, at a time."""
 _PEEKED_RECORDS = 16
-_NOTHING = (None, "", [], "[]")
+_NOTHING: tuple[object, ...] = (None, "", [], "[]")
 
 
 def holds_conversations(paths: Sequence[Path], kind: str, selection: Selection) -> bool | None:

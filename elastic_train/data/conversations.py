@@ -12,7 +12,9 @@ from typing import Any
 CHAT_COLUMN = "messages"
 
 _FORM = 'write a list of objects with "role" and "content"'
-_SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "observation": "tool"}
+_ROLES = {role: role for role in ("system", "user", "assistant", "tool")}
+_ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
+"""With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
 _BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)
 """Also matches what Python prints for such a list, so that its refusal names the cause."""
 
@@ -66,13 +68,13 @@ def _message(value: Any, name: str) -> dict[str, Any]:
     if not isinstance(fields, dict):
         raise ValueError(f"{name} is not an object but {_type_of(fields)}: {_FORM}")
     if "role" not in fields and isinstance(fields.get("from"), str):
-        speaker = fields.pop("from")
-        fields["role"] = _SHAREGPT_ROLES.get(speaker, speaker)
+        fields["role"] = fields.pop("from")
         if "value" in fields:
             fields["content"] = fields.pop("value")
     role = fields.pop("role", None)
     if not isinstance(role, str) or not role:
         raise ValueError(f'{name} has no "role": give it one, such as "user" or "assistant"')
+    role = _ROLES.get(role.strip().lower(), role)
     # A call of a tool needs no words, and most templates fail on a message without any content.
     content = fields.pop("content", "" if fields.get("tool_calls") else None)
     if content is None:

@@ -214,10 +214,10 @@ class _Choice:
         """Keep the one format that the folder is made of."""
         key = f"{self._selection.key}_files"
         if not (sizes := self._sizes(self.files)):
-            others = f" (not read: {_described(self.files, _OTHER_FORMAT)})" if self.files else ""
+            unread = f" (not read: {_described(self.files, _OTHER_FORMAT)})" if self.files else ""
             named = f', or set {key} = "*" to read those as plain text' if self.files else ""
             raise EnvironmentProblem(
-                f"{self._subject} is a folder without documents{others}: put files in {', '.join(SUFFIXES)} "
+                f"{self._subject} is a folder without documents{unread}: put files in {', '.join(SUFFIXES)} "
                 f"there{named}"
             )
         ((kind, size),) = sizes.most_common(1)

@@ -112,11 +112,12 @@ def test_a_list_as_pandas_writes_it_into_csv(tmp_path: Path) -> None:
     [
         [{"from": "human", "value": PLAIN[0]["content"]}, {"from": "gpt", "value": "two\nlines", "weight": None}],
         [PLAIN[0], {"role": "assistant", "content": [{"type": "text", "text": part} for part in ("two", "\nlines")]}],
+        [{**message, "role": f" {message['role'].title()}"} for message in PLAIN],
         [json.dumps(message) for message in PLAIN],
         [list(message.items()) for message in PLAIN],
         [PLAIN[0], {"role": b"assistant", "content": b"two\nlines"}],
     ],
-    ids=["ShareGPT", "parts", "messages as JSON", "maps", "bytes"],
+    ids=["ShareGPT", "parts", "roles as typed", "messages as JSON", "maps", "bytes"],
 )
 def test_other_spellings(value: Any) -> None:
     assert conversation_text(value) == STORED[0]
