@@ -6,13 +6,14 @@ import json
 import os
 import re
 from functools import cached_property
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.chat_template import ChatTemplate, Span
 from elastic_train.data.tokenizer import completed_config, special_tokens, stored_template
-from elastic_train.data.tokenizer_trial import begin_tokens, load_tokenizer
+from elastic_train.data.tokenizer_trial import load_tokenizer
 
 if TYPE_CHECKING:
     import tokenizers
@@ -36,10 +37,12 @@ class Encoder:
         os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
         self._tokenizer = tokenizer
         named = special_tokens(completed_config(folder))
-        self._begin = begin_tokens(tokenizer, folder)
-        self.end_token: int = tokenizer.token_to_id(named["eos_token"])
-        special = [token.content for token in tokenizer.get_added_tokens_decoder().values() if token.special]
-        self._template = ChatTemplate(chat_template, named, special) if chat_template else None
+        self._begin = _begin_tokens(tokenizer, named["eos_token"])
+        end_token = tokenizer.token_to_id(named["eos_token"])
+        assert end_token is not None, "loading a tokenizer adds the tokens that its config names"
+        self.end_token = end_token
+        added = [token.content for token in tokenizer.get_added_tokens_decoder().values() if token.content.strip()]
+        self._template = ChatTemplate(chat_template, named, added) if chat_template else None
 
     @classmethod
     def load(cls, folder: Path, chat_template: str = "") -> Encoder:
@@ -103,6 +106,19 @@ def chat_template_of(folder: Path) -> str:
             f"in {folder}, {error}: repair it, or write another one to {folder / 'chat_template.jinja'}"
         ) from error
     return source
+
+
+def _begin_tokens(tokenizer: tokenizers.Tokenizer, known: str) -> list[int]:
+    """Return the special tokens that transformers puts before a prompt of the exported model.
+
+    The post-processor in ``tokenizer.json`` decides, whatever ``bos_token`` and ``add_bos_token`` say.
+
+    Args:
+        known: a text that the tokenizer does not drop.
+    """
+    encoding = tokenizer.encode(known)
+    ids: list[int] = encoding.ids
+    return ids[: len(list(takewhile(bool, encoding.special_tokens_mask)))]
 
 
 def _messages(stored: str) -> list[dict[str, Any]]:

@@ -6,7 +6,6 @@ Importing torchtitan takes seconds, and these checks come before anything starts
 from __future__ import annotations
 
 import json
-from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +17,8 @@ if TYPE_CHECKING:
 
 _REFUSED_LOSS = 0.25
 _NOTED_LOSS = 0.01
+_NOT_EXPORTED = ("auto_map", "add_bos_token", "add_eos_token")
+"""The first names code that is not copied. Training ignores the others, but some readers of an export would not."""
 
 
 def refuse_bare_vocabulary(folder: Path) -> None:
@@ -43,19 +44,11 @@ def ensure_single_file(folder: Path) -> None:
 
 def export_tokenizer(source: Path, target: Path) -> None:
     """Write a run's tokenizer so that transformers gives the ids that the run trained on."""
-    from tokenizers.processors import TemplateProcessing
-
     copy_tokenizer(source, target)
-    tokenizer = load_tokenizer(source)
-    if tokenizer.post_processor is None and (begin := begin_tokens(tokenizer, source)):
-        token = tokenizer.id_to_token(begin[0])
-        # A name of its own, since the token's text may look like the syntax of these templates.
-        special = [{"id": "begin", "ids": begin, "tokens": [token]}]
-        tokenizer.post_processor = TemplateProcessing(single="begin $A", pair="begin $A $B:1", special_tokens=special)
-    (target / "tokenizer.json").write_text(tokenizer.to_str(), encoding="utf-8")
+    (target / "tokenizer.json").write_text(load_tokenizer(source).to_str(), encoding="utf-8")
+    config = {key: value for key, value in completed_config(target).items() if key not in _NOT_EXPORTED}
     # A model's own class, such as GPT2Tokenizer, takes only the vocabulary from that file, and splits text in its own
-    # way. Without a class the model's type chooses one. auto_map names code that is not copied.
-    config = {key: value for key, value in completed_config(target).items() if key != "auto_map"}
+    # way. Without a class the model's type chooses one.
     config |= {"tokenizer_class": "PreTrainedTokenizerFast", "model_input_names": ["input_ids", "attention_mask"]}
     (target / "tokenizer_config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
 
@@ -98,23 +91,6 @@ def token_ids(folder: Path) -> dict[str, int | None]:
     }
 
 
-def begin_tokens(tokenizer: tokenizers.Tokenizer, folder: Path) -> list[int]:
-    """Return the special tokens that transformers puts before a prompt of the exported model.
-
-    The post-processor in ``tokenizer.json`` decides, whatever ``bos_token`` and ``add_bos_token`` say.
-    """
-    config = completed_config(folder)
-    named = special_tokens(config)
-    if tokenizer.post_processor is None and (folder / "merges.txt").is_file():
-        # The user's folder had no tokenizer.json, and then transformers follows the key.
-        is_added = config.get("add_bos_token") and "bos_token" in named
-        return [tokenizer.token_to_id(named["bos_token"])] if is_added else []
-    # The end token is one text that no tokenizer drops.
-    encoding = tokenizer.encode(named["eos_token"])
-    ids: list[int] = encoding.ids
-    return ids[: len(list(takewhile(bool, encoding.special_tokens_mask)))]
-
-
 def _unknown_id(tokenizer: tokenizers.Tokenizer) -> int | None:
     if hasattr(tokenizer.model, "unk_token"):
         token = tokenizer.model.unk_token
@@ -144,7 +120,8 @@ def load_tokenizer(folder: Path) -> tokenizers.Tokenizer:
     config = completed_config(folder)
     named = [config[key] for key in special_tokens(config)]
     added = [token for token in config.get("added_tokens_decoder", {}).values() if isinstance(token, dict)]
-    tokenizer.add_special_tokens([_added_token(token) for token in (*named, *added)])
+    # torchtitan makes them all special. That changes no id, but an export would hide Qwen's <think> in its answers.
+    tokenizer.add_tokens([_added_token(token) for token in (*named, *added)])
     return tokenizer
 
 

@@ -203,6 +203,9 @@ def test_the_balance_is_never_rounded(tmp_path: Path) -> None:
 
 def test_its_tokenizer_begins_texts_as_the_documents_began(tmp_path: Path) -> None:
     write(tmp_path, build(seed=0).state_dict())
+    # This class would drop the begin token.
+    settings = tmp_path / "tokenizer" / "tokenizer_config.json"
+    settings.write_text(json.dumps({**json.loads(settings.read_text()), "tokenizer_class": "GPTNeoXTokenizer"}))
     export(tmp_path, tmp_path / "out")
 
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
