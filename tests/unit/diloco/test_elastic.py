@@ -145,6 +145,8 @@ class Replica:
         self.slot = slot
         self.parameters = [nn.Parameter(torch.arange(float(size))) for size in SIZES[: config.fragments]]
         self.moment = torch.full((2,), float(slot))
+        self.tokens = TOKENS[slot]
+        self.labels: int | None = None
         self.points: list[str] = []
         self.strike: Callable[[str], None] = lambda point: None
         self.sync_events = RecordedEvents()
@@ -215,7 +217,9 @@ class Replica:
             self.engine.before_optimizer()
             for parameter in self.parameters:
                 parameter.data += by
-            trained = Trained(tokens=TOKENS[self.slot], seconds=seconds, loss=torch.tensor(loss), grad_norm=loss / 2)
+            trained = Trained(
+                tokens=self.tokens, labels=self.labels, seconds=seconds, loss=torch.tensor(loss), grad_norm=loss / 2
+            )
             self.engine.step_ended(trained)
 
     def sync(self) -> Sync:
@@ -322,6 +326,59 @@ def test_replicas_commit_the_mean_of_what_they_learned_by_their_tokens() -> None
             assert replica.points == ["snapshot", "quorum", "reduce", "vote", "commit", "snapshot"]
         assert one.anchor_hash() == two.anchor_hash()
         assert one.engine.tokens == 2 * TOKENS[0]
+
+
+@pytest.mark.parametrize("fails_once", [False, True])
+@pytest.mark.parametrize(("labels", "share"), [((1, 3), 0.25), ((0, 3), 0.0)])
+def test_replicas_with_equal_tokens_weigh_by_their_labels(
+    labels: tuple[int, int], share: float, fails_once: bool
+) -> None:
+    with world(2) as run:
+        one, two = run.replicas
+        one.tokens = two.tokens = 10
+        one.labels, two.labels = labels
+        one.train(1.0, loss=2.0)
+        two.train(3.0, loss=4.0)
+
+        def strike(point: str) -> None:
+            if fails_once and point == "reduce":
+                one.strike = lambda point: None
+                raise OSError("no memory")
+
+        one.strike = strike
+        syncs = run.each(Replica.sync)
+
+        assert len(one.sync_events.of("retried")) == fails_once
+        moved = (share * 2 + (1 - share) * 6) * 0.7 * 1.9
+        for replica, sync in zip(run.replicas, syncs, strict=True):
+            torch.testing.assert_close(replica.engine.anchor()["0"], torch.arange(5.0) + moved)
+            assert (sync.tokens, sync.all_tokens) == (20, 40)
+            assert sync.loss == pytest.approx(share * 2.0 + (1 - share) * 4.0)
+            assert replica.engine.recent_losses() == [sync.loss]
+
+
+def test_a_fragment_is_weighted_by_the_labels_since_its_own_last_sync() -> None:
+    with world(2, replace(CONFIG, fragments=2)) as run:
+        one, two = run.replicas
+        for one.labels, two.labels in ((5, 1), (1, 1)):
+            one.train(1.0, steps=1, loss=2.0)
+            two.train(3.0, steps=1, loss=4.0)
+            sync, _ = run.each(Replica.sync)
+
+        torch.testing.assert_close(one.engine.anchor()["1"], torch.arange(3.0) + (0.75 * 2 + 0.25 * 6) * 0.7 * 1.9)
+        assert sync.loss == pytest.approx(3.0)
+
+
+@pytest.mark.parametrize("config", [CONFIG, replace(CONFIG, sync_every=6, fragments=2, overlap_steps=1)])
+def test_labels_that_equal_the_tokens_change_no_bit(config: DilocoConfig) -> None:
+    with world(2, config) as plain, world(2, config) as labelled:
+        for replica in labelled.replicas:
+            replica.labels = replica.tokens
+
+        def end_of(replica: Replica) -> tuple[list[float | None], str]:
+            return [replica.until_committed(0.1 + replica.slot / 7)[-1].loss for _ in range(4)], replica.anchor_hash()
+
+        assert labelled.each(end_of) == plain.each(end_of)
 
 
 @pytest.mark.parametrize("overlap_steps", [0, 2])

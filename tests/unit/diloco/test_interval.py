@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 
 from elastic_train.diloco.engine import Interval, Trained
 from elastic_train.diloco.schedule import OuterSchedule
+from tests.support.replica_groups import each, together
 
 SCHEDULE = OuterSchedule(steps=20, sync_every=8, fragments=2)
 STEP = Trained(tokens=10, seconds=0.5)
@@ -142,6 +143,45 @@ def test_what_was_trained_beside_a_sync_stays_unsettled(interval: Interval) -> N
     interval.begin(1)
 
     assert (interval.tokens, interval.unsettled, interval.unsettled_of(0), interval.unsettled_of(1)) == (40, 10, 10, 40)
+
+
+def test_ranks_sum_their_labels_and_weight_each_steps_loss_by_the_sum() -> None:
+    groups = together(3)
+    # By step and rank. The last rank has another rank's batch.
+    labels = [(3, 0, 0), (0, 0, 0), (2, 7, 0)]
+
+    def count(rank: int) -> tuple[int, float | None]:
+        interval = Interval(SCHEDULE)
+        for shares, loss in zip(labels, (2.0, float("nan"), 6.0), strict=True):
+            interval.add(Trained(tokens=20, labels=shares[rank], seconds=1.0, loss=torch.tensor(loss)))
+            # Again after each step, as after a cancelled attempt.
+            interval.sum_labels(groups[rank].gather)
+        return interval.labels_in(interval.unsettled), interval.loss
+
+    assert each(3, count) == [(12, (3 * 2.0 + 9 * 6.0) / 12)] * 3
+
+
+def test_labels_are_settled_with_their_tokens(interval: Interval) -> None:
+    def pending() -> list[int]:
+        interval.sum_labels(lambda own: [own, own])
+        return [interval.labels_in(interval.unsettled_of(fragment)) for fragment in (0, 1)]
+
+    interval.add(Trained(tokens=10, labels=1, seconds=1.0))
+    captured = interval.tokens
+    assert pending() == [2, 2]
+    interval.add(Trained(tokens=10, labels=2, seconds=1.0))
+    # A catch-up begins an interval, and settles nothing.
+    interval.begin(2)
+    interval.add(Trained(tokens=10, labels=4, seconds=1.0))
+    assert pending() == [14, 14]
+
+    interval.settle(0, captured)
+    assert pending() == [12, 14]
+    interval.settle(1, interval.tokens)
+    assert pending() == [12, 0]
+    interval.add(Trained(tokens=10, labels=5, seconds=1.0))
+    interval.settle_all()
+    assert pending() == [0, 0]
 
 
 def test_all_is_settled_at_once(interval: Interval) -> None:
