@@ -222,8 +222,8 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import plan_lines, plan_of
 
-    config, start_notes = _rehearse_start(loaded.config, run_dir, resume)
-    notes = [*loaded.notes, *input_notes(config), *start_notes]
+    config, step, start_notes = _rehearse_start(loaded.config, run_dir, resume)
+    notes = [*loaded.notes, *input_notes(config, step), *start_notes]
     for line in plan_lines(config, plan_of(config), requests_of(config)):
         click.echo(line)
     for note in notes:
@@ -231,18 +231,23 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int
     return 0
 
 
-def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, list[str]]:
-    """Refuse a resume that the run would refuse, and return the config and the notes that it would have."""
+def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, int, list[str]]:
+    """Refuse a resume that the run would refuse, and return the config, first step and notes that it would have."""
+    from elastic_train.data.resumed_data import continued
     from elastic_train.data.run_data import settle
-    from elastic_train.orchestrator.resume import continued, refuse_step_without_run, resumption
+    from elastic_train.orchestrator.resume import refuse_step_without_run, resumption
     from elastic_train.orchestrator.run_folder import refuse_taken
 
     if resume is None:
         refuse_step_without_run(config)
-        return config, []
+        return config, 0, []
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
-    return config, [*notes, *continued(settle(config), checkpoint)[1]]
+    return (
+        config,
+        checkpoint.facts.step,
+        [*notes, *continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)[1]],
+    )
 
 
 _FOLDERS: tuple[click.Parameter, ...] = (

@@ -2,22 +2,38 @@
 
 - ``loader``: the data loader of one rank
 - ``position``: positions in the virtual shards, and each shard's owner
+- ``mixing``: which source gives a reader's next sample
+- ``read_ahead``: the thread that reads ahead of the step
+- ``shard_samples``: opens any source as shards of samples
+- ``shuffle``: permutations that need no memory
+- ``balanced_shards``: shuffles converted documents, and gives each shard equal tokens
+- ``stored_texts``: reads any part of converted documents
+- ``token_counts``: counts their tokens, by samples
+- ``token_shards``: shuffles the sequences of token files
+- ``sequences``: counts those, and holds some out
+- ``size_estimate``: the tokens of a dataset that is not converted
+- ``epochs``: how many epochs a run makes
 - ``stream``: tokenizes one shard and packs it into samples
-- ``virtual_shards``: splits a dataset into shards
+- ``virtual_shards``: splits a stream or held-out data into shards
 - ``documents``: opens any kind of dataset
 - ``sources``: finds and checks the dataset that a config names
 - ``input_checks``: checks a config's datasets against each other, the holdout and the tokenizer
 - ``selection``: the keys that select a column, split, subset and files
 - ``folder_listing``: lists a folder's files once each
 - ``folder_layout``: chooses a folder's subset, split and format
+- ``split_names``: tells the split of a file from the names in its folder
 - ``run_data``: pins a run's files and tokenizer
+- ``resumed_data``: compares them with a checkpoint's
+- ``cache``: a host's cache folder
 - ``preparation``: fills a host's cache with the run's data
 - ``data_process``: prepares data on a remote host
+- ``converted``: divides a dataset's conversion into parts, and finds the result
 - ``conversion``: converts files to Arrow, in worker processes
 - ``file_formats``: suffixes, compression and encodings
 - ``text_files``: reads text and JSON files
 - ``csv_files``: reads CSV and TSV files
 - ``table_files``: reads Parquet and Arrow files
+- ``conversation_files``: finds and reads the conversations in files
 - ``conversations``: recognizes conversations, and gives each one stored form
 - ``token_files``: reads tokens that were made beforehand, by memory map
 - ``token_formats``: finds the ids in such files, by header, index or metadata

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import filelock
-import platformdirs
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.flavors import EMBEDDED_VOCABULARY
+from elastic_train.data.cache import CACHE_VARIABLE, cache_folder, flush
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.text_files import cut
 
@@ -31,7 +31,6 @@ logger = logging.getLogger(__name__)
 # Part of the folder's name. Raise it when the built files change.
 FORMAT_VERSION = 2
 
-CACHE_VARIABLE = "ELASTIC_TRAIN_CACHE"
 
 BOS = "<|begin_of_text|>"
 EOS = "<|end_of_text|>"
@@ -59,12 +58,6 @@ class CorpusPaths:
     """A folder that torchtitan's tokenizer reads."""
 
 
-def cache_folder() -> Path:
-    """``$ELASTIC_TRAIN_CACHE``, or the user's cache folder on this platform."""
-    named = os.environ.get(CACHE_VARIABLE)
-    return Path(named).expanduser() if named else platformdirs.user_cache_path("elastic_train")
-
-
 def corpus_name() -> str:
     """Return the name of this Python's embedded corpus. Equal names mean equal documents."""
     return f"stdlib-{platform.python_version()}-{FORMAT_VERSION}"
@@ -87,7 +80,7 @@ def ensure_corpus() -> CorpusPaths:
     cache = cache_folder()
     home = cache / corpus_name()
     # The folder appears by a rename, so it is complete if it exists. A finished cache may be read-only.
-    if not home.is_dir():
+    if not os.path.isdir(home):
         try:
             _build_once(cache, home)
         except filelock.Timeout as error:
@@ -106,7 +99,7 @@ def ensure_corpus() -> CorpusPaths:
 def _build_once(cache: Path, home: Path) -> None:
     cache.mkdir(parents=True, exist_ok=True)
     with filelock.FileLock(cache / f"{home.name}.lock", timeout=_LOCK_TIMEOUT_S):
-        if home.is_dir():
+        if os.path.isdir(home):
             return
         unfinished = f".{home.name}."
         for left in cache.glob(f"{unfinished}*"):
@@ -188,12 +181,3 @@ def _write_tokenizer(documents: list[str], folder: Path) -> None:
     tokenizer.save(str(folder / "tokenizer.json"))
     settings = {"bos_token": BOS, "eos_token": EOS, "tokenizer_class": "PreTrainedTokenizerFast"}
     (folder / "tokenizer_config.json").write_text(json.dumps(settings), encoding="utf-8")
-
-
-def flush(path: Path) -> None:
-    """Fsync a file, so that a power loss after the rename cannot leave it empty."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

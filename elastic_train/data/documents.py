@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 from collections.abc import Callable, Sequence
@@ -13,10 +14,11 @@ from datasets.exceptions import DatasetNotFoundError
 from torchtitan.hf_datasets.text_datasets import DATASETS
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.converted import ensure_prepared
 from elastic_train.data.corpus import ensure_corpus
 from elastic_train.data.holdout_files import HeldOut
 from elastic_train.data.hub import missing, patiently, reason_of, root_of
-from elastic_train.data.preparation import ensure_holdout, ensure_prepared
+from elastic_train.data.preparation import ensure_holdout
 from elastic_train.data.run_data import settled
 from elastic_train.data.selection import EVERYTHING, listed
 from elastic_train.data.sources import DataError, Source
@@ -24,6 +26,7 @@ from elastic_train.data.virtual_shards import AnyDataset, Documents, Record
 
 logger = logging.getLogger(__name__)
 
+_UNWRITABLE = (errno.EACCES, errno.EROFS, errno.ENOSPC, errno.EDQUOT)
 _NO_SUBSET = re.compile("Config name is missing|BuilderConfig .* not found")
 
 
@@ -60,7 +63,10 @@ def open_documents(source: Source, virtual_shards: int, *, patient: bool = True)
         files,
         name=source.name,
         selection=selection,
+        # Converted files have the JSON text already.
+        is_chat=source.is_chat and source.is_streamed,
         is_held_out=is_held_out,
+        seed=source.seed,
         patient=patient,
     )
 
@@ -84,6 +90,8 @@ def _open(source: Source, patient: bool) -> tuple[AnyDataset, Callable[[Record],
     """Return the dataset, a getter for a record's text, and its file names if it has the column ``file``."""
     datasets.disable_progress_bars()
     match source.kind:
+        case "tokens":
+            raise AssertionError("token files have no documents")
         case "stdlib":
             return datasets.Dataset.from_file(str(ensure_corpus().documents)), None, ()
         case "text" | "json" | "csv" | "parquet" | "arrow":
@@ -124,6 +132,10 @@ def _explained(source: Source, error: Exception) -> Exception:
     if isinstance(cause, EnvironmentProblem):
         return cause
     reason = reason_of(error)
+    if isinstance(cause, OSError) and cause.errno in _UNWRITABLE and source.is_streamed:
+        return EnvironmentProblem(
+            f"the cache of Hugging Face cannot be written ({reason}): set HF_HOME to a folder that can be written"
+        )
     if isinstance(error, DatasetNotFoundError):
         return EnvironmentProblem(missing(source.name, source.selection.key))
     if source.kind == "hub" and isinstance(error, ValueError) and _NO_SUBSET.search(str(error)):

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import xxhash
 
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.corpus import cache_folder, flush, write_documents
+from elastic_train.data.cache import cache_folder, flush
+from elastic_train.data.corpus import write_documents
 from elastic_train.data.holdout import STORED_BUDGET, Holdout, choose, sample
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.sources import Source
@@ -58,7 +59,7 @@ def read(folder: Path) -> HeldOut:
 
 
 def write(
-    folder: Path, share: float, whole: Callable[[], Iterable[str]], places: Sequence[Iterable[str]], budget: int
+    folder: Path, source: Source, whole: Callable[[], Iterable[str]], places: Sequence[Iterable[str]], budget: int
 ) -> None:
     """Decide what is held out of a dataset, and store it.
 
@@ -69,22 +70,24 @@ def write(
     Raises:
         EnvironmentProblem: the dataset cannot spare a document, or none was found.
     """
-    holdout = choose(whole(), share, budget)
-    write_documents(sample(places if holdout.documents is None else [whole()], holdout, budget), folder / _SAMPLE)
+    key = source.selection.key
+    holdout = choose(whole(), source.holdout, budget, key=key)
+    write_documents(
+        sample(places if holdout.documents is None else [whole()], holdout, budget, key=key), folder / _SAMPLE
+    )
     (folder / _RULE).write_text(json.dumps(asdict(holdout) | {"hashes": sorted(holdout.hashes)}), encoding="utf-8")
     for name in (_SAMPLE, _RULE):
         flush(folder / name)
 
 
-def write_stored(folder: Path, share: float, parts: Sequence[Path]) -> None:
+def write_stored(folder: Path, source: Source, parts: Sequence[Path]) -> None:
     """As ``write``, for a dataset in Arrow streams on this host."""
-    import pyarrow as pa
+    from elastic_train.data.stored_texts import open_parts
 
-    table = pa.concat_tables(pa.ipc.open_stream(pa.memory_map(str(part))).read_all() for part in parts)
-    texts = table.select([TEXT_COLUMN])
+    texts = open_parts(parts).select([TEXT_COLUMN])
     borders = [len(texts) * number // _STORED_PLACES for number in range(_STORED_PLACES + 1)]
     places = [_texts(texts.slice(start, stop - start)) for start, stop in pairwise(borders)]
-    write(folder, share, lambda: _texts(texts), places, STORED_BUDGET)
+    write(folder, source, lambda: _texts(texts), places, STORED_BUDGET)
 
 
 def write_streamed(folder: Path, source: Source, progress: Callable[[str], None]) -> None:

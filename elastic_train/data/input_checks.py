@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from elastic_train.data.conversation_files import read_conversations
 from elastic_train.data.conversations import messages_of
 from elastic_train.data.holdout import Holdout, choose
 from elastic_train.data.selection import VALIDATION, listed
+from elastic_train.data.sequences import holdout_note
 from elastic_train.data.sources import (
     Source,
     check_source,
@@ -91,8 +93,10 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
 
 def holdout_notes(config: RunConfig, source: Source) -> list[str]:
     """Tell which documents will be held out of a dataset, if any. Raises as ``preview_holdout`` does."""
-    if not config.validation.holdout or source.selection.section == VALIDATION or source.kind == "tokens":
+    if not config.validation.holdout or source.selection.section == VALIDATION:
         return []
+    if source.kind == "tokens":
+        return [holdout_note(replace(source, holdout=config.validation.holdout))]
     return [preview_holdout(config, source).note(config, source.selection.key)]
 
 

@@ -1,56 +1,95 @@
 """The data loader of one rank, and its configs for training and for held-out data.
 
-A dataset has a fixed number of virtual shards. Each reader (a data-parallel rank of a replica) owns the same shards in
-every incarnation, plus a share of those of retired replicas. The positions alone determine the next sample. So only
-they must survive a failure, and a peer can take them over.
+Each source has a fixed number of virtual shards, and the table of positions has those of all sources in a row. Each
+reader (a data-parallel rank of a replica) owns the same shards in every incarnation, plus a share of those of retired
+replicas. The positions alone determine the next sample. So only they must survive a failure, and a peer can take them
+over. A position moves when its sample is handed out, however far the loader has read ahead.
 """
 
 from __future__ import annotations
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
+import heapq
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from itertools import islice
-from typing import Any
+from functools import partial
+from itertools import accumulate, count, islice, pairwise
+from typing import Any, NamedTuple
 
 import torch
 from torchtitan.components.dataloader import BaseDataLoader
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.config.validation_checks import names_held_out_data
-from elastic_train.data.documents import open_documents, open_held_out
+from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.holdout import SEQUENCES
+from elastic_train.data.mixing import choose_source, shares_at
 from elastic_train.data.position import PositionTable, ShardPosition, owners
-from elastic_train.data.run_data import RunData
+from elastic_train.data.read_ahead import ReadAhead
+from elastic_train.data.run_data import RunData, found_data
 from elastic_train.data.sample_log import SampleLog
-from elastic_train.data.selection import EVERYTHING, Selection
-from elastic_train.data.sources import DataError, Source, find_source
-from elastic_train.data.stream import Sample, ShardStream, empty_sample
+from elastic_train.data.shard_samples import Samples, ShardSamples, open_source
+from elastic_train.data.sources import STDLIB, DataError, Source
+from elastic_train.data.stream import Sample, empty_sample
 
 __all__ = ["Batch", "DataError", "ElasticDataLoader", "PositionTable", "ShardPosition"]
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
+_STEPS_AHEAD = 4
+"""The thread refills when half are used, so the samples of two steps are always read or on their way."""
+
+
+class SourceProgress(NamedTuple):
+    """How much of a source the committed positions cover."""
+
+    tokens: int
+    epochs: float
+    epoch_tokens: int | None
+    """The tokens of one epoch, if known."""
+
+
+class _Draw(NamedTuple):
+    shard: int
+    """Its row in the table of positions."""
+    sample: Sample
+    after: ShardPosition
+    repeats: int | None
+    """The sample's source, if even its least-read shard has been read once."""
+
+
+class _OwnShard:
+    """A shard, with the samples that were read and not handed out yet. After a change of plan they are still good."""
+
+    def __init__(self, open_at: Callable[[ShardPosition], Samples]) -> None:
+        self.ahead: dict[ShardPosition, tuple[Sample, ShardPosition]] = {}
+        self._open_at = open_at
+        self._samples: Samples = iter(())
+        self._position: ShardPosition | None = None
+
+    def read(self, position: ShardPosition) -> tuple[Sample, ShardPosition] | None:
+        """Return the sample at a position, and the position after it; None at the end."""
+        if (found := self.ahead.get(position)) is not None:
+            return found
+        if position != self._position:
+            self._samples = self._open_at(position)
+        # After an error the iterator has ended, and must be opened anew.
+        self._position = None
+        if (found := next(self._samples, None)) is not None:
+            self.ahead[position], self._position = found, found[1]
+        return found
+
 
 class ElasticDataLoader(BaseDataLoader):
-    """Batches of one reader. Reads in the process that trains: no workers and nothing read ahead."""
+    """Batches of one reader."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):
-        dataset: str = "stdlib"
-        """Name of the dataset: see ``training.dataset``."""
-
-        selection: Selection = EVERYTHING
-        """Which part of that dataset is read."""
-
-        source: Source | None = None
-        """The dataset as the run found it; None: find it by its name."""
-
-        holdout: float = 0.0
-        """The share of its documents that is held out."""
+        sources: tuple[Source, ...] = (Source(kind="stdlib", name=STDLIB),)
+        """What is read, as the run found it. ``dataset`` has no effect."""
 
         held_out: bool = False
         """Whether to read the held-out documents instead of the others."""
@@ -62,7 +101,10 @@ class ElasticDataLoader(BaseDataLoader):
         """Whether to begin anew, in another order, when all documents were read."""
 
         virtual_shards: int = 64
-        """Parts of the dataset, however many replicas read it."""
+        """Parts of a source that does not name their number itself, however many replicas read it."""
+
+        ahead: int = 0
+        """Of endless data: how many samples a thread reads ahead."""
 
         pin_memory: bool = False
         """Whether batches lie in page-locked memory, from which an accelerator copies faster."""
@@ -85,28 +127,28 @@ class ElasticDataLoader(BaseDataLoader):
         snapshot_every_n_steps: int | None = None,
         **kwargs: Any,
     ) -> None:
-        """Open the dataset. ``snapshot_every_n_steps`` is ignored, since the positions are always available.
+        """Open the sources. ``snapshot_every_n_steps`` is ignored, since the positions are always available.
 
         Raises:
-            EnvironmentProblem: the dataset cannot be read, or is endless and leaves this reader without a document.
+            EnvironmentProblem: a source cannot be read, or is endless and leaves this reader without a document.
             DataError: it is read over the network, which failed.
         """
-        readers = config.replicas * dp_world_size
-        if readers > config.virtual_shards:
+        self.sources = tuple(
+            replace(source, shards=source.shards or config.virtual_shards) for source in config.sources
+        )
+        readers, fewest = config.replicas * dp_world_size, min(source.shards for source in self.sources)
+        if readers > fewest:
             raise EnvironmentProblem(
-                f"training.dataloader.virtual_shards is {config.virtual_shards}, and {readers} readers "
+                f"training.dataloader.virtual_shards is {fewest}, and {readers} readers "
                 f"(replicas x data-parallel ranks) need at least one each: set it to {readers} or more"
             )
-        source = config.source or find_source(config.dataset, config.dataset_path or "", config.selection)
-        self._source = replace(source, holdout=config.holdout)
-        if config.held_out:
-            self._documents = open_held_out(self._source, config.virtual_shards)
-        else:
-            # An evaluation can be skipped, so do not wait for its data.
-            self._documents = open_documents(self._source, config.virtual_shards, patient=config.infinite)
-        filled = sum(not self._documents.is_empty(shard) for shard in range(config.virtual_shards))
+        self._opened: list[ShardSamples] = [
+            open_source(source, tokenizer, seq_len=seq_len, infinite=config.infinite, held_out=config.held_out)
+            for source in self.sources
+        ]
+        self._rows = [range(*ends) for ends in pairwise([0, *accumulate(source.shards for source in self.sources)])]
+        filled = sum(opened.filled for opened in self._opened)
         self._shard_samples = math.inf if config.samples is None else math.ceil(config.samples / filled)
-        self._tokenizer = tokenizer
         self._seq_len = seq_len
         self._batch_size = local_batch_size
         self._infinite = config.infinite
@@ -116,23 +158,27 @@ class ElasticDataLoader(BaseDataLoader):
         self._ranks = dp_world_size
         self._reader = config.replica * dp_world_size + dp_rank
         self._retired: frozenset[int] = frozenset()
-        self._owned = self._shards_without(self._retired)
-        if not self._owned and self._infinite:
-            raise self._nothing_to_read()
-        self._streams: dict[int, ShardStream] = {}
+        self._shares = shares_at(self.sources, 1) if len(self.sources) > 1 else (1.0,)
+        self._ahead = ReadAhead[_Draw](config.ahead) if config.ahead and config.infinite else None
+        self._draws: Iterator[_Draw] | None = None
         self._log: SampleLog | None = None
-        self._committed = PositionTable.start(config.virtual_shards)
-        self.restore(self._committed)
+        self.labels = 0
+        """Labels that count in the loss, in all batches that it has handed out."""
+        self._repeating: set[int] = set()
+        self.on_repeat: Callable[[int], None] = lambda source: None
+        """Called once with a source's number, when this reader begins to read its shards of it again."""
+        self._committed = PositionTable.start(self._rows[-1].stop)
+        self._own: dict[int, ShardPosition] = {}
+        self._shards: dict[int, _OwnShard] = {}
+        self._take_over(self._retired)
+        for source, rows in enumerate(self._rows):
+            if self._infinite and self._own.keys().isdisjoint(rows):
+                raise self._nothing_to_read(source)
 
     @property
     def reader(self) -> int:
         """The number of this reader among those of all replicas."""
         return self._reader
-
-    @property
-    def source(self) -> Source:
-        """The dataset that it reads."""
-        return self._source
 
     @property
     def committed(self) -> PositionTable:
@@ -147,6 +193,20 @@ class ElasticDataLoader(BaseDataLoader):
     def positions(self) -> PositionTable:
         """Return the current positions of this reader's shards, and the committed positions of the others."""
         return self._committed.replace(self._own)
+
+    def progress(self) -> list[SourceProgress]:
+        """Return how much of each source all readers have committed."""
+        found, table = [], [ShardPosition(*row) for row in self._committed.to_list()]
+        for opened, rows in zip(self._opened, self._rows, strict=True):
+            positions = table[rows.start : rows.stop]
+            tokens = sum(position.samples for position in positions) * self._seq_len
+            found.append(SourceProgress(tokens, opened.epochs(positions, self._seq_len), opened.tokens))
+        return found
+
+    def set_step(self, step: int) -> None:
+        """Mix the sources by the weights of this inner step from now on."""
+        if len(self.sources) > 1 and (shares := shares_at(self.sources, step)) != self._shares:
+            self._shares, self._draws = shares, None
 
     def commit(self, table: PositionTable) -> None:
         """Take over the positions of a committed sync. Moves no shard: ``restore`` does.
@@ -164,11 +224,11 @@ class ElasticDataLoader(BaseDataLoader):
             ValueError: the table has another number of virtual shards.
         """
         self._check(table)
-        self._own = {shard: table[shard] for shard in self._owned}
-        self._streams = {
-            shard: stream for shard, stream in self._streams.items() if stream.position == self._own[shard]
-        }
-        self._unfinished = set(self._owned)
+        for shard, position in self._own.items():
+            if position != table[shard]:
+                self._own[shard] = table[shard]
+                self._shards[shard].ahead.clear()
+                self._draws = None
 
     def retire(self, slots: Collection[int]) -> None:
         """Take over this reader's share of the shards of replicas that are given up for good.
@@ -182,16 +242,14 @@ class ElasticDataLoader(BaseDataLoader):
         Raises:
             ValueError: a slot is none of the run's, or this reader's own, or no slot would be left. Nothing changes.
         """
-        retired = self._retired.union(slots)
-        owned = self._shards_without(retired)
-        if self._slot in retired:
-            raise ValueError(f"replica {self._slot} is retired and others read its shards: it must end, not train on")
-        # A reader that is not retired itself loses none of its shards.
-        orphans = set(owned).difference(self._owned)
-        self._own |= {shard: self._committed[shard] for shard in orphans}
-        self._unfinished |= orphans
-        self._owned = owned
-        self._retired = retired
+        if (retired := self._retired.union(slots)) != self._retired:
+            self._take_over(retired)
+
+    def close(self) -> None:
+        """Stop reading ahead."""
+        self._draws = None
+        if self._ahead is not None:
+            self._ahead.close()
 
     def log_to(self, log: SampleLog) -> None:
         """Log every sample that is drawn from now on."""
@@ -211,38 +269,59 @@ class ElasticDataLoader(BaseDataLoader):
         The last batch of finite data is filled up with labels that the loss ignores.
         """
         while rows := list(islice(iter(self._draw, None), self._batch_size)):
-            yield self._collate(rows)
+            inputs, labels = self._collate(rows)
+            self.labels += int((labels != IGNORE_INDEX).sum())
+            yield inputs, labels
 
     def empty_batch(self) -> Batch:
         """Return a padding batch, which the loss ignores."""
         return self._collate([])
 
     def _draw(self) -> Sample | None:
-        """Return the next sample, from the owned shard that has given the fewest."""
-        while self._unfinished:
-            shard = min(self._unfinished, key=lambda shard: (self._own[shard].samples, shard))
-            stream = self._stream(shard)
-            sample = stream.draw() if self._own[shard].samples < self._shard_samples else None
-            if sample is not None:
-                if self._log is not None:
-                    self._log.add(shard, self._own[shard].samples, sample)
-                self._own[shard] = stream.position
-                return sample
-            self._unfinished.remove(shard)
-        if self._infinite:
-            raise self._nothing_to_read()
-        return None
+        """Hand out the next sample, and move its shard's position."""
+        if self._draws is None:
+            self._draws = self._planned(dict(self._own), self._shares)
+            if self._ahead is not None:
+                self._ahead.follow(self._draws)
+        draws, self._draws = self._draws, None
+        draw = next(draws, None) if self._ahead is None else self._ahead.take()
+        if draw is None:
+            return None
+        # Only now: after an error or the end, the next call plans anew.
+        self._draws = draws
+        before = self._own[draw.shard]
+        if self._log is not None:
+            self._log.add(draw.shard, before.samples, draw.sample)
+        self._shards[draw.shard].ahead.pop(before, None)
+        self._own[draw.shard] = draw.after
+        if draw.repeats is not None and draw.repeats not in self._repeating:
+            self._repeating.add(draw.repeats)
+            self.on_repeat(draw.repeats)
+        return draw.sample
 
-    def _stream(self, shard: int) -> ShardStream:
-        if shard not in self._streams:
-            self._streams[shard] = ShardStream(
-                self._documents.shard(shard),
-                self._tokenizer,
-                seq_len=self._seq_len,
-                infinite=self._infinite,
-                start=self._own[shard],
-            )
-        return self._streams[shard]
+    def _planned(self, own: Mapping[int, ShardPosition], shares: tuple[float, ...]) -> Iterator[_Draw]:
+        """Yield the samples that follow these positions. Each is of its source's least-read shard."""
+
+        def entry(source: int, shard: int, position: ShardPosition) -> tuple[int, int, int, ShardPosition]:
+            # No shard begins its next epoch before the others have ended theirs; the order of earlier releases did.
+            return 0 if self.sources[source].seed is None else position.epoch, position.samples, shard, position
+
+        queues = [
+            sorted(entry(source, shard, position) for shard, position in own.items() if shard in rows)
+            for source, rows in enumerate(self._rows)
+        ]
+        for drawn in count(sum(position.samples for position in own.values())):
+            source = choose_source(shares, self._reader, drawn)
+            queue, found = queues[source], None
+            while queue and found is None:
+                _, samples, shard, position = heapq.heappop(queue)
+                found = self._shards[shard].read(position) if samples < self._shard_samples else None
+            if found is None:
+                if self._infinite:
+                    raise self._nothing_to_read(source)
+                return
+            heapq.heappush(queue, entry(source, shard, found[1]))
+            yield _Draw(shard, *found, source if position.epoch else None)
 
     def _collate(self, rows: list[Sample]) -> Batch:
         rows += [empty_sample(self._seq_len)] * (self._batch_size - len(rows))
@@ -254,43 +333,46 @@ class ElasticDataLoader(BaseDataLoader):
         stacked = torch.stack(tensors)
         return stacked.pin_memory() if self._pin_memory else stacked
 
-    def _shards_without(self, retired: frozenset[int]) -> list[int]:
-        """The shards of this reader that have documents, when these slots are retired."""
-        shards = owners(self._documents.virtual_shards, replicas=self._replicas, ranks=self._ranks, retired=retired)
-        return [
-            shard
-            for shard, reader in enumerate(shards)
-            if reader == self._reader and not self._documents.is_empty(shard)
+    def _take_over(self, retired: frozenset[int]) -> None:
+        """Add the shards with documents that are this reader's when these slots are retired. It loses none."""
+        readers = [
+            owners(source.shards, replicas=self._replicas, ranks=self._ranks, retired=retired)
+            for source in self.sources
         ]
+        if self._slot in retired:
+            raise ValueError(f"replica {self._slot} is retired and others read its shards: it must end, not train on")
+        for opened, rows, of_shards in zip(self._opened, self._rows, readers, strict=True):
+            for shard, row in enumerate(rows[: opened.filled]):
+                if of_shards[shard] == self._reader and row not in self._own:
+                    self._own[row] = self._committed[row]
+                    self._shards[row] = _OwnShard(partial(opened.samples, shard))
+                    self._draws = None
+        self._retired = retired
 
     def _check(self, table: PositionTable) -> None:
-        if len(table) != self._documents.virtual_shards:
+        if len(table) != len(self._committed):
             raise ValueError(
-                f"positions of {len(table)} virtual shards, and training.dataloader.virtual_shards is "
-                f"{self._documents.virtual_shards}: it must stay what it was when the run began"
+                f"positions of {len(table)} virtual shards, and the sources have {len(self._committed)}: "
+                "training.dataloader.virtual_shards must stay what it was when the run began"
             )
 
-    def _nothing_to_read(self) -> EnvironmentProblem:
-        count = self._documents.count
-        held = "without text" if count is None else f"of {count} documents"
-        shards = self._documents.virtual_shards
+    def _nothing_to_read(self, number: int) -> EnvironmentProblem:
+        source, filled = self.sources[number], self._opened[number].filled
+        held = f"of {filled} documents" if filled < source.shards else "without enough text"
         return EnvironmentProblem(
-            f'training.dataset "{self._source.name}" {held} in {shards} virtual shards leaves reader {self._reader} '
+            f"{source.subject} {held} in {source.shards} virtual shards leaves reader {self._reader} "
             f"of {self._replicas * self._ranks} with nothing to read: use more data, or fewer replicas"
-            + (", or set validation.holdout = 0" if self._source.holdout else "")
+            + (", or set validation.holdout = 0" if source.holdout else "")
         )
 
 
 def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> ElasticDataLoader.Config:
-    """Return the config for the replica in ``slot``. Without ``data`` the loader finds the dataset by its name."""
+    """Return the config for the replica in ``slot``. Without ``data`` it is found by its names, and not shuffled."""
     training = config.training
     return ElasticDataLoader.Config(
-        dataset=training.dataset,
-        dataset_path=training.dataset_path or None,
-        selection=Selection.of(training),
-        source=data.training.brief() if data is not None else None,
-        holdout=config.validation.holdout,
+        sources=(data or found_data(config)).brief().training,
         virtual_shards=training.dataloader.virtual_shards,
+        ahead=_STEPS_AHEAD * tokens_of_step(config) // (training.seq_len * config.data_parallel_degree),
         pin_memory=training.dataloader.pin_memory,
         replica=slot,
         replicas=config.orchestrator.replicas,
@@ -299,22 +381,13 @@ def training_loader(config: RunConfig, data: RunData | None, *, slot: int) -> El
 
 
 def held_out_loader(config: RunConfig, data: RunData | None) -> ElasticDataLoader.Config:
-    """Return the config for evaluations, in which one replica reads all of the data."""
-    validation = config.validation
-    if validation.holdout and not names_held_out_data(config):
-        return replace(
-            training_loader(config, data, slot=0),
-            held_out=True,
-            samples=SEQUENCES if validation.steps == -1 else None,
-            pin_memory=validation.dataloader.pin_memory,
-            replicas=1,
-            infinite=False,
-        )
+    """Return the config for evaluations, in which one replica reads all of the data, one source at a time."""
+    validation, data = config.validation, (data or found_data(config)).brief()
+    held_out = data.validation is None
     return ElasticDataLoader.Config(
-        dataset=validation.dataset,
-        dataset_path=validation.dataset_path or None,
-        selection=Selection.of(validation),
-        source=data.validation.brief() if data is not None and data.validation is not None else None,
+        sources=data.training if data.validation is None else (data.validation,),
+        held_out=held_out,
+        samples=SEQUENCES if held_out and validation.steps == -1 else None,
         pin_memory=validation.dataloader.pin_memory,
         infinite=False,
     )

@@ -58,7 +58,7 @@ COLUMNS = len(fields(ShardPosition))
 
 
 class PositionTable:
-    """The positions of all virtual shards of a dataset. Immutable; int64 ``[virtual_shards, 7]`` inside."""
+    """The positions of the virtual shards of all sources. Immutable; int64 ``[virtual_shards, 7]`` inside."""
 
     __slots__ = ("_rows",)
 
@@ -119,6 +119,11 @@ class PositionTable:
 
     def __repr__(self) -> str:
         return f"PositionTable({self.to_list()})"
+
+    def extended(self, virtual_shards: int) -> PositionTable:
+        """Return a copy with at least that many shards. Nothing is read of the added ones."""
+        added = torch.zeros(max(0, virtual_shards - len(self)), COLUMNS, dtype=torch.int64)
+        return PositionTable(torch.cat([self._rows, added]))
 
     def replace(self, positions: Mapping[int, ShardPosition]) -> PositionTable:
         """Return a copy with new positions for the given shards."""

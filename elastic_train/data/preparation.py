@@ -1,73 +1,39 @@
-"""Prepares a run's data on a host: converts local files to Arrow, which any process then opens instantly.
-
-Each dataset has a folder in the cache, named by its content. The folder appears by a rename once it is complete. An
-interrupted preparation keeps its finished parts, and the next one resumes from them.
-"""
+"""Fills a host's cache with what its replicas need to open a run's data at once."""
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import json
 import os
-import shutil
-import subprocess
-import sys
-import threading
-import time
-from collections.abc import Callable, Generator, Iterator
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import filelock
+import xxhash
 
-from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import holdout_files
-from elastic_train.data.corpus import CACHE_VARIABLE, cache_folder, ensure_corpus, flush, tokenizer_folder
-from elastic_train.data.file_formats import is_plain
-from elastic_train.data.folder_listing import sampled, size_text
+from elastic_train.data.cache import Progress, cache_folder, flush, made_once
+from elastic_train.data.converted import ThrottledProgress, check_files, ensure_prepared, with_its_files
+from elastic_train.data.corpus import ensure_corpus, tokenizer_folder
+from elastic_train.data.encoding import Encoder
 from elastic_train.data.run_data import RunData, settled
-from elastic_train.data.sources import Source, find_source, name_bad_encodings
-from elastic_train.data.text_files import spans_lines
+from elastic_train.data.sources import Source
+from elastic_train.data.token_formats import TokenFile, describe
 from elastic_train.data.tokenizer import Tokenizer, copy_tokenizer
 from elastic_train.data.tokenizer_trial import ensure_single_file
 
 if TYPE_CHECKING:
-    from elastic_train.data.conversion import ConversionPart
+    from elastic_train.data.stored_texts import StoredTexts
+    from elastic_train.data.token_counts import TokenCounts
 
 # Part of the folders' names. Raise it when the written files change.
-FORMAT_VERSION = 2
-
-_PART_BYTES = 1 << 28
-"""Most source bytes per part. An interruption loses one part per core. Opening a part takes half a millisecond."""
-_SMALL_PART_BYTES = 1 << 25
-_PARTS = 64
-"""Smaller data has smaller parts, so that every core has some and progress shows."""
-_PROGRESS_EVERY_S = 1.0
-_LOCK_POLL_S = 5.0
-_INDEX = "index.json"
-
-Progress = Callable[[str], None]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Prepared:
-    """A dataset that is ready on this host."""
-
-    parts: tuple[Path, ...]
-    """Arrow streams with the columns of ``conversion.SCHEMA``, in the order of the documents."""
-    files: tuple[str, ...]
-    """The files that the column ``file`` counts."""
-    documents: int
-    mended: int
-    """Characters that UTF-8 cannot hold and that were replaced."""
+_FORMAT_VERSION = 1
+_OFFSETS, _COUNTS, _FILES = "offsets", "counts", "files.json"
 
 
 def prepare(data: RunData, progress: Progress) -> None:
-    """Convert the run's data into this host's cache. Of concurrent callers one works and the others wait.
+    """Put the run's data into this host's cache. Of concurrent callers one works and the others wait.
 
     Args:
         progress: called with a line from time to time, if it takes long.
@@ -75,7 +41,13 @@ def prepare(data: RunData, progress: Progress) -> None:
     Raises:
         EnvironmentProblem: a file has changed since the run began, or cannot be read; or the cache cannot be written.
     """
+    folder = None if data.tokenizer is None else ensure_tokenizer(data.tokenizer)
     for source in data.sources:
+        if source.kind == "tokens":
+            # They are read in place, so the cache cannot vouch for them.
+            check_files(source)
+            ensure_token_list(source, progress)
+            continue
         if source.kind == "stdlib":
             ensure_corpus()
             _check_corpus(source)
@@ -83,30 +55,81 @@ def prepare(data: RunData, progress: Progress) -> None:
             ensure_prepared(source, progress)
         if source.holdout:
             ensure_holdout(source, progress)
-    if data.tokenizer is not None:
-        ensure_tokenizer(data.tokenizer)
+        if source.seed is not None and not source.is_streamed:
+            assert folder is not None, "a run that has a seed of its data has settled on its tokenizer"
+            load = partial(Encoder.load, folder, source.chat_template)
+            ensure_counted(source, load, tokenizer=folder.name, seq_len=data.seq_len, progress=progress)
 
 
-def ensure_prepared(source: Source, progress: Progress) -> Prepared:
-    """Return a settled dataset of local files, converted if this host does not have it yet.
+def ensure_counted(
+    source: Source, load: Callable[[], Encoder], *, tokenizer: str, seq_len: int, progress: Progress
+) -> tuple[StoredTexts, TokenCounts]:
+    """Return the documents of a settled dataset on this host, and their tokens. Count those, if no one has yet.
+
+    Args:
+        load: returns the run's encoder.
+        tokenizer: its digest.
 
     Raises:
-        EnvironmentProblem: as for ``prepare``.
+        EnvironmentProblem: as for ``prepare``; or it has no token to train on.
     """
-    home = _home(source)
-    if not home.is_dir():
-        with _cache_problems(home.parent):
-            home.parent.mkdir(parents=True, exist_ok=True)
-            with _locked(home, progress):
-                if not home.is_dir():
-                    _Preparation(_with_its_files(source), home, progress).run()
-    index = json.loads((home / _INDEX).read_text(encoding="utf-8"))
-    return Prepared(
-        parts=tuple(home / name for name in index["parts"]),
-        files=tuple(os.path.join(source.path, name) if name else source.path for name in index["files"]),
-        documents=index["documents"],
-        mended=index["mended"],
+    from elastic_train.data import stored_texts, token_counts
+
+    parts, files = _stored(source, progress)
+    table = stored_texts.open_parts(parts)
+    is_held_out = ensure_holdout(source, progress).holdout.holds if source.holdout else None
+
+    def texts_in(folder: Path) -> StoredTexts:
+        return stored_texts.StoredTexts(
+            table, folder / _OFFSETS, name=source.name, files=files, is_held_out=is_held_out
+        )
+
+    def count(folder: Path) -> None:
+        folder.mkdir()
+        stored_texts.write_offsets(table, folder / _OFFSETS)
+        texts, throttled = texts_in(folder), ThrottledProgress(progress)
+
+        def report(share: float) -> None:
+            throttled.report(f"data: counting the tokens of {source.name}, {share:.0%}")
+
+        if source.is_chat:
+            counts = token_counts.count_conversations(
+                texts, load(), shards=source.shards, seq_len=seq_len, progress=report
+            )
+        else:
+            counts = token_counts.count_text(
+                texts, load(), shards=source.shards, holdout=source.holdout, progress=report
+            )
+        if not counts.total:
+            what = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
+            raise EnvironmentProblem(f"{source.subject} has {what}: give it other data")
+        counts.write(folder / _COUNTS)
+        for name in (_OFFSETS, _COUNTS):
+            flush(folder / name)
+
+    chat = [source.chat_template, seq_len] if source.is_chat else []
+    identity = xxhash.xxh3_128_hexdigest(
+        json.dumps([source.key, tokenizer, source.holdout, source.shards, *chat]).encode()
     )
+    home = made_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
+    return texts_in(home), token_counts.TokenCounts.read(home / _COUNTS)
+
+
+def ensure_token_list(source: Source, progress: Progress) -> list[TokenFile]:
+    """Return the layout of each file of a settled dataset of tokens. Raises as ``prepare`` does."""
+
+    def write(folder: Path) -> None:
+        files = with_its_files(source).files
+        found = describe([Path(file.place(source.path)) for file in files])
+        # By their names, since the data may move.
+        listed = [layout._replace(path=file.name) for layout, file in zip(found, files, strict=True)]
+        folder.mkdir()
+        (folder / _FILES).write_text(json.dumps(listed), encoding="utf-8")
+        flush(folder / _FILES)
+
+    home = made_once(cache_folder() / "tokens" / f"{source.key}-{_FORMAT_VERSION}", write, progress)
+    stored = [TokenFile(*file) for file in json.loads((home / _FILES).read_text(encoding="utf-8"))]
+    return [file._replace(path=os.path.join(source.path, file.path) if file.path else source.path) for file in stored]
 
 
 def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
@@ -121,10 +144,9 @@ def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:
         if source.is_streamed:
             holdout_files.write_streamed(folder, source, progress)
         else:
-            parts = ensure_prepared(source, progress).parts if source.is_local else [ensure_corpus().documents]
-            holdout_files.write_stored(folder, source.holdout, parts)
+            holdout_files.write_stored(folder, source, _stored(source, progress)[0])
 
-    return holdout_files.read(_made_once(holdout_files.home_of(source), search, progress))
+    return holdout_files.read(made_once(holdout_files.home_of(source), search, progress))
 
 
 def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
@@ -134,7 +156,7 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
         EnvironmentProblem: the tokenizer is not the one that the run began with; or the cache cannot be written.
     """
     home = cache_folder() / "tokenizers" / tokenizer.digest
-    if home.is_dir():
+    if os.path.isdir(home):
         return home
     folder = tokenizer_folder(tokenizer.folder)
     if Tokenizer.read(folder).digest != tokenizer.digest:
@@ -145,27 +167,15 @@ def ensure_tokenizer(tokenizer: Tokenizer) -> Path:
         copy_tokenizer(folder, target, chat_template=False)
         ensure_single_file(target)
 
-    return _made_once(home, copy, lambda _: None)
-
-
-def _made_once(home: Path, make: Callable[[Path], None], progress: Progress) -> Path:
-    """Return a folder of the cache. If it is missing, one caller lets ``make`` create it under another name."""
-    if not home.is_dir():
-        with _cache_problems(home.parent):
-            home.parent.mkdir(parents=True, exist_ok=True)
-            with _locked(home, progress):
-                if not home.is_dir():
-                    staging = home.with_name(f".{home.name}")
-                    shutil.rmtree(staging, ignore_errors=True)
-                    make(staging)
-                    staging.rename(home)
-    return home
+    return made_once(home, copy, lambda _: None)
 
 
 def mended_notes(data: RunData) -> list[str]:
     """Return a line for each dataset on this host in which characters were replaced."""
     counts = [
-        (source.name, ensure_prepared(source, lambda _: None).mended) for source in data.sources if source.is_local
+        (source.name, ensure_prepared(source, lambda _: None).mended)
+        for source in data.sources
+        if source.is_local and source.kind != "tokens"
     ]
     return [
         f"{name}: {count} characters that UTF-8 cannot hold (halves of surrogate pairs) were replaced by U+FFFD"
@@ -174,295 +184,12 @@ def mended_notes(data: RunData) -> list[str]:
     ]
 
 
-class _Preparation:
-    """Converts one dataset; its caller holds the lock."""
-
-    def __init__(self, source: Source, home: Path, progress: Progress) -> None:
-        self._source = source
-        self._home = home
-        self._work = home.with_name(f"{home.name}.unfinished")
-        self._progress = _ThrottledProgress(progress)
-        self._total = sum(file.size for file in source.files)
-        self._part_size = min(_PART_BYTES, max(_SMALL_PART_BYTES, self._total // _PARTS))
-
-    def run(self) -> None:
-        self._check_files()
-        self._work.mkdir(exist_ok=True)
-        parts = self._plan()
-        results = [self._result_of(number) for number in range(len(parts))]
-        open_parts = [number for number, result in enumerate(results) if result is None]
-        done = self._total - sum(parts[number].size for number in open_parts)
-        conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts})
-        with name_bad_encodings(self._source), contextlib.closing(conversion):
-            for number, result in conversion:
-                write_atomically(self._target(number).with_suffix(".json"), json.dumps(result).encode())
-                results[number] = result
-                done += parts[number].size
-                self._progress.report(
-                    f"data: {size_text(done)} of {size_text(self._total)} in {self._source.name} converted"
-                )
-        # The files may have changed during the conversion.
-        self._check_files()
-        finished = [result for result in results if result is not None]
-        documents = sum(result["documents"] for result in finished)
-        if not documents:
-            raise EnvironmentProblem(f"no documents in {self._source.path}: add some")
-        if not any(result["text_bytes"] for result in finished):
-            selection = self._source.selection
-            raise EnvironmentProblem(
-                f'{self._source.subject} has an empty "{selection.column}" in every record: set {selection.key}_column '
-                "to the one with the text"
-            )
-        index = {
-            "files": [file.name for file in self._source.files],
-            "parts": [self._target(number).name for number, result in enumerate(finished) if result["documents"]],
-            "documents": documents,
-            "mended": sum(result["mended"] for result in finished),
-        }
-        write_atomically(self._work / _INDEX, json.dumps(index).encode())
-        flush(self._work / _INDEX)
-        self._work.rename(self._home)
-        for file in self._home.glob("*.json"):
-            if file.name != _INDEX:
-                file.unlink()
-
-    def _plan(self) -> list[ConversionPart]:
-        """Divide the files into parts. Reuse a stored plan, since finding line boundaries takes time too."""
-        from elastic_train.data.conversion import ConversionPart
-
-        stored = self._work / "plan.json"
-        if not stored.exists():
-            write_atomically(stored, json.dumps([asdict(part) for part in self._parts()]).encode())
-            flush(stored)
-        # The data may have moved since, with its times.
-        paths = [file.place(self._source.path) for file in self._source.files]
-        plan = [ConversionPart(**part) for part in json.loads(stored.read_text(encoding="utf-8"))]
-        column, section = self._source.selection.column, self._source.selection.section
-        return [
-            replace(part, paths=tuple(paths[part.first : part.first + len(part.paths)]), column=column, section=section)
-            for part in plan
-        ]
-
-    def _parts(self) -> Iterator[ConversionPart]:
-        from elastic_train.data.conversion import ConversionPart
-
-        kind, small, first, size = self._source.kind, list[str](), 0, 0
-        for number, file in enumerate(self._source.files):
-            path = file.place(self._source.path)
-            is_divided = kind == "json" and file.size > self._part_size and _has_lines(Path(path))
-            if small and (is_divided or size + file.size > self._part_size):
-                yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
-                small, size = [], 0
-            if is_divided:
-                yield from self._lines_of(number, Path(path), file.size)
-                continue
-            if not small:
-                first = number
-            small.append(path)
-            size += file.size
-        if small:
-            yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
-
-    def _lines_of(self, number: int, path: Path, size: int) -> Iterator[ConversionPart]:
-        from elastic_train.data.conversion import ConversionPart
-
-        with path.open("rb") as file:
-            start = lines = 0
-            while start < size:
-                counted = 0
-                file.seek(start)
-                while file.tell() - start < self._part_size and (piece := file.read(1 << 22)):
-                    counted += piece.count(b"\n")
-                    self._progress.report(f"data: looking for the lines of {path}")
-                # To the end of the line that the part's end lies in.
-                counted += file.readline().endswith(b"\n")
-                stop = file.tell()
-                if stop == start:
-                    # The file has shrunk. The next _check_files reports it.
-                    return
-                yield ConversionPart(
-                    kind=self._source.kind,
-                    first=number,
-                    paths=(str(path),),
-                    size=stop - start,
-                    start=start,
-                    stop=stop,
-                    lines_before=lines,
-                )
-                start, lines = stop, lines + counted
-
-    def _target(self, number: int) -> Path:
-        return self._work / f"{number:06}.arrow"
-
-    def _result_of(self, number: int) -> dict[str, int] | None:
-        """Return the stored result of a finished part, or None."""
-        try:
-            return dict(json.loads(self._target(number).with_suffix(".json").read_text(encoding="utf-8")))
-        except (FileNotFoundError, ValueError):
-            # A machine that lost power may have left it empty.
-            return None
-
-    def _check_files(self) -> None:
-        """
-        Raises:
-            EnvironmentProblem: a file is not the one that the run began with.
-        """
-        folder, doubtful = self._source.path, []
-        for file in self._source.files:
-            try:
-                found = os.stat(file.place(folder))
-            except OSError as error:
-                raise _changed(file.place(folder), error.strerror or str(error)) from error
-            if found.st_size != file.size:
-                raise _changed(file.place(folder), f"it has {found.st_size} bytes, and had {file.size}")
-            if found.st_mtime_ns != file.modified_ns:
-                # Another host's copy, or written again.
-                doubtful.append(file)
-        for file, again in zip(doubtful, sampled(Path(folder), doubtful), strict=True):
-            if not file.is_like(again):
-                raise _changed(file.place(folder), "its content differs")
-
-
-class _ThrottledProgress:
-    """Rate-limits progress messages."""
-
-    def __init__(self, progress: Progress) -> None:
-        self._progress = progress
-        self._next = time.monotonic() + _PROGRESS_EVERY_S
-
-    def report(self, text: str) -> None:
-        if time.monotonic() >= self._next:
-            self._next = time.monotonic() + _PROGRESS_EVERY_S
-            self._progress(text)
-
-
-def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple[int, dict[str, Any]]]:
-    """Convert parts in worker processes on all cores, and yield the results as they complete.
-
-    Raises:
-        EnvironmentProblem: a record cannot be read.
-        OSError: a file cannot be read or written.
-    """
-    from elastic_train.data.conversion import convert
-
-    count = min(len(parts), len(os.sched_getaffinity(0)))
-    if count <= 1:
-        for number, (part, target) in parts.items():
-            yield number, asdict(convert(part, target))
-        return
-    with _Workers() as workers, ThreadPoolExecutor(count) as pool:
-        waiting = {pool.submit(workers.convert, part, target): number for number, (part, target) in parts.items()}
-        try:
-            while waiting:
-                ended, _ = wait(waiting, return_when=FIRST_COMPLETED)
-                for future in ended:
-                    yield waiting.pop(future), future.result()
-        finally:
-            # Cancel the remaining parts after an error or an interruption.
-            pool.shutdown(wait=False, cancel_futures=True)
-            workers.close()
-
-
-class _Workers:
-    """One conversion worker process for each calling thread."""
-
-    def __init__(self) -> None:
-        self._local = threading.local()
-        self._started: list[subprocess.Popen[str]] = []
-
-    def __enter__(self) -> _Workers:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def convert(self, part: ConversionPart, target: Path) -> dict[str, Any]:
-        """Let this thread's process convert a part."""
-        process = getattr(self._local, "process", None)
-        if process is None:
-            command = [sys.executable, "-P", "-m", "elastic_train.data.conversion"]
-            # The worker has its own process group. Ctrl-C reaches only the parent, which then kills it.
-            process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8", process_group=0
-            )
-            self._local.process = process
-            self._started.append(process)
-        assert process.stdin is not None
-        assert process.stdout is not None
-        with contextlib.suppress(BrokenPipeError):
-            process.stdin.write(json.dumps({"part": asdict(part), "target": str(target)}) + "\n")
-            process.stdin.flush()
-        answer = process.stdout.readline()
-        if not answer:
-            raise EnvironmentProblem(
-                f"the process that converts {part.paths[0]} ended with code {process.wait()}: it may lack memory"
-            )
-        result: dict[str, Any] = json.loads(answer)
-        if "problem" in result:
-            raise EnvironmentProblem(result["problem"])
-        if "errno" in result:
-            raise OSError(result["errno"], result["strerror"], result["filename"])
-        return result
-
-    def close(self) -> None:
-        """End all processes."""
-        while self._started:
-            process = self._started.pop()
-            process.kill()
-            process.wait()
-
-
-@contextlib.contextmanager
-def _locked(home: Path, progress: Progress) -> Iterator[None]:
-    """Wait for other processes that write the same folder. The system frees the lock of one that dies."""
-    lock = filelock.FileLock(home.with_name(f"{home.name}.lock"))
-    while True:
-        try:
-            lock.acquire(timeout=_LOCK_POLL_S)
-            break
-        except filelock.Timeout:
-            progress(f"data: another process converts the same data into {home.parent}, waiting for it")
-    try:
-        yield
-    finally:
-        lock.release()
-
-
-@contextlib.contextmanager
-def _cache_problems(folder: Path) -> Iterator[None]:
-    """Explain an error of the file system that concerns the cache."""
-    try:
-        yield
-    except OSError as error:
-        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-        reason = os.strerror(error.errno) if error.errno else str(error)
-        if not is_full and error.filename and not Path(error.filename).is_relative_to(folder):
-            raise EnvironmentProblem(f"{error.filename} cannot be read: {reason}") from error
-        remedy = "a disk with room for the texts" if is_full else "a folder that can be written"
-        raise EnvironmentProblem(
-            f"the data cannot be converted into {folder} ({reason}): set {CACHE_VARIABLE} to {remedy}"
-        ) from error
-
-
-def _has_lines(path: Path) -> bool:
-    """Return whether a JSON file can be divided at any line."""
-    return is_plain(path) and not spans_lines(path)
-
-
-def _home(source: Source) -> Path:
-    return cache_folder() / "data" / f"{source.key}-{FORMAT_VERSION}"
-
-
-def _with_its_files(source: Source) -> Source:
-    """Return a dataset with its file list. Ranks do not get the list, so rebuild it and check that it matches."""
-    if source.files:
-        return source
-    again = replace(settled(find_source(source.path, "", source.selection)), name=source.name)
-    if again.key.partition("-")[0] != source.key.partition("-")[0]:
-        raise EnvironmentProblem(
-            f"the files in {source.path} are not those that the run began with: put them back, or begin a new run"
-        )
-    return again
+def _stored(source: Source, progress: Progress) -> tuple[Sequence[Path], Sequence[str]]:
+    """Return the Arrow streams of a dataset on this host, and the files that its documents are of."""
+    if source.kind == "stdlib":
+        return [ensure_corpus().documents], ()
+    prepared = ensure_prepared(source, progress)
+    return prepared.parts, prepared.files
 
 
 def _check_corpus(source: Source) -> None:
@@ -471,9 +198,3 @@ def _check_corpus(source: Source) -> None:
         raise EnvironmentProblem(
             f"the run reads the embedded corpus {source.key}, and the Python of this host has {here}: use one version"
         )
-
-
-def _changed(path: str, how: str) -> EnvironmentProblem:
-    return EnvironmentProblem(
-        f"{path} is not what it was when the run began ({how}): put it back, or begin a new run without --resume"
-    )

@@ -5,6 +5,7 @@ A process has one monitor. Without one, as in scripts and tests, nothing is repo
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -35,6 +36,7 @@ class ReadMonitor:
 
 
 _installed = ReadMonitor()
+_of_thread = threading.local()
 
 
 def install(monitor: ReadMonitor) -> None:
@@ -43,6 +45,21 @@ def install(monitor: ReadMonitor) -> None:
     _installed = monitor
 
 
+def install_in_thread(monitor: ReadMonitor) -> None:
+    """Let the readers of this thread report to ``monitor`` instead."""
+    _of_thread.monitor = monitor
+
+
 def current() -> ReadMonitor:
-    """Return the monitor of this process."""
-    return _installed
+    """Return the monitor of this thread, or else that of the process."""
+    return getattr(_of_thread, "monitor", _installed)
+
+
+def begin_record(record: str) -> bool:
+    """Report that a reader has come to a record, and return whether to read it."""
+    monitor = current()
+    if record in monitor.skipped:
+        monitor.passed_over(record)
+        return False
+    monitor.reading(record)
+    return True

@@ -13,12 +13,13 @@ from typing import Any
 
 import xxhash
 
-from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.corpus import corpus_name, tokenizer_folder
+from elastic_train.data.encoding import chat_template_of
 from elastic_train.data.folder_listing import DataFile, sampled, size_text
 from elastic_train.data.selection import TEXT_COLUMN, Selection
-from elastic_train.data.sources import Source, find_source, source_of
+from elastic_train.data.sources import Source, source_of, training_sources_found
 from elastic_train.data.tokenizer import Tokenizer
 
 DATA_FILE = "data.json"
@@ -29,35 +30,65 @@ DATA_FILE = "data.json"
 class RunData:
     """A run's datasets and tokenizer. Every host gets them; ranks get them without the file lists (``brief``)."""
 
-    training: Source
+    training: tuple[Source, ...]
+    """In the order of their shards in the table of positions. A resume adds sources at the end."""
     validation: Source | None = None
     """None: the run evaluates nothing, or what is held out of ``training``."""
     tokenizer: Tokenizer | None = None
     """None: the one that the config names, unchecked."""
+    seq_len: int = 0
+    """0: unknown, as in the lists of earlier releases."""
 
     @property
     def sources(self) -> tuple[Source, ...]:
         """Return all datasets that the run reads."""
-        return (self.training,) if self.validation is None else (self.training, self.validation)
+        return self.training if self.validation is None else (*self.training, self.validation)
 
     def brief(self) -> RunData:
         """Return the data without the lists of files, which a prepared host has in its cache."""
         validation = None if self.validation is None else self.validation.brief()
-        return replace(self, training=self.training.brief(), validation=validation)
+        return replace(self, training=tuple(source.brief() for source in self.training), validation=validation)
 
 
-def settle(config: RunConfig) -> RunData:
-    """Find the data that a config names, and read a little of each file so that a change will show.
+def found_data(config: RunConfig) -> RunData:
+    """Find the data that a config names, by names alone.
 
     Raises:
         EnvironmentProblem: there is none that can be read.
     """
-    tokenizer = Tokenizer.read(tokenizer_folder(config.model.hf_assets_path))
     return RunData(
-        training=replace(settled(source_of(config.training)), holdout=config.validation.holdout),
-        validation=settled(source_of(config.validation)) if names_held_out_data(config) else None,
+        training=tuple(replace(source, holdout=config.validation.holdout) for source in training_sources_found(config)),
+        validation=source_of(config.validation) if names_held_out_data(config) else None,
+        seq_len=config.training.seq_len,
+    )
+
+
+def settle(config: RunConfig) -> RunData:
+    """Find the data that a config names, read a little of each file so that a change will show, and fix its order.
+
+    Raises:
+        EnvironmentProblem: there is none that can be read.
+    """
+    folder = tokenizer_folder(config.model.hf_assets_path)
+    tokenizer, data, training = Tokenizer.read(folder), found_data(config), config.training
+    # Readers draw equally many samples, so they end an epoch together only with equally many shards.
+    shards = -(-training.dataloader.virtual_shards // readers_of(config)) * readers_of(config)
+
+    def pinned(source: Source) -> Source:
+        template = chat_template_of(folder) if source.is_chat else ""
+        return replace(settled(source), chat_template=template, begins_as_prompts=True)
+
+    return replace(
+        data,
+        training=tuple(replace(pinned(source), seed=training.shuffle_seed, shards=shards) for source in data.training),
+        validation=None if data.validation is None else pinned(data.validation),
         tokenizer=tokenizer if config.model.hf_assets_path else replace(tokenizer, folder=""),
     )
+
+
+def readers_of(config: RunConfig) -> int:
+    """Return the data-parallel ranks of all replicas."""
+    return config.orchestrator.replicas * config.data_parallel_degree
 
 
 def settled(source: Source) -> Source:
@@ -89,54 +120,15 @@ def with_files(source: Source, files: Sequence[DataFile]) -> Source:
     """
     column = [] if source.selection.column == TEXT_COLUMN else [source.selection.column]
     listing = [(file.name, file.size, file.sample) for file in files]
-    content = xxhash.xxh3_128(json.dumps([source.kind, listing, *column]).encode())
+    content = xxhash.xxh3_128(json.dumps([source.kind, listing, *column, *["chat"] * source.is_chat]).encode())
     times = xxhash.xxh3_64(json.dumps([file.modified_ns for file in files]).encode())
     return replace(source, files=tuple(files), key=f"{content.hexdigest()}-{times.hexdigest()}")
 
 
-def selection_changes(before: Source, now: Source) -> list[str]:
-    """Return the keys that select other documents than before, each with both values.
-
-    Of local data only the column counts. The list of files shows the effect of the other keys.
-    """
-    old, new = before.selection.settings(), now.selection.settings()
-    if now.kind == "hub":
-        split = f"{now.selection.key}_split"
-        old[split], new[split] = old[split] or "train", new[split] or "train"
-    keys = [f"{now.selection.key}_column"] if now.is_local else list(new)
-    changes = [f"{key} was {old[key]!r} and is {new[key]!r}" for key in keys if old[key] != new[key]]
-    if before.holdout != now.holdout:
-        changes.append(
-            f"validation.holdout was {before.holdout:g} and is {now.holdout:g} (with another share, held-out documents "
-            f"and trained ones would mix: pass --validation.holdout {before.holdout:g})"
-        )
-    return changes
-
-
-def as_first_release(data: RunData) -> RunData:
-    """Return the training data as the first release read it: every split, and only the formats that it knew.
-
-    Raises:
-        ConfigError: the config selects part of the data, which that release could not do.
-        EnvironmentProblem: a file cannot be read.
-    """
-    now = data.training
-    if changes := selection_changes(replace(now, selection=Selection(), holdout=0.0), now):
-        raise ConfigError(f"the checkpoint is of a run with other data: {', '.join(changes)}; remove that setting")
-    if not now.is_local:
-        return data
-    found = find_source(now.path, "", Selection(as_first_release=True))
-    if [file.name for file in found.files] == [file.name for file in now.files]:
-        return data
-    return replace(data, training=settled(replace(found, name=now.name)))
-
-
 def remarks(data: RunData) -> list[str]:
     """Return a line for each dataset of local files or on the hub: how much is read, or which revision."""
-    roles = zip(("training", "validation"), data.sources, strict=False)
-    return [
-        f"{role}.dataset reads {extent(source)}" for role, source in roles if source.is_local or source.kind == "hub"
-    ]
+    told = [source for source in data.sources if source.is_local or source.kind == "hub"]
+    return [f"{source.selection.key} reads {extent(source)}" for source in told]
 
 
 def extent(source: Source) -> str:
@@ -159,7 +151,8 @@ def to_json(data: RunData) -> str:
         datasets.append(f'{json.dumps(about)[:-1]}, "files": [\n{files}]}}')
     tokenizer = None if data.tokenizer is None else asdict(data.tokenizer)
     listed = ",\n".join(datasets)
-    return f'{{"tokenizer": {json.dumps(tokenizer)},\n"datasets": [{listed}]}}\n'
+    head = json.dumps({"tokenizer": tokenizer, "seq_len": data.seq_len, "training_sources": len(data.training)})
+    return f'{head[:-1]},\n"datasets": [{listed}]}}\n'
 
 
 def data_of(folder: Path) -> RunData | None:
@@ -187,12 +180,18 @@ def from_json(content: str) -> RunData:
     try:
         stored: dict[str, Any] = json.loads(content)
         tokenizer = None if stored["tokenizer"] is None else Tokenizer(**stored["tokenizer"])
-        training, *rest = map(_stored_source, stored["datasets"])
-        return RunData(training=training, validation=next(iter(rest), None), tokenizer=tokenizer)
+        sources, count = tuple(map(_stored_source, stored["datasets"])), stored.get("training_sources", 1)
+        if not 0 < count <= len(sources):
+            raise ValueError(f"it lists {len(sources)} datasets, and {count} of them for training")
+        validation = next(iter(sources[count:]), None)
+        return RunData(
+            training=sources[:count], validation=validation, tokenizer=tokenizer, seq_len=stored.get("seq_len", 0)
+        )
     except (KeyError, TypeError) as error:
         raise ValueError(f"no list of data: {error}") from error
 
 
 def _stored_source(stored: dict[str, Any]) -> Source:
     files = tuple(DataFile(*file) for file in stored["files"])
-    return Source(**{**stored, "files": files, "selection": Selection(**stored.get("selection", {}))})
+    source = Source(**{**stored, "files": files, "selection": Selection(**stored.get("selection", {}))})
+    return replace(source, weights=tuple((step, weight) for step, weight in source.weights))

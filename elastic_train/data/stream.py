@@ -1,10 +1,10 @@
 """Tokenizes one virtual shard and packs it into samples as torchtitan does, starting at any position.
 
 Documents are concatenated, and a sample is ``seq_len`` tokens of them. Unlike torchtitan's dataset, the state is a
-position without buffers: resuming tokenizes the current piece of the document again.
+position without buffers: resuming tokenizes the current piece of the document again. Long documents are tokenized in
+pieces, so that this takes little time and memory.
 
-Documents are tokenized in pieces because ``tokenizers`` holds the GIL, about a second per million characters. One call
-for a long document would stop every thread of the process, including its heartbeats.
+A conversation that does not fit the rest of a sample begins the next one, so that each answer has its question.
 """
 
 from __future__ import annotations
@@ -14,15 +14,18 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import takewhile
+from itertools import takewhile, zip_longest
 
+import numpy as np
 import torch
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from elastic_train.data import read_monitor
+from elastic_train.data.encoding import Encoder
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.sources import DataError
+from elastic_train.data.token_counts import windows
 from elastic_train.data.virtual_shards import Document, Shard
 
 # Stored positions count pieces, so changing this size moves them within long documents.
@@ -50,15 +53,20 @@ def cut(text: str, limit: int) -> Iterator[str]:
 class PieceTokenizer:
     """Encodes the pieces of a document so that together they are the tokens of the whole."""
 
-    def __init__(self, tokenizer: BaseTokenizer, piece_chars: int = PIECE_CHARS) -> None:
+    def __init__(self, tokenizer: BaseTokenizer | Encoder, piece_chars: int = PIECE_CHARS) -> None:
         self._tokenizer = tokenizer
         self._piece_chars = piece_chars
         self._frame: tuple[int, int] | None = None
 
-    def encode(self, text: str, first: int = 0) -> Iterator[tuple[int, list[int]]]:
+    def encode(
+        self, text: str, first: int = 0, *, opens: bool = True, following: str = ""
+    ) -> Iterator[tuple[int, list[int]]]:
         """Yield number and tokens of each piece that has any, from piece ``first`` on.
 
         The document's begin token is part of its first piece, the end token of its last.
+
+        Args:
+            opens, following: as in ``TextPart``. The first token of ``following`` stands for the end token.
         """
         read = 0
         for number, piece in enumerate(cut(text, self._piece_chars)):
@@ -66,10 +74,12 @@ class PieceTokenizer:
             if number < first:
                 continue
             tokens: list[int] = self._tokenizer.encode(piece, add_bos=True, add_eos=True)
-            if number > 0:
+            if number > 0 or not opens:
                 tokens = tokens[self._added()[0] :]
-            if read < len(text):
+            if read < len(text) or following:
                 tokens = tokens[: len(tokens) - self._added()[1]]
+            if read == len(text) and following:
+                tokens += self._tokenizer.encode(following, add_bos=False, add_eos=False)[:1]
             if tokens:
                 yield number, tokens
 
@@ -94,10 +104,21 @@ class _Run:
     """The document's next piece with tokens; None: it ends here."""
     opens: bool
     """Whether the document begins here."""
+    counts: list[bool] | None = None
+    """Of a conversation: for each input, whether its label counts. Such a run is not divided between samples."""
 
     @property
     def length(self) -> int:
         return len(self.tokens) - 1
+
+    def labels(self, start: int, stop: int) -> list[int]:
+        """Return the labels of these inputs."""
+        labels = self.tokens[start + 1 : stop + 1]
+        if self.counts is None:
+            return labels
+        return [
+            label if counts else IGNORE_INDEX for label, counts in zip(labels, self.counts[start:stop], strict=True)
+        ]
 
     def position(self, behind: int) -> ShardPosition:
         """Return the position after ``behind`` inputs are consumed."""
@@ -114,16 +135,19 @@ class ShardStream:
     def __init__(
         self,
         shard: Shard,
-        tokenizer: BaseTokenizer,
+        tokenizer: BaseTokenizer | Encoder,
         *,
         seq_len: int,
+        is_chat: bool = False,
         infinite: bool = True,
         start: ShardPosition = ShardPosition(),  # noqa: B008 - frozen
         piece_chars: int = PIECE_CHARS,
     ) -> None:
         """Nothing is read before the first ``draw``."""
         self._shard = shard
-        self._tokenizer = PieceTokenizer(tokenizer, piece_chars)
+        self._tokenizer = tokenizer
+        self._pieces = PieceTokenizer(tokenizer, piece_chars)
+        self._runs_of = self._runs_of_conversation if is_chat else self._runs_of_text
         self._seq_len = seq_len
         self._infinite = infinite
         self._position = start
@@ -139,7 +163,7 @@ class ShardStream:
     def draw(self) -> Sample | None:
         """The next sample: ``{"input": int64 [seq_len], "positions": int64 [seq_len]}`` and its labels.
 
-        The last sample of finite data is filled up with labels that the loss ignores.
+        Samples of conversations, and the last one of finite data, are filled up with labels that the loss ignores.
 
         Returns:
             None when nothing is left: a finite stream is at its end, or no document has any token.
@@ -151,9 +175,11 @@ class ShardStream:
         labels: list[int] = []
         positions: list[int] = []
         while len(inputs) < self._seq_len and (run := self._current_run()) is not None:
+            if run.counts is not None and len(inputs) + run.length > self._seq_len:
+                break
             stop = min(self._at + self._seq_len - len(inputs), run.length)
             inputs += run.tokens[self._at : stop]
-            labels += run.tokens[self._at + 1 : stop + 1]
+            labels += run.labels(self._at, stop)
             # Positions count from the document's beginning, or from the sample's if that comes later.
             first = 0 if not positions or (run.opens and self._at == 0) else positions[-1] + 1
             positions += range(first, first + stop - self._at)
@@ -176,7 +202,7 @@ class ShardStream:
 
     def _read(self, start: ShardPosition) -> Iterator[tuple[_Run, int]]:
         """Yield the runs from a position on, each with its number of consumed inputs."""
-        begin = start
+        begin, empty = start, 0
         # A shard that gave samples has tokens.
         has_tokens = start.samples > 0
         while True:
@@ -187,7 +213,8 @@ class ShardStream:
                 begin = ShardPosition(begin.epoch)
             if begin.piece or begin.offset:
                 raise _changed(begin, "after the last document")
-            if not self._infinite or not has_tokens:
+            empty = 0 if has_tokens else empty + 1
+            if not self._infinite or empty > self._shard.empty_epochs:
                 # An endless stream over nothing would look for a token for ever.
                 return
             begin, has_tokens = ShardPosition(begin.epoch + 1), False
@@ -208,10 +235,10 @@ class ShardStream:
             read_monitor.current().reading("")
             raise _changed(replace(document.at, piece=piece, offset=offset), f"in {document.name}, which is shorter")
 
-    def _runs_of(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
+    def _runs_of_text(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
         held: tuple[int, list[int]] | None = None
         opens = True
-        for number, tokens in self._tokenizer.encode(text, piece):
+        for number, tokens in self._pieces.encode(text, piece, opens=document.opens, following=document.following):
             if held is not None:
                 yield _Run([*held[1], tokens[0]], document.at, held[0], number, opens)
                 opens = False
@@ -220,6 +247,16 @@ class ShardStream:
             held = number, tokens
         if held is not None:
             yield _Run(held[1], document.at, held[0], None, opens)
+
+    def _runs_of_conversation(self, document: Document, text: str, piece: int) -> Iterator[_Run]:
+        try:
+            ids, mask = self._tokenizer.conversation(text)
+        except ValueError as error:
+            raise DataError(f"{document.name}: {error}") from error
+        parts = windows(ids, mask, self._seq_len)
+        for (number, tokens, counts), after in zip_longest(parts, parts[1:]):
+            if number >= piece:
+                yield _Run(tokens, document.at, number, after and after[0], opens=True, counts=counts)
 
 
 def empty_sample(seq_len: int) -> Sample:
@@ -233,7 +270,9 @@ def _filled_up(inputs: list[int], labels: list[int], positions: list[int], seq_l
     inputs += [0] * missing
     labels += [IGNORE_INDEX] * missing
     positions += range(missing)
-    return {"input": torch.tensor(inputs), "positions": torch.tensor(positions)}, torch.tensor(labels)
+    # numpy converts a list several times as fast as torch.
+    rows = torch.from_numpy(np.array([inputs, positions, labels], np.int64))
+    return {"input": rows[0], "positions": rows[1]}, rows[2]
 
 
 def _changed(position: ShardPosition, where: str) -> DataError:

@@ -32,9 +32,9 @@ def search(folder: Path, source: Source) -> None:
     Raises:
         EnvironmentProblem, DataError: it cannot be read, or nothing can be held out.
     """
-    documents = open_documents(replace(source, holdout=0.0), 1)
+    documents = open_documents(replace(source, holdout=0.0, seed=None), 1)
     places = [_texts(part) for part in documents.spread(_PLACES)]
-    holdout_files.write(folder, source.holdout, lambda: _texts(documents.shard(0)), places, STREAMED_BUDGET)
+    holdout_files.write(folder, source, lambda: _texts(documents.shard(0)), places, STREAMED_BUDGET)
 
 
 def _texts(shard: Shard) -> Iterator[str]:

@@ -1,4 +1,7 @@
-"""Cuts a dataset into virtual shards, each of which can be read from any document on."""
+"""Cuts a dataset into virtual shards by documents or files. Each shard can be read from any document on.
+
+That serves streams, held-out data, and the runs of earlier releases. Other training data has ``balanced_shards``.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,11 @@ import numpy as np
 import pyarrow as pa
 
 from elastic_train.data import read_monitor
+from elastic_train.data.conversations import conversation_text
 from elastic_train.data.hub import FIRST_PAUSE_S, patiently, reason_of
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.selection import EVERYTHING, Selection
+from elastic_train.data.shuffle import permutation, shuffle_key, shuffled
 from elastic_train.data.sources import DataError
 
 logger = logging.getLogger(__name__)
@@ -23,8 +28,10 @@ logger = logging.getLogger(__name__)
 # torchtitan's: the epochs of a shard come in the order that its own loader gives them.
 _SHUFFLE_SEED = 42
 
-# Rows of a streamed file that are decoded or skipped together.
+# Rows of a streamed file that are decoded, skipped or shuffled together. Stored positions rely on it.
 _TABLE_ROWS = 1000
+_UNLUCKY_EPOCHS = 8
+"""A shard may be dealt only empty files."""
 
 Record = dict[str, Any]
 AnyDataset: TypeAlias = datasets.Dataset | datasets.IterableDataset
@@ -39,13 +46,19 @@ class Document(NamedTuple):
     """``<file>, record <number>``, the same in every epoch and for every reader."""
     text: str | None
     """None: the record is held out, or skipped (``ReadMonitor.skipped``)."""
+    opens: bool = True
+    following: str = ""
+    """If the text is only a part of the record's: as in ``stored_texts.TextPart``."""
 
 
 _MakeDocument: TypeAlias = Callable[[ShardPosition, str, int, Record], Document]
 
 
 class Shard(ABC):
-    """The documents of one virtual shard: the same in every epoch, if in another order."""
+    """The documents of one virtual shard, epoch by epoch."""
+
+    empty_epochs = 0
+    """How many epochs in a row may have no token although later ones do."""
 
     @abstractmethod
     def documents(self, start: ShardPosition) -> Iterator[Document]:
@@ -114,10 +127,62 @@ class _StreamedShard(Shard):
             phase, document = (phase - rows) % self._step, (row - rows) // self._step
 
 
+class _ShuffledStream(Shard):
+    """A part of a dataset that is read while it is used. Each epoch shuffles the files, and the rows of each table.
+
+    The rows of a file are dealt to as many stripes as there are shards. A shard reads all stripes of some files, and
+    shares the files that are left over with other shards.
+    """
+
+    def __init__(self, data: _StreamedData, document: _MakeDocument, *, index: int, shards: int, seed: int) -> None:
+        self._data = data
+        self._document = document
+        self._index = index
+        self._shards = shards
+        self._seed = seed
+        self.empty_epochs = _UNLUCKY_EPOCHS if data.files >= shards else 0
+
+    def documents(self, start: ShardPosition) -> Iterator[Document]:
+        document = start.document
+        for number, (file, stripes) in enumerate(self._files(start.epoch)[start.file :], start=start.file):
+            # Otherwise the first shard would get the first row of every file.
+            shift = shuffle_key(self._seed, "stripes", file) % self._shards
+            rows = passed = 0
+            for table in self._data.tables(file):
+                stripe = (rows + shift + np.arange(len(table))) % self._shards
+                own = np.flatnonzero((stripes.start <= stripe) & (stripe < stripes.stop)).tolist()
+                key = shuffle_key(self._seed, "rows", start.epoch, file, rows)
+                for index in shuffled(len(own), key, document - passed):
+                    (record,) = table.slice(own[index], 1).to_pylist()
+                    at = ShardPosition(start.epoch, document, file=number)
+                    yield self._document(at, f" file {file + 1}", rows + own[index], record)
+                    document += 1
+                rows, passed = rows + len(table), passed + len(own)
+            document = 0
+
+    def _files(self, epoch: int) -> list[tuple[int, range]]:
+        """Return the shard's files of an epoch in order, each with the stripes that it reads."""
+        whole, left = divmod(self._data.files, self._shards)
+        if whole:
+            files = permutation(self._data.files, shuffle_key(self._seed, "files", epoch))
+            own = [(file, range(self._shards)) for file in files[left + self._index :: self._shards].tolist()]
+            # The stripes of the other files, in a row, are cut into equal parts.
+            start, stop = self._index * left, (self._index + 1) * left
+            own += [
+                (int(files[number]), range(start - number * self._shards, stop - number * self._shards))
+                for number in range(start // self._shards, -(-stop // self._shards))
+            ]
+        else:
+            # Few files may differ much in size and kind, so every shard takes some of each.
+            own = [(file, range(self._index, self._index + 1)) for file in range(left)]
+        return [own[index] for index in shuffled(len(own), shuffle_key(self._seed, "order", epoch, self._index))]
+
+
 class _StreamedData:
     """Opens one file of a streamed dataset at a time."""
 
     def __init__(self, data: datasets.IterableDataset, name: str, retry: dict[str, Any]) -> None:
+        self.files: int = data.num_shards
         self._data = data.with_format("arrow")
         self._name = name
         self._retry = retry
@@ -166,7 +231,9 @@ class Documents:
         *,
         name: str = "dataset",
         selection: Selection = EVERYTHING,
+        is_chat: bool = False,
         is_held_out: Callable[[str], bool] | None = None,
+        seed: int | None = None,
         patient: bool = True,
         first_pause_s: float = FIRST_PAUSE_S,
     ) -> None:
@@ -175,7 +242,9 @@ class Documents:
             text: gives a record's text; by default the column of ``selection``. Null is an empty text.
             files: names that the records' "file" indexes, if they have this field and "record", the number in the file.
             name: of the dataset; stands for the files if there are none.
+            is_chat: whether that text is a list of messages.
             is_held_out: says of a text that its document is passed over.
+            seed: shuffles a streamed dataset; None: it comes in the order of its files.
             patient, first_pause_s: retry settings for a streamed dataset (``hub.patiently``).
         """
         self.virtual_shards = virtual_shards
@@ -184,7 +253,9 @@ class Documents:
         self._selection = selection
         self._files = files
         self._name = name
+        self._is_chat = is_chat
         self._is_held_out = is_held_out
+        self._seed = seed
         self._retry = {"patient": patient, "first_pause_s": first_pause_s}
         if isinstance(data, datasets.IterableDataset) and data.num_shards < virtual_shards:
             logger.warning(
@@ -199,6 +270,15 @@ class Documents:
         """The number of documents; None for a streamed dataset."""
         return len(self._data) if isinstance(self._data, datasets.Dataset) else None
 
+    def epochs(self, position: ShardPosition) -> float:
+        """Return how often a shard at this position has been read, by its completed files or documents."""
+        if self.count is not None:
+            return position.epoch + min(1.0, position.document * self.virtual_shards / self.count)
+        files = self._data.num_shards
+        return position.epoch + position.file / (
+            -(-files // self.virtual_shards) if files >= self.virtual_shards else files
+        )
+
     def is_empty(self, index: int) -> bool:
         """Whether the shard is known to have no document."""
         return self.count is not None and index >= self.count
@@ -210,6 +290,8 @@ class Documents:
             first = index * size + min(index, more)
             return _StoredShard(self._data, range(first, first + size + (index < more)), self._document)
         data = _StreamedData(self._data, self._name, self._retry)
+        if self._seed is not None:
+            return _ShuffledStream(data, self._document, index=index, shards=self.virtual_shards, seed=self._seed)
         if self._data.num_shards >= self.virtual_shards:
             return _StreamedShard(data, range(index, self._data.num_shards, self.virtual_shards), self._document)
         files = range(self._data.num_shards)
@@ -235,12 +317,16 @@ class Documents:
             name = f"{self._files[record['file']]}, record {record['record']}"
         else:
             name = f"{self._name}{place}, record {row + 1}"
-        reports = read_monitor.current()
-        if name in reports.skipped:
-            reports.passed_over(name)
+        if not read_monitor.begin_record(name):
             return Document(at, name, None)
-        reports.reading(name)
         text = self._text(record)
+        if self._is_chat:
+            try:
+                text = conversation_text(text)
+            except ValueError as error:
+                raise DataError(
+                    f'{name} has no conversation in its "{self._selection.column}" field: {error}'
+                ) from error
         if text is not None and not isinstance(text, str):
             raise DataError(
                 f'{name} has no text in its "{self._selection.column}" field: {str(record)[:200]}; '

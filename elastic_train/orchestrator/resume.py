@@ -1,25 +1,17 @@
-"""Finds the checkpoint that a run resumes from, and checks that config and data match it."""
+"""Finds the checkpoint that a run resumes from, and checks that the config matches it."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from shlex import quote
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
+from elastic_train.config.mixture import training_sources
 from elastic_train.config.optimizer_checks import resumed_optimizer
-from elastic_train.data.run_data import (
-    DATA_FILE,
-    RunData,
-    as_first_release,
-    data_of,
-    selection_changes,
-    with_files,
-)
-from elastic_train.data.sources import DataFile
-from elastic_train.data.tokenizer import FOLDER as TOKENIZER
+from elastic_train.data.run_data import DATA_FILE
 from elastic_train.lineage import FolderOwner, owner_of, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
@@ -32,8 +24,6 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
 )
 
-_NAMED = 3
-"""How many files a message names."""
 _NEWEST = -1
 """The value of ``checkpoint.load_step`` that names no step."""
 
@@ -206,71 +196,6 @@ def with_own_checkpoints(
     return replace(config, checkpoint=replace(config.checkpoint, folder=str(own))), [note]
 
 
-def continued(data: RunData, checkpoint: Checkpoint) -> tuple[RunData, list[str]]:
-    """Return the data of a resumed run, and remarks. It has only the files that the checkpoint's positions count.
-
-    The files' location and modification time do not matter. A checkpoint of the first release has no file list. Its
-    data is identified by the path, which ``find_checkpoint`` compares.
-
-    Raises:
-        ConfigError: the checkpoint is of a run with other data or another tokenizer.
-    """
-    stored = data_of(checkpoint.path)
-    if stored is None:
-        return as_first_release(data), []
-    before, now = stored.training, data.training
-    refusal = f"the checkpoint {checkpoint.path} is of a run with"
-    if stored.tokenizer is not None and data.tokenizer is not None and stored.tokenizer.digest != data.tokenizer.digest:
-        raise ConfigError(
-            f"{refusal} another tokenizer than {data.tokenizer.folder or 'the embedded one'}: set model.hf_assets_path "
-            f"to the one that it had; the folder of that run has a copy in {TOKENIZER}/"
-        )
-    if before.kind == now.kind and (keys := selection_changes(before, now)):
-        raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
-    if not (before.is_local and before.kind == now.kind):
-        if (before.kind, before.name, before.path) != (now.kind, now.name, now.path):
-            names = [" at ".join(filter(None, (source.name, source.path))) for source in (before, now)]
-            raise ConfigError(f"{refusal} training.dataset = {names[0]}, not {names[1]}: give it the same data")
-        if now.kind == "hub":
-            if before.key in ("", now.key):
-                return data, []
-            note = f"{now.name} on the hub has another revision by now: the run goes on with {before.key}"
-            return replace(data, training=replace(now, key=before.key)), [note]
-        if before.key != now.key:
-            raise ConfigError(
-                f"{refusal} the corpus {before.key}, and here is {now.key}: use the same version of Python"
-            )
-        return data, []
-    found = {file.name: file for file in now.files}
-    differing = [_how_it_differs(file, found.get(file.name)) for file in before.files]
-    if changes := [
-        f"{file.name or before.path} {how}" for file, how in zip(before.files, differing, strict=True) if how
-    ]:
-        more = f" and {len(changes) - _NAMED} more" if len(changes) > _NAMED else ""
-        raise ConfigError(
-            f"{refusal} other data than {now.path} has now: {', '.join(changes[:_NAMED])}{more}. Put the files back as "
-            f"{checkpoint.path / DATA_FILE} lists them, or begin a new run from the weights alone "
-            "(checkpoint.initial_load_path)"
-        )
-    kept = with_files(now, [found.pop(file.name) for file in before.files])
-    notes = []
-    if found:
-        some = ", ".join(list(found)[:_NAMED]) + (", ..." if len(found) > _NAMED else "")
-        notes.append(
-            f"not read: {len(found)} file{'s' * (len(found) > 1)} that came to {now.path} after the run had begun, as "
-            f"its positions count the others: {some}"
-        )
-    return replace(data, training=kept), notes
-
-
-def _how_it_differs(before: DataFile, now: DataFile | None) -> str:
-    if now is None:
-        return "is gone"
-    if before.size != now.size:
-        return f"had {before.size} bytes and has {now.size}"
-    return "" if before.is_like(now) else "has another content"
-
-
 def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
     """
     Raises:
@@ -282,7 +207,10 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f'the checkpoint {checkpoint.path} was written with diloco.engine = "{origin.get("diloco.engine")}": it '
             'lacks the outer momentum, so no run can go on from it; use diloco.engine = "elastic" from the start'
         )
-    differing = differences(origin, config, by_content=(checkpoint.path / DATA_FILE).is_file())
+    differing = min(
+        (differences(origin, one, by_content=(checkpoint.path / DATA_FILE).is_file()) for one in _by_source(config)),
+        key=len,
+    )
     before, now = _interval_of(checkpoint), config.diloco.sync_every // config.diloco.fragments
     if before != now:
         differing.append(f"diloco.sync_every / diloco.fragments was {before:g} and is {now}")
@@ -296,6 +224,13 @@ def _check_fit(checkpoint: Checkpoint, config: RunConfig) -> None:
             f"the checkpoint {checkpoint.path} is of step {checkpoint.facts.step} and training.steps is "
             f"{config.training.steps}: raise training.steps, which counts from step 0"
         )
+
+
+def _by_source(config: RunConfig) -> Iterator[RunConfig]:
+    """Yield the config with each of its sources as the only dataset. The first release recorded no more than that."""
+    for source in training_sources(config).values():
+        alone = replace(config.training, dataset=source.dataset, dataset_path=source.dataset_path, sources=())
+        yield replace(config, training=alone)
 
 
 def _interval_of(checkpoint: Checkpoint) -> float:

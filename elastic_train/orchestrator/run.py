@@ -19,6 +19,7 @@ from elastic_train.config.parallelism import lacking
 from elastic_train.data.corpus import tokenizer_folder
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.preparation import mended_notes, prepare
+from elastic_train.data.resumed_data import continued
 from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenizer import copy_tokenizer
@@ -30,7 +31,6 @@ from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.checkpoint_history import leading_to
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.resume import (
-    continued,
     refuse_step_without_run,
     resumption,
     with_own_checkpoints,
@@ -186,7 +186,7 @@ def _ready_data(
     """
     data, notes = settle(config), list[str]()
     if checkpoint is not None:
-        data, notes = continued(data, checkpoint)
+        data, notes = continued(config, data, checkpoint.path, checkpoint.facts.origin)
     notes = [*remarks(data), *notes]
     if config.scheduler.kind in _ON_THIS_MACHINE:
         prepare(data, progress)

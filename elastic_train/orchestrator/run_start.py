@@ -97,7 +97,7 @@ def _held_out_key(config: RunConfig, data: RunData | None) -> str:
     if not config.validation.enable:
         return ""
     if data is None or data.validation is None:
-        # A resumed run has the same training data.
+        # A resumed run has the same training data, and the evaluations name any sources that it adds.
         return f"holdout {config.validation.holdout:g}" if config.validation.holdout else ""
     source = data.validation
     return source.key.partition("-")[0] if source.is_local else f"{source.name} {source.selection.split}".strip()

@@ -21,6 +21,7 @@
 - ``lease``: fences a host that has lost the controller
 - ``checkpoint``: writes and reads checkpoints
 - ``memory_files``: shared memory that outlives a rank
+- ``data_events``: logs the tokens and epochs of each source
 - ``data_gate``: a barrier after each batch from a data hub
 - ``titan``: config, models and metrics for torchtitan
 - ``weights``: initial weights, export and text generation

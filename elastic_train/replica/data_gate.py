@@ -16,8 +16,6 @@ from elastic_train.replica.incarnation_spec import Incarnation
 
 T = TypeVar("T")
 
-_REMOTE = ("hub", "torchtitan")
-"""Kinds of datasets that are streamed."""
 _POLL = timedelta(seconds=20)
 """Timeout of one wait in the store."""
 
@@ -64,6 +62,6 @@ class DataGate:
 def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat) -> Iterable[T]:
     """Return the batches of a rank, behind a gate if one of its replica's ranks may wait long for its own."""
     ranks, data = incarnation.config.orchestrator.procs_per_replica, incarnation.data
-    if ranks == 1 or data is None or data.training.kind not in _REMOTE:
+    if ranks == 1 or data is None or not any(source.is_streamed for source in data.training):
         return own
     return DataGate(store, ranks, heartbeat).batches(own)

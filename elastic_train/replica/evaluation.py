@@ -10,10 +10,13 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
+from typing import Any
 
 import torch
 from torch.distributed.fsdp import FSDPModule
 
+from elastic_train.data.epochs import names_of
 from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
@@ -39,13 +42,17 @@ class Evaluation:
         """Whether the running evaluation interrupts training."""
         validator = trainer.validator
         microbatch_size = validator.parallelism.pipeline_parallel_microbatch_size
-        self._data = HeldOutData(
-            validator.dl_config,
-            trainer.control,
-            self._abort_reason,
-            microbatches=validator.local_batch_size // microbatch_size if trainer.parallel_dims.pp_enabled else 1,
-        )
-        validator.dl_config = self._data
+        microbatches = validator.local_batch_size // microbatch_size if trainer.parallel_dims.pp_enabled else 1
+        self._data = [
+            HeldOutData(
+                replace(validator.dl_config, sources=(source,)),
+                trainer.control,
+                self._abort_reason,
+                microbatches=microbatches,
+            )
+            for source in validator.dl_config.sources
+        ]
+        self._names = names_of(trainer.run_config, validator.dl_config.sources) if len(self._data) > 1 else []
 
     def after(self, sync: Sync) -> None:
         """Evaluate if it is this replica's turn. The trainer must have applied the commit."""
@@ -106,12 +113,12 @@ class Evaluation:
         try:
             with trainer.heartbeat.during(phase), model:
                 trainer.faults.passing("evaluate", step)
-                loss, tokens = self._loss(step)
+                loss, tokens, sources = self._losses(step)
         except GivenUp as reason:
             if str(reason) != _LEAVES:
                 trainer.sync_events.note(f"outer step {outer_step} was not evaluated: {reason}")
         else:
-            trainer.sync_events.validated(outer_step, step, loss, tokens, time.monotonic() - began)
+            trainer.sync_events.validated(outer_step, step, loss, tokens, time.monotonic() - began, sources)
 
     def _abort_reason(self) -> str:
         drain = self._trainer.drain_request
@@ -123,24 +130,39 @@ class Evaluation:
             return "it takes longer than recovery.evaluate_hang_timeout_s allows; lower validation.steps"
         return ""
 
-    def _loss(self, step: int) -> tuple[float, int]:
-        """Return the mean loss over the held-out tokens, and how many there were.
+    def _losses(self, step: int) -> tuple[float, int, list[dict[str, Any]]]:
+        """Return the mean loss over the held-out tokens, their number, and of a mixture both by source.
 
         Raises:
             GivenUp: on all ranks.
         """
+        metrics = self._trainer.metrics_processor
+        with metrics.apart():
+            if not self._names:
+                return *self._loss(self._data[0], step), []
+            metrics.validates_part = True
+            losses, counts = zip(*(self._loss(data, step) for data in self._data), strict=True)
+            metrics.validates_part = False
+            mean = sum(loss * tokens for loss, tokens in zip(losses, counts, strict=True)) / sum(counts)
+            by_name = dict(zip(self._names, losses, strict=True))
+            metrics.log_validation(mean, step, {f"source_held_out_loss/{name}": loss for name, loss in by_name.items()})
+        sources = zip(self._names, losses, counts, strict=True)
+        return mean, sum(counts), [{"name": name, "loss": loss, "tokens": tokens} for name, loss, tokens in sources]
+
+    def _loss(self, data: HeldOutData, step: int) -> tuple[float, int]:
+        """Return the mean loss over the held-out tokens of one source, and their number."""
         trainer = self._trainer
         metrics = trainer.metrics_processor
-        with metrics.apart():
-            try:
-                trainer.validator.validate(trainer.model_parts, step)
-            finally:
-                for part in trainer.model_parts:
-                    part.train()
-                    _shard(part)
+        trainer.validator.dl_config = data
+        try:
+            trainer.validator.validate(trainer.model_parts, step)
+        finally:
+            for part in trainer.model_parts:
+                part.train()
+                _shard(part)
         has_loss = not trainer.parallel_dims.pp_enabled or trainer.pp_has_last_stage
         rows = trainer.control.gather(
-            [int(has_loss), float_bits(metrics.validation_loss), self._data.tokens if trainer.reads_data else 0]
+            [int(has_loss), float_bits(metrics.validation_loss), data.tokens if trainer.reads_data else 0]
         )
         return next(float_of(row[1]) for row in rows if row[0]), sum(row[2] for row in rows)
 

@@ -88,7 +88,9 @@ class HeldOutData:
         """Read the data once, in at least one part for each reader."""
         parts = max(settings["dp_world_size"], _HOLDOUT_PARTS if self._config.held_out else 1)
         if self._loader is None:
-            config = dataclasses.replace(self._config, virtual_shards=parts, infinite=False)
+            # The seed of the training data must not choose what is evaluated.
+            sources = tuple(dataclasses.replace(source, shards=parts, seed=None) for source in self._config.sources)
+            config = dataclasses.replace(self._config, sources=sources, infinite=False)
             self._loader = config.build(**settings)
         # The second epoch comes in a fixed order of its own, so that the first steps see all kinds of documents.
         start = dict.fromkeys(range(parts), ShardPosition(epoch=1))

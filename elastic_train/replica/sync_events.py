@@ -165,8 +165,16 @@ class SyncEvents:
         """Log the replica's first quorum after a heal."""
         self.emit("joined", outer_step=outer_step, inner_step=step)
 
-    def validated(self, outer_step: int, step: int, loss: float, tokens: int, duration_s: float) -> None:
-        """Log an evaluation of the global model on ``tokens`` held-out tokens."""
+    def validated(
+        self,
+        outer_step: int,
+        step: int,
+        loss: float,
+        tokens: int,
+        duration_s: float,
+        sources: Sequence[dict[str, Any]] = (),
+    ) -> None:
+        """Log an evaluation of the global model on ``tokens`` held-out tokens, and of a mixture also by source."""
         self.emit(
             "validated",
             outer_step=outer_step,
@@ -174,6 +182,7 @@ class SyncEvents:
             loss=loss,
             tokens=tokens,
             duration_s=round(duration_s, 3),
+            **({"sources": list(sources)} if sources else {}),
         )
 
     def first_step(self, step: int) -> None:

@@ -22,7 +22,6 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ConfigError
-from elastic_train.data.documents import held_out_of
 from elastic_train.data.loader import DataError
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
@@ -32,6 +31,7 @@ from elastic_train.events import EventWriter, LineFile
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
+from elastic_train.replica.data_events import DataEvents
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.engines import largest_lr, make_engine, make_peer_group, make_store
@@ -156,8 +156,6 @@ class ElasticTrainer(Trainer):
                 events.emit("note", text=_AUTO_IS_GLOO)
         if (incarnation.slot, incarnation.number) == (0, 0):
             warn_of_little_room(self)
-            if config.validation.holdout:
-                self.sync_events.note(held_out_of(self.dataloader.source).holdout.note(config))
         self._evaluation = Evaluation(self) if config.validation.enable else None
         self._lost_evaluation = 0
         """The controller's request (``MAKE_UP``), as all ranks know it."""
@@ -168,6 +166,11 @@ class ElasticTrainer(Trainer):
             self.restored = read(self, incarnation.resume)
         elif config.checkpoint.initial_load_path is not None and not incarnation.joining:
             self._load_initial_weights(Path(config.checkpoint.initial_load_path))
+        self._data_events = DataEvents(self, events)
+        if (incarnation.slot, incarnation.number) == (0, 0):
+            self._data_events.began()
+        elif self.restored is not None:
+            self._data_events.read(self.schedule.first)
         self._store = make_store(self)
         self._group = make_peer_group(self)
         self._engine: OuterSync | None = None
@@ -259,6 +262,7 @@ class ElasticTrainer(Trainer):
 
     def close(self) -> None:
         self._writer.close()
+        self.dataloader.close()
         super().close()
         if self._engine is not None:
             self._engine.close()
@@ -327,12 +331,14 @@ class ElasticTrainer(Trainer):
         began = time.monotonic()
         self.step = self.engine.next_step
         self._put_lr_at(self.step - 1)
+        self.dataloader.set_step(self.step)
         self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.passing("step", self.step)
         self.gc_handler.run(self.step)
         seen, lr = self.ntokens_seen, largest_lr(self)
         self._losses.clear()
         self._grad_norm = None
+        labels = self.dataloader.labels
         try:
             self.train_step(batches)
         except DataloaderExhaustedError as error:
@@ -352,7 +358,14 @@ class ElasticTrainer(Trainer):
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(
-            Trained(tokens=tokens, seconds=time.monotonic() - began, loss=loss, grad_norm=self._grad_norm, lr=lr)
+            Trained(
+                tokens=tokens,
+                labels=self.dataloader.labels - labels if self.reads_data else 0,
+                seconds=time.monotonic() - began,
+                loss=loss,
+                grad_norm=self._grad_norm,
+                lr=lr,
+            )
         )
         self.heartbeat.record_progress(Phase.STEP)
 
@@ -411,6 +424,8 @@ class ElasticTrainer(Trainer):
                 self.dataloader.commit(self.dataloader.committed.plus(sync.progress))
                 self.dataloader.retire(sync.retired)
                 self.sync_events.committed(sync, step=self.step, anchor_hash=anchor_hash(self))
+                if self.incarnation.slot == min(sync.participants):
+                    self._data_events.read(sync.outer_step)
             case SyncKind.FAILED:
                 self.sync_events.failed(sync)
                 self.dataloader.restore(self.dataloader.committed)

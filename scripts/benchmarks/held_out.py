@@ -15,6 +15,7 @@ from elastic_train.config import RunConfig
 from elastic_train.data.corpus import ensure_corpus
 from elastic_train.data.loader import ElasticDataLoader
 from elastic_train.data.position import PositionTable, ShardPosition
+from elastic_train.data.sources import source_of
 from elastic_train.replica.titan.translate import translate
 
 _ROWS = 16
@@ -40,7 +41,7 @@ def held_out_loss(config: RunConfig, state: Path, *, batches: int = 16) -> float
     assets = config.model.hf_assets_path or str(ensure_corpus().tokenizer)
     shards = config.training.dataloader.virtual_shards
     loader = ElasticDataLoader(
-        ElasticDataLoader.Config(dataset=config.training.dataset, virtual_shards=shards),
+        ElasticDataLoader.Config(sources=(source_of(config.training),), virtual_shards=shards),
         dp_world_size=1,
         dp_rank=0,
         tokenizer=HuggingFaceTokenizer(tokenizer_path=assets),

@@ -61,7 +61,7 @@ def test_first_and_last_loss_cost_no_step_and_are_those_of_transformers(launch: 
     assert exported.returncode == 0, exported.stdout + exported.stderr
     data = data_of(run.run_dir)
     assert data is not None
-    documents = holdout_files.read(holdout_files.home_of(data.training)).documents
+    documents = holdout_files.read(holdout_files.home_of(data.training[0])).documents
     loss, tokens = loss_in_transformers(tmp_path / "export", pa.ipc.open_stream(documents).read_all()[0].to_pylist())
     first, last = named(run, "validated")
     assert (last["tokens"], last["loss"]) == (tokens, pytest.approx(loss, rel=1e-5))

@@ -28,7 +28,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError
-from elastic_train.data.position import MORE_POSITIONS, PositionTable
+from elastic_train.data.position import MORE_POSITIONS, POSITIONS, PositionTable
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
 from elastic_train.diloco.recent_syncs import RecentSyncs
@@ -126,7 +126,7 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     Raises:
         ConfigError: the checkpoint is for another model or optimizer.
     """
-    model, positions = ModelWrapper(trainer.model_parts), trainer.dataloader.committed.tensors()
+    model, positions = ModelWrapper(trainer.model_parts), dict[str, torch.Tensor]()
     momentum = like_parameters(trainer.model_parts)
     state: dict[str, Any] = {
         **model.state_dict(),
@@ -139,8 +139,7 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     try:
         if holds(checkpoint.path, OUTER_ANCHOR):
             state[OUTER_ANCHOR] = anchor = like_parameters(trainer.model_parts)
-        if not holds(checkpoint.path, f"{DATALOADER}.{MORE_POSITIONS}"):
-            del positions[MORE_POSITIONS]
+        positions |= _empty_positions(checkpoint.path)
         fill(state, dcp.FileSystemReader(checkpoint.path))
     except (CheckpointException, OSError) as error:
         raise ConfigError(
@@ -148,7 +147,8 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
             "optimizer and the training.dataloader.virtual_shards of the run that wrote it, on hosts that all see it"
         ) from error
     model.load_state_dict(state)
-    table = PositionTable.from_tensors(positions)
+    # Sources that the resume has added come last, and begin at their start.
+    table = PositionTable.from_tensors(positions).extended(len(trainer.dataloader.committed))
     trainer.dataloader.commit(table)
     trainer.dataloader.restore(table)
     trainer.step = checkpoint.facts.step
@@ -224,6 +224,16 @@ def _has_own_anchor(trainer: RankTrainer) -> bool:
     diloco = trainer.run_config.diloco
     rounded = any(parameter.dtype != torch.float32 for part in trainer.model_parts for parameter in part.parameters())
     return diloco.fragments > 1 or diloco.overlap_steps > 0 or rounded
+
+
+def _empty_positions(path: Path) -> dict[str, torch.Tensor]:
+    """Return tensors for the positions in the checkpoint in that folder, as many as it has."""
+    stored: Mapping[str, Any] = dcp.FileSystemReader(path).read_metadata().state_dict_metadata
+    # Without the first, loading fails and names it.
+    sizes = {POSITIONS: (0,)} | {
+        name: stored[key].size for name in (POSITIONS, MORE_POSITIONS) if (key := f"{DATALOADER}.{name}") in stored
+    }
+    return {name: torch.zeros(size, dtype=torch.int64) for name, size in sizes.items()}
 
 
 def holds(path: Path, section: str) -> bool:

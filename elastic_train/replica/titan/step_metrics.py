@@ -66,6 +66,8 @@ class StepMetrics(MetricsProcessor):
     """Returns the text of each of the replica's ranks; set by the trainer."""
     validation_loss = math.nan
     """The loss of the last evaluation."""
+    validates_part = False
+    """Whether that is of one source of a mixture, which is logged with the others."""
 
     def _build_metric_logger(self, *, config: Config, **settings: Any) -> BaseLogger:
         settings |= {"ft_enable": True, "ft_replica_id": config.replica}
@@ -133,7 +135,8 @@ class StepMetrics(MetricsProcessor):
 
     def log_validation(self, loss: float, step: int, extra_metrics: dict[str, Any] | None = None) -> None:
         self.validation_loss = loss
-        super().log_validation(loss, step, extra_metrics)
+        if not self.validates_part:
+            super().log_validation(loss, step, extra_metrics)
 
 
 class BackgroundLog(BaseLogger):

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.mixture import source_names, training_sources
+from elastic_train.data.corpus import tokenizer_folder
+from elastic_train.data.encoding import Encoder, chat_template_of
+from elastic_train.data.epochs import epochs_note, tokens_to_come
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
@@ -19,11 +24,15 @@ from elastic_train.data.sources import (
     Source,
     check_source,
     source_of,
+    training_sources_found,
 )
 
 
-def input_notes(config: RunConfig) -> list[str]:
+def input_notes(config: RunConfig, step: int = 0) -> list[str]:
     """Return notes about data and tokenizer. A missing path is only a note: a plan often precedes the download.
+
+    Args:
+        step: the inner step that the run resumes from.
 
     Raises:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
@@ -49,7 +58,22 @@ def input_notes(config: RunConfig) -> list[str]:
     except EnvironmentProblem as problem:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
         return notes
-    return notes + [note for source in found.values() for note in check_tokens(config, source)]
+    notes += [note for source in found.values() for note in check_tokens(config, source)]
+    return notes + (_epochs_notes(config, step) if len(training) == len(training_sources(config)) else [])
+
+
+def _epochs_notes(config: RunConfig, step: int) -> list[str]:
+    # The imports take a quarter of a second.
+    from elastic_train.data.size_estimate import estimated_tokens
+
+    sources = [replace(source, holdout=config.validation.holdout) for source in training_sources_found(config)]
+    notes = list[str]()
+    folder = tokenizer_folder(config.model.hf_assets_path)
+    encoder = Encoder.load(folder, chat_template_of(folder) if any(source.is_chat for source in sources) else "")
+    for source, name, tokens in zip(sources, source_names(config), tokens_to_come(config, sources, step), strict=True):
+        size = estimated_tokens(source, encoder, config.training.seq_len)
+        notes.append(epochs_note(name, tokens, size, None if step else 0))
+    return notes
 
 
 def _unless_present(path: str, problem: EnvironmentProblem) -> str:

@@ -12,6 +12,7 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import corpus
+from elastic_train.data.cache import cache_folder
 from elastic_train.data.corpus import CorpusPaths, ensure_corpus, tokenizer_folder
 
 # A small package stands for the library where its size does not matter.
@@ -93,7 +94,7 @@ def test_cache_is_in_the_users_cache_folder(monkeypatch: pytest.MonkeyPatch, tmp
     monkeypatch.delenv("ELASTIC_TRAIN_CACHE", raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
-    assert corpus.cache_folder() == tmp_path / "elastic_train"
+    assert cache_folder() == tmp_path / "elastic_train"
 
 
 def test_every_process_builds_the_same(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
-from elastic_train.data import preparation
+from elastic_train.data import converted
 from elastic_train.data.documents import open_documents
 from elastic_train.data.input_checks import check_inputs
 from elastic_train.data.position import ShardPosition
@@ -69,7 +69,7 @@ def saved(path: Path, content: bytes | str) -> Path:
 @pytest.mark.parametrize("how", SAVED)
 def test_every_text_format_as_it_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
     # Plain JSON Lines are then divided at offsets, and the others must not be.
-    monkeypatch.setattr(preparation, "_PART_BYTES", 10)
+    monkeypatch.setattr(converted, "_PART_BYTES", 10)
     suffix, save = SAVED[how]
     for name, (content, texts) in CLEAN.items():
         assert read(saved(tmp_path / f"{name}{suffix}", save(content))) == texts, name

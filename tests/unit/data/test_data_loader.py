@@ -21,6 +21,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.documents import Documents
 from elastic_train.data.loader import ElasticDataLoader, PositionTable, ShardPosition
 from elastic_train.data.sample_log import SampleLog, sample_files, sample_hash
+from elastic_train.data.sources import find_source
 from elastic_train.events import read_all
 
 SHARDS = 8
@@ -49,7 +50,7 @@ def reading(texts: list[str]) -> Iterator[None]:
         return Documents(datasets.Dataset.from_dict({"text": texts}), virtual_shards)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("elastic_train.data.loader.open_documents", open_documents)
+        patch.setattr("elastic_train.data.shard_samples.open_documents", open_documents)
         yield
 
 
@@ -274,7 +275,7 @@ def test_table_of_another_dataset_is_refused(dataset: list[str]) -> None:
 def test_reads_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path / "huggingface")
     (tmp_path / "a.txt").write_text("abc")
-    inputs, _ = next(iter(make(seq_len=4, batch=1, dataset=str(tmp_path / "a.txt"))))
+    inputs, _ = next(iter(make(seq_len=4, batch=1, sources=(find_source(str(tmp_path / "a.txt"), ""),))))
 
     assert inputs["input"].tolist() == [[BOS, *b"abc"]]
 

@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from elastic_train.config import RunConfig
+from elastic_train.data.converted import _home, ensure_prepared
 from elastic_train.data.data_process import DataNotReady, prepare_in_subprocess
-from elastic_train.data.preparation import _home, ensure_prepared
 from elastic_train.data.run_data import RunData, settle
 
 END_S = 60
@@ -27,19 +27,19 @@ def data(tmp_path: Path) -> RunData:
 
 def test_what_it_has_prepared_is_in_the_cache_of_the_host(data: RunData, monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
-    monkeypatch.setattr("elastic_train.data.preparation._Preparation.run", None)
-    assert ensure_prepared(data.training, print).documents == 3
+    monkeypatch.setattr("elastic_train.data.converted._Preparation.run", None)
+    assert ensure_prepared(data.training[0], print).documents == 3
 
 
 def test_what_is_wrong_with_the_data_is_told(data: RunData) -> None:
-    path = Path(data.training.path, data.training.files[0].name)
+    path = Path(data.training[0].path, data.training[0].files[0].name)
     path.write_text("changed")
     with pytest.raises(DataNotReady, match=r"texts.jsonl is not what it was when the run began"):
         asyncio.run(asyncio.wait_for(prepare_in_subprocess(data, print), END_S))
 
 
 def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
-    home = _home(data.training)
+    home = _home(data.training[0])
     home.parent.mkdir(parents=True, exist_ok=True)
     lock = home.with_name(f"{home.name}.lock")
 

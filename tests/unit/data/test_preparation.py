@@ -13,11 +13,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig
-from elastic_train.data import conversion, preparation
+from elastic_train.data import conversion, converted
+from elastic_train.data.converted import ensure_prepared
 from elastic_train.data.corpus import ensure_corpus, tokenizer_folder
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.position import ShardPosition
-from elastic_train.data.preparation import ensure_prepared, ensure_tokenizer, mended_notes, prepare
+from elastic_train.data.preparation import ensure_tokenizer, mended_notes, prepare
 from elastic_train.data.run_data import RunData, settle
 from elastic_train.data.text_files import DOCUMENT_CHARS, cut
 
@@ -52,7 +53,7 @@ def write(folder: Path, **texts: list[str]) -> Path:
 
 def rows(data: RunData) -> list[tuple[str, str, int]]:
     """File, record and text of each document, in their order."""
-    prepared = ensure_prepared(data.training, silent)
+    prepared = ensure_prepared(data.training[0], silent)
     found = []
     for part in prepared.parts:
         with pa.memory_map(str(part)) as file, pa.ipc.open_stream(file) as stream:
@@ -73,7 +74,7 @@ def test_the_trainers_config_has_no_list_of_files(tmp_path: Path) -> None:
     config = RunConfig()
 
     assert len(repr(training_loader(config, data, slot=0))) < 2000
-    assert len(repr(held_out_loader(config, dataclasses.replace(data, validation=data.training)))) < 2000
+    assert len(repr(held_out_loader(config, dataclasses.replace(data, validation=data.training[0])))) < 2000
 
 
 def test_ranks_need_neither_the_list_nor_the_files(tmp_path: Path) -> None:
@@ -146,8 +147,8 @@ def test_of_many_at_once_one_converts(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_an_interrupted_preparation_goes_on_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preparation, "_PART_BYTES", 100)
-    monkeypatch.setattr(preparation, "_PROGRESS_EVERY_S", 0.0)
+    monkeypatch.setattr(converted, "_PART_BYTES", 100)
+    monkeypatch.setattr(converted, "_PROGRESS_EVERY_S", 0.0)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0})
     # One file that is divided, between others that are put together.
     texts = {"a": ["x"], "b": ["y"], "c": [f"{number}-" * number for number in range(40)], "d": ["z"]}
@@ -169,14 +170,14 @@ def test_an_interrupted_preparation_goes_on_where_it_was(tmp_path: Path, monkeyp
     prepare(data, told.append)
 
     assert finished
-    home = ensure_prepared(data.training, silent).parts[0].parent
+    home = ensure_prepared(data.training[0], silent).parts[0].parent
     assert {name: (home / name).stat().st_ino for name in finished} == before
     assert told[-1].endswith("converted")
     assert rows(data) == [(f"{name}.jsonl", at, text) for name in texts for at, text in enumerate(texts[name], start=1)]
 
 
 def test_a_bad_record_that_another_process_meets_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preparation, "_PART_BYTES", 100)
+    monkeypatch.setattr(converted, "_PART_BYTES", 100)
     folder = write(tmp_path / "data", a=["text"] * 40)
     with (folder / "a.jsonl").open("a") as file:
         file.write("{oops\n")
@@ -264,7 +265,7 @@ def test_documents_come_as_in_the_first_release(
     from elastic_train.data.documents import open_documents
 
     monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path / "huggingface")
-    monkeypatch.setattr(preparation, "_PART_BYTES", 1 << 20)
+    monkeypatch.setattr(converted, "_PART_BYTES", 1 << 20)
     folder = tmp_path / "data"
     folder.mkdir()
     for number in range(4):
@@ -277,7 +278,7 @@ def test_documents_come_as_in_the_first_release(
 
     files = sorted(map(str, folder.iterdir()))
     before = datasets.Dataset.from_generator(first_release, gen_kwargs={"files": files})
-    documents = open_documents(data_in(folder).training, 3)
+    documents = open_documents(data_in(folder).training[0], 3)
 
     for shard in range(3):
         wanted = split_dataset_by_node(before, shard, 3)

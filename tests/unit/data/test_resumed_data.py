@@ -12,20 +12,20 @@ from pathlib import Path
 import pytest
 
 from elastic_train.config import ConfigError, ModelConfig, RunConfig, TrainingConfig
+from elastic_train.data import resumed_data
+from elastic_train.data.resumed_data import as_first_release, selection_changes
 from elastic_train.data.run_data import (
     DATA_FILE,
     RunData,
-    as_first_release,
     data_of,
     from_json,
     remarks,
-    selection_changes,
     settle,
     to_json,
 )
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source
-from elastic_train.orchestrator.resume import continued, find_checkpoint
+from elastic_train.orchestrator.resume import find_checkpoint
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CheckpointInfo,
@@ -65,13 +65,17 @@ def snapshot(tmp_path: Path, old: Path) -> Checkpoint:
     return finish(staging, facts, keep=0)
 
 
+def continued(data: RunData, checkpoint: Checkpoint, settings: RunConfig | None = None) -> tuple[RunData, list[str]]:
+    return resumed_data.continued(settings or RunConfig(), data, checkpoint.path, checkpoint.facts.origin)
+
+
 def go_on(place: Path, run_dir: Path) -> tuple[RunData, list[str]]:
     found, _ = find_checkpoint(config(place), run_dir)
     return continued(settle(config(place)), found)
 
 
 def names(data: RunData) -> list[str]:
-    return [file.name for file in data.training.files]
+    return [file.name for file in data.training[0].files]
 
 
 def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
@@ -82,18 +86,18 @@ def test_data_and_tokenizer_that_were_moved_go_on(tmp_path: Path, old: Path, sna
     data, notes = go_on(new, tmp_path / "run")
 
     assert (names(data), notes) == (["a.txt", "b/c.txt"], [])
-    assert data.training.path == str(new / "data")
+    assert data.training[0].path == str(new / "data")
 
 
 def test_a_file_that_was_added_is_told_and_not_read(tmp_path: Path, old: Path, snapshot: Checkpoint) -> None:
-    before = settle(config(old)).training.key
+    before = settle(config(old)).training[0].key
     (old / "data" / "a0.txt").write_text("new")
 
     data, notes = go_on(old, tmp_path / "run")
 
-    assert (names(data), data.training.key) == (["a.txt", "b/c.txt"], before)
+    assert (names(data), data.training[0].key) == (["a.txt", "b/c.txt"], before)
     assert len(notes) == 1
-    assert notes[0].startswith(f"not read: 1 file that came to {old / 'data'} after the run had begun")
+    assert notes[0].startswith(f"not read: 1 file of {old / 'data'} that the run did not begin with")
     assert notes[0].endswith(": a0.txt")
 
 
@@ -126,7 +130,7 @@ def test_another_kind_of_data_is_refused(tmp_path: Path, old: Path, snapshot: Ch
 
 def test_a_dataset_on_the_hub_stays_at_its_revision(snapshot: Checkpoint) -> None:
     def at(revision: str) -> RunData:
-        return RunData(training=Source(kind="hub", name="org/texts", key=revision))
+        return RunData(training=(Source(kind="hub", name="org/texts", key=revision, seed=0),))
 
     (snapshot.path / DATA_FILE).write_text(to_json(at("old")))
 
@@ -142,7 +146,7 @@ def test_the_embedded_corpus_is_that_of_one_python(
     data = settle(RunConfig())
     assert continued(data, snapshot_with(snapshot, data)) == (data, [])
 
-    elsewhere = dataclasses.replace(data, training=dataclasses.replace(data.training, key="stdlib-3.99-2"))
+    elsewhere = dataclasses.replace(data, training=(dataclasses.replace(data.training[0], key="stdlib-3.99-2"),))
     with pytest.raises(ConfigError, match="and here is stdlib-3"):
         continued(data, snapshot_with(snapshot, elsewhere))
 
@@ -159,7 +163,9 @@ def test_a_checkpoint_without_a_list_goes_by_the_paths(tmp_path: Path, old: Path
     finish(staging, CheckpointInfo(**manifest["facts"]), keep=0)
 
     data = settle(config(old))
-    assert continued(data, find_checkpoint(config(old), tmp_path / "first")[0]) == (data, [])
+    resumed, (note,) = continued(data, find_checkpoint(config(old), tmp_path / "first")[0])
+    assert resumed.training == (dataclasses.replace(data.training[0], seed=None, shards=0, begins_as_prompts=False),)
+    assert "in the order of an earlier release" in note
     shutil.copytree(old, tmp_path / "new")
     with pytest.raises(ConfigError, match=r"training\.dataset was '.*old/data' and is '.*new/data'"):
         go_on(tmp_path / "new", tmp_path / "first")
@@ -189,20 +195,22 @@ def test_another_column_is_other_data(tmp_path: Path) -> None:
         for column in ("text", "title")
     )
 
-    assert before.training.key != now.training.key
+    assert before.training[0].key != now.training[0].key
     assert from_json(to_json(now)) == now
-    assert selection_changes(before.training, now.training) == ["training.dataset_column was 'text' and is 'title'"]
+    assert selection_changes(before.training[0], now.training[0]) == [
+        "training.dataset_column was 'text' and is 'title'"
+    ]
     with pytest.raises(ConfigError, match="dataset_column was 'text'"):
-        as_first_release(now)
+        as_first_release(now.training[0])
 
 
 def test_a_run_does_not_go_on_with_another_column(tmp_path: Path, snapshot: Checkpoint) -> None:
     before = Source(kind="json", name="a.jsonl")
-    (snapshot.path / DATA_FILE).write_text(to_json(RunData(training=before)))
+    (snapshot.path / DATA_FILE).write_text(to_json(RunData(training=(before,))))
     now = dataclasses.replace(before, selection=Selection(column="title"))
 
     with pytest.raises(ConfigError, match="dataset_column was 'text' and is 'title'"):
-        continued(RunData(training=now), snapshot)
+        continued(RunData(training=(now,)), snapshot)
 
 
 def test_another_subset_on_the_hub_is_other_data() -> None:
@@ -218,4 +226,4 @@ def test_positions_of_the_first_release_count_the_files_that_it_read(old: Path) 
     data = settle(config(old))
 
     assert names(data) == ["a.txt", "z.txt.gz", "b/c.txt"]
-    assert names(as_first_release(data)) == ["a.txt", "test.txt", "b/c.txt"]
+    assert [file.name for file in as_first_release(data.training[0]).files] == ["a.txt", "test.txt", "b/c.txt"]

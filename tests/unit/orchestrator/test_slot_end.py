@@ -315,7 +315,7 @@ def test_the_data_is_prepared_on_another_host_before_the_replica_starts_and_the_
     async def play() -> None:
         scene = Scene(tmp_path)
         scene.run.scheduler = OtherHost()
-        scene.run.data = RunData(training=Source(kind="stdlib", name="stdlib"))
+        scene.run.data = RunData(training=(Source(kind="stdlib", name="stdlib"),))
         task = scene.begins()
         await scene.until(lambda: scene.actor.asked == ["prepare_data"])
         barrier = scene.run.run_attempt.barrier

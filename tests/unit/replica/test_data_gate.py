@@ -62,7 +62,7 @@ def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str
         joining=False,
         lighthouse="",
         hosts=("a",),
-        data=RunData(training=Source(kind=kind, name="corpus")),
+        data=RunData(training=(Source(kind=kind, name="corpus"),)),
         fired=frozenset(),
     )
     own = [1, 2]

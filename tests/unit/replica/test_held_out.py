@@ -64,7 +64,9 @@ def evaluate(
 
     with pytest.MonkeyPatch.context() as patch:
         data = datasets.Dataset.from_dict({"text": texts})
-        patch.setattr("elastic_train.data.loader.open_documents", lambda _, shards, **__: Documents(data, shards))
+        patch.setattr(
+            "elastic_train.data.shard_samples.open_documents", lambda _, shards, **__: Documents(data, shards)
+        )
         return each(ranks, act)
 
 
@@ -106,7 +108,7 @@ def test_the_data_is_opened_once_unless_it_failed(monkeypatch: pytest.MonkeyPatc
         opened.append(shards)
         return Documents(datasets.Dataset.from_dict({"text": texts}), shards)
 
-    monkeypatch.setattr("elastic_train.data.loader.open_documents", open_documents)
+    monkeypatch.setattr("elastic_train.data.shard_samples.open_documents", open_documents)
     data = HeldOutData(ElasticDataLoader.Config(virtual_shards=64), Alone())
 
     def read() -> list[list[int]]:

@@ -1,0 +1,83 @@
+"""A host's cache folder. Each entry is a folder that one process makes, and that appears by a rename once complete."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import filelock
+import platformdirs
+
+from elastic_train.config import EnvironmentProblem
+
+CACHE_VARIABLE = "ELASTIC_TRAIN_CACHE"
+
+_LOCK_POLL_S = 5.0
+
+Progress = Callable[[str], None]
+
+
+def cache_folder() -> Path:
+    """``$ELASTIC_TRAIN_CACHE``, or the user's cache folder on this platform."""
+    named = os.environ.get(CACHE_VARIABLE)
+    return Path(named).expanduser() if named else platformdirs.user_cache_path("elastic_train")
+
+
+def made_once(home: Path, make: Callable[[Path], None], progress: Progress) -> Path:
+    """Return a folder of the cache. If it is missing, one caller lets ``make`` create it under another name."""
+    if not os.path.isdir(home):
+        with cache_problems(home.parent):
+            home.parent.mkdir(parents=True, exist_ok=True)
+            with locked(home, progress):
+                if not os.path.isdir(home):
+                    staging = home.with_name(f".{home.name}")
+                    shutil.rmtree(staging, ignore_errors=True)
+                    make(staging)
+                    staging.rename(home)
+    return home
+
+
+@contextlib.contextmanager
+def locked(home: Path, progress: Progress) -> Iterator[None]:
+    """Wait for other processes that write the same folder. The system frees the lock of one that dies."""
+    lock = filelock.FileLock(home.with_name(f"{home.name}.lock"))
+    while True:
+        try:
+            lock.acquire(timeout=_LOCK_POLL_S)
+            break
+        except filelock.Timeout:
+            progress(f"data: another process converts the same data into {home.parent}, waiting for it")
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+@contextlib.contextmanager
+def cache_problems(folder: Path) -> Iterator[None]:
+    """Explain an error of the file system that concerns the cache."""
+    try:
+        yield
+    except OSError as error:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        reason = os.strerror(error.errno) if error.errno else str(error)
+        place = Path(error.filename or folder)
+        if not (is_full or place.is_relative_to(folder) or folder.is_relative_to(place)):
+            raise EnvironmentProblem(f"{error.filename} cannot be read: {reason}") from error
+        remedy = "a disk with room for the texts" if is_full else "a folder that can be written"
+        raise EnvironmentProblem(
+            f"the cache {folder} cannot be written ({reason}): set {CACHE_VARIABLE} to {remedy}"
+        ) from error
+
+
+def flush(path: Path) -> None:
+    """Fsync a file, so that a power loss after the rename cannot leave it empty."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

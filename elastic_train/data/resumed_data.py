@@ -1,0 +1,242 @@
+"""The data of a resumed run: each source goes on as it began, and new ones may join it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.data.folder_listing import DataFile, sampled
+from elastic_train.data.run_data import DATA_FILE, RunData, data_of, readers_of, settled, with_files
+from elastic_train.data.selection import Selection
+from elastic_train.data.sources import Source, find_source, listed_files
+from elastic_train.data.tokenizer import FOLDER as TOKENIZER
+
+_NAMED = 3
+"""How many files a message names."""
+_NOTED_MISS = 0.02
+
+
+def continued(
+    config: RunConfig, data: RunData, checkpoint: Path, origin: Mapping[str, Any]
+) -> tuple[RunData, list[str]]:
+    """Return the data of a resumed run, and remarks. A source has only the files that the checkpoint's positions count.
+
+    The files' location and modification time do not matter. A checkpoint of the first release has no file list. Its
+    data is identified by the path, which ``find_checkpoint`` compares.
+
+    Args:
+        data: as the config names it.
+        origin: the checkpoint's record of its config.
+
+    Raises:
+        ConfigError: the checkpoint is of a run with other data or another tokenizer, or has too few shards.
+    """
+    stored, added = data_of(checkpoint), list(data.training)
+    refusal = f"the checkpoint {checkpoint} is of a run with"
+    if stored is None:
+        first = _named(origin.get("training.dataset"), added, refusal)
+        added.remove(first)
+        kept, notes = [as_first_release(first)], list[str]()
+    else:
+        if stored.tokenizer and data.tokenizer and stored.tokenizer.digest != data.tokenizer.digest:
+            raise ConfigError(
+                f"{refusal} another tokenizer than {data.tokenizer.folder or 'the embedded one'}: set "
+                f"model.hf_assets_path to the one that it had; the folder of that run has a copy in {TOKENIZER}/"
+            )
+        kept, notes = [], []
+        for before, now in _paired(stored.training, data.training, refusal):
+            added.remove(now)
+            source, remarks = _as_it_began(before, now, refusal, checkpoint / DATA_FILE)
+            kept.append(source)
+            notes += remarks
+    notes += [f"{source.subject} is new, and is read from its beginning" for source in added]
+    notes += dict.fromkeys(note for source in kept for note in _order_notes(config, source))
+    # The held-out loss stays comparable only with the same tokens.
+    validation = data.validation and replace(data.validation, begins_as_prompts=kept[0].begins_as_prompts)
+    return replace(data, training=(*kept, *added), validation=validation), notes
+
+
+def selection_changes(before: Source, now: Source) -> list[str]:
+    """Return the keys that select other documents than before, each with both values.
+
+    Of local data only the column counts. The list of files shows the effect of the other keys.
+    """
+    old, new = replace(before.selection, section=now.selection.section).settings(), now.selection.settings()
+    if now.kind == "hub":
+        split = f"{now.selection.key}_split"
+        old[split], new[split] = old[split] or "train", new[split] or "train"
+    keys = [f"{now.selection.key}_column"] if now.is_local else list(new)
+    changes = [f"{key} was {old[key]!r} and is {new[key]!r}" for key in keys if old[key] != new[key]]
+    if before.holdout != now.holdout:
+        changes.append(
+            f"validation.holdout was {before.holdout:g} and is {now.holdout:g} (with another share, held-out documents "
+            f"and trained ones would mix: pass --validation.holdout {before.holdout:g})"
+        )
+    return changes
+
+
+def as_first_release(now: Source) -> Source:
+    """Return a source as the first release read it: in its order, with every split, and only in its formats.
+
+    Raises:
+        ConfigError: the config selects part of the data, which that release could not do.
+        EnvironmentProblem: a file cannot be read.
+    """
+    section = now.selection.section
+    if changes := selection_changes(replace(now, selection=Selection(), holdout=0.0), now):
+        raise ConfigError(f"the checkpoint is of a run with other data: {', '.join(changes)}; remove that setting")
+    now = replace(now, seed=None, shards=0, begins_as_prompts=False)
+    if not now.is_local:
+        return now
+    found = find_source(now.path, "", Selection(section=section, as_first_release=True))
+    if [file.name for file in found.files] == [file.name for file in now.files]:
+        return now
+    return settled(replace(found, name=now.name, weights=now.weights))
+
+
+def _named(dataset: object, sources: Sequence[Source], refusal: str) -> Source:
+    """Return the source that a checkpoint of the first release names."""
+    if len(sources) == 1:
+        return sources[0]
+    place = os.path.realpath(os.path.expanduser(str(dataset)))
+    for source in sources:
+        if source.name == dataset or (source.is_local and os.path.realpath(source.path) == place):
+            return source
+    raise _missing(refusal, str(dataset))
+
+
+def _paired(stored: Sequence[Source], sources: Sequence[Source], refusal: str) -> list[tuple[Source, Source]]:
+    """Return each stored source with the present one that is most like it."""
+    if len(stored) == len(sources) == 1:
+        return [(stored[0], sources[0])]
+    candidates = sorted(
+        (
+            (likeness, -old, -new)
+            for old, before in enumerate(stored)
+            for new, now in enumerate(sources)
+            if any(likeness := _likeness(before, now))
+        ),
+        reverse=True,
+    )
+    pairs: dict[int, int] = {}
+    for _, old, new in candidates:
+        if -old not in pairs and -new not in pairs.values():
+            pairs[-old] = -new
+    for old, before in enumerate(stored):
+        if old not in pairs:
+            raise _missing(refusal, before.name)
+    return [(before, sources[pairs[old]]) for old, before in enumerate(stored)]
+
+
+def _likeness(before: Source, now: Source) -> tuple[bool, ...]:
+    """Return signs that two sources are the same, the strongest first; none if they have nothing in common."""
+    same_name = (before.name, before.path) == (now.name, now.path)
+    same_content = before.is_local and before.key.partition("-")[0] == now.key.partition("-")[0]
+    # Moved, and with new files.
+    holds_files = before.is_local and any(before.files[0].is_like(file) and file.size for file in now.files)
+    same_selection = replace(before.selection, section="") == replace(now.selection, section="")
+    is_related = same_name or same_content or holds_files
+    return same_name and same_selection, same_content, holds_files, is_related and same_selection, same_name
+
+
+def _missing(refusal: str, name: str) -> ConfigError:
+    return ConfigError(
+        f'{refusal} the source "{name}", which the config lacks: keep it in [[training.sources]], with weight = 0 if '
+        "it is not to be read any more"
+    )
+
+
+def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tuple[Source, list[str]]:
+    """Return a source with the documents, the order and the tokens that it had, and remarks."""
+    if before.kind == now.kind and (keys := selection_changes(before, now)):
+        raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
+    notes = []
+    if before.is_chat and before.chat_template != now.chat_template:
+        notes.append(f"the tokenizer has another chat template by now: {now.subject} goes on with the run's own")
+    now = replace(
+        now,
+        seed=before.seed,
+        shards=before.shards,
+        begins_as_prompts=before.begins_as_prompts,
+        is_chat=before.is_chat,
+        chat_template=before.chat_template,
+    )
+    if before.is_local and before.kind == now.kind:
+        source, remarks = _with_stored_files(before, now, refusal, listing)
+        return source, notes + remarks
+    if (before.kind, before.name, before.path) != (now.kind, now.name, now.path):
+        names = [" at ".join(filter(None, (source.name, source.path))) for source in (before, now)]
+        raise ConfigError(
+            f"{refusal} {now.selection.key} = {names[0]}, not {names[1]}: give it the same data, or name both in "
+            "[[training.sources]]"
+        )
+    if now.kind == "hub" and before.key not in ("", now.key):
+        notes.append(f"{now.name} on the hub has another revision by now: the run goes on with {before.key}")
+        return replace(now, key=before.key), notes
+    if now.kind != "hub" and before.key != now.key:
+        raise ConfigError(f"{refusal} the corpus {before.key}, and here is {now.key}: use the same version of Python")
+    return now, notes
+
+
+def _with_stored_files(before: Source, now: Source, refusal: str, listing: Path) -> tuple[Source, list[str]]:
+    found = {file.name: file for file in now.files}
+    if left_out := {file.name for file in before.files}.difference(found):
+        # An earlier release may have chosen them by other rules.
+        present = [file for name, file in listed_files(now).items() if name in left_out]
+        found |= {file.name: file for file in sampled(Path(now.path), present)}
+    differing = [_how_it_differs(file, found.get(file.name)) for file in before.files]
+    if changes := [
+        f"{file.name or before.path} {how}" for file, how in zip(before.files, differing, strict=True) if how
+    ]:
+        more = f" and {len(changes) - _NAMED} more" if len(changes) > _NAMED else ""
+        raise ConfigError(
+            f"{refusal} other data than {now.path} has now: {', '.join(changes[:_NAMED])}{more}. Put the files back as "
+            f"{listing} lists them, or begin a new run from the weights alone (checkpoint.initial_load_path). New "
+            "data can join the old in [[training.sources]]"
+        )
+    kept = with_files(now, [found.pop(file.name) for file in before.files])
+    if not found:
+        return kept, []
+    some = ", ".join(list(found)[:_NAMED]) + (", ..." if len(found) > _NAMED else "")
+    return kept, [
+        f"not read: {len(found)} file{'s' * (len(found) > 1)} of {now.path} that the run did not begin with, as its "
+        f"positions count the others: {some}"
+    ]
+
+
+def _how_it_differs(before: DataFile, now: DataFile | None) -> str:
+    if now is None:
+        return "is gone"
+    if before.size != now.size:
+        return f"had {before.size} bytes and has {now.size}"
+    return "" if before.is_like(now) else "has another content"
+
+
+def _order_notes(config: RunConfig, source: Source) -> Iterator[str]:
+    """Yield what is surprising about the order in which a source goes on.
+
+    Raises:
+        ConfigError: it has fewer shards than the run has readers.
+    """
+    shards, readers = source.shards or config.training.dataloader.virtual_shards, readers_of(config)
+    if readers > shards:
+        raise ConfigError(
+            f"the run began with {shards} virtual shards (training.dataloader.virtual_shards), and {readers} readers "
+            "(replicas x data-parallel ranks) need one each: use fewer, or begin a new run from the weights alone "
+            "(checkpoint.initial_load_path)"
+        )
+    if source.seed is None:
+        yield f"{source.subject} goes on in the order of an earlier release, whose first epoch is not shuffled"
+        return
+    if source.seed != config.training.shuffle_seed:
+        yield f"training.shuffle_seed has no effect on the resumed sources: they go on with {source.seed}"
+    each, more = divmod(shards, readers)
+    if (missed := more * (each + 1 - shards / readers) / shards) > _NOTED_MISS:
+        yield (
+            f"{readers} readers cannot share the run's {shards} virtual shards equally: some begin a second epoch "
+            f"while {missed:.0%} of the first is unread. A number of readers that divides {shards} avoids that"
+        )

@@ -1,0 +1,110 @@
+"""Estimates the tokens of a dataset without converting it, from the beginnings of some files. The dry run uses it."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.encoding import Encoder
+from elastic_train.data.file_formats import TABLES
+from elastic_train.data.selection import TEXT_COLUMN
+from elastic_train.data.sequences import split_sequences
+from elastic_train.data.sources import Source, spread_files, texts_in
+from elastic_train.data.stored_texts import open_parts
+from elastic_train.data.token_counts import padded_length, windows
+from elastic_train.data.token_formats import describe
+
+_FILES = 64
+_READ_BYTES = 1 << 25
+"""Of all those files together."""
+_TABLE_ROWS = 1 << 14
+_SAMPLES = 1024
+"""Of all those files together."""
+_SAMPLE_CHARS = 1024
+
+
+def estimated_tokens(source: Source, encoder: Encoder, seq_len: int) -> int | None:
+    """Return about how many tokens an epoch of a checked source has; None if that cannot be told, as of a stream.
+
+    Raises:
+        EnvironmentProblem: a file cannot be read.
+    """
+    if source.is_streamed:
+        return None
+    if source.kind == "tokens":
+        return len(split_sequences(source, sum(file.tokens for file in describe(source.paths)), seq_len)[1]) * seq_len
+    if source.kind == "stdlib":
+        total = _text_tokens(open_parts([ensure_corpus().documents])[TEXT_COLUMN].to_pylist(), encoder, _SAMPLES)
+    else:
+        paths, total = spread_files(source, _FILES), 0.0
+        for path in paths:
+            texts, share = _beginning(source, path, len(paths))
+            if source.is_chat:
+                total += _chat_tokens(texts, encoder, _SAMPLES // len(paths), seq_len) / share
+            else:
+                total += _text_tokens(texts, encoder, _SAMPLES // len(paths)) / share
+        total *= sum(file.size for file in source.files) / max(1, sum(path.stat().st_size for path in paths))
+    return round(total * (1 - source.holdout)) or None
+
+
+def _beginning(source: Source, path: Path, files: int) -> tuple[list[str], float]:
+    """Return the first documents of one of that many files, and which share of it they are."""
+    size, most = path.stat().st_size, _READ_BYTES // files
+    if size <= most:
+        return _first(texts_in(source, path, _SAMPLES), most)
+    if source.kind in TABLES:
+        texts, _ = _first(islice(texts_in(source, path, _SAMPLES), _TABLE_ROWS // files), most)
+        return texts, max(1, len(texts)) / max(1, _rows(path, source.kind))
+    # No reader tells how far it is in a compressed file. In a copy of the beginning it comes to a known end.
+    with tempfile.TemporaryDirectory() as folder, path.open("rb") as file:
+        (copy := Path(folder, path.name)).write_bytes(file.read(most))
+        texts, share = _first(texts_in(source, copy, _SAMPLES), most)
+    return texts, share * most / size
+
+
+def _first(texts: Iterable[str], most: int) -> tuple[list[str], float]:
+    """Return the texts up to about ``most`` characters, and their share of all up to the first that cannot be read."""
+    kept, chars, total = list[str](), 0, 0
+    with suppress(EnvironmentProblem):
+        for text in texts:
+            total += len(text) + 1
+            if chars < most:
+                kept.append(text)
+                chars = total
+    return kept, chars / total if total else 1.0
+
+
+def _rows(path: Path, kind: str) -> int:
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    if kind == "parquet":
+        return int(pq.read_metadata(path).num_rows)
+    with pa.memory_map(str(path)) as file:
+        is_stream = file.read_at(6, 0) != b"ARROW1"
+        return len((pa.ipc.open_stream if is_stream else pa.ipc.open_file)(file).read_all())
+
+
+def _text_tokens(texts: Sequence[str], encoder: Encoder, samples: int) -> float:
+    whole = "".join(texts)
+    starts = range(0, len(whole), max(_SAMPLE_CHARS, len(whole) // samples))
+    # A cut may have left half of a surrogate pair.
+    parts = [whole[start : start + _SAMPLE_CHARS].encode(errors="replace").decode() for start in starts]
+    tokens = sum(len(encoder.encode(part, add_bos=False, add_eos=False)) for part in parts)
+    begin_tokens = len(texts) * len(encoder.encode("", add_bos=True, add_eos=False))
+    return tokens * len(whole) / max(1, sum(map(len, parts))) + begin_tokens
+
+
+def _chat_tokens(texts: Sequence[str], encoder: Encoder, samples: int, seq_len: int) -> float:
+    sampled, lengths = texts[:: max(1, len(texts) // samples)], list[int]()
+    for text in sampled:
+        # The run's start names a conversation on which the template fails.
+        with suppress(ValueError):
+            ids, mask = encoder.conversation(text)
+            lengths += [len(labels) for _, _, labels in windows(ids, mask, seq_len)]
+    return padded_length(lengths, seq_len) * len(texts) / max(1, len(sampled))

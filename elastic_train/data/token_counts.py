@@ -1,0 +1,154 @@
+"""How many tokens lie where in a converted dataset, so that shards can get equal numbers of them.
+
+Tokenizing everything would take days for a large dataset, and bytes are no measure: one language has four times as
+many tokens in a byte as another. So the dataset is cut into cells of equal bytes, and a sample of each is tokenized.
+Small data is counted whole. Stored positions rely on these counts: never change the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from elastic_train.config import EnvironmentProblem
+from elastic_train.data.shuffle import Indices, permutation
+from elastic_train.data.stored_texts import StoredTexts, TextPart
+
+if TYPE_CHECKING:
+    from elastic_train.data.encoding import Encoder
+
+_CELLS_OF_A_SHARD = 256
+"""The errors of that many samples add up to a few percent of a shard at worst, and to far less as a rule."""
+_MOST_CELLS = 1 << 17
+_SAMPLE_BYTES = 256
+_CHAT_CELLS_OF_A_SHARD = 32
+"""Fewer, since a conversation is tokenized whole."""
+_MANY_DOCUMENTS = 16
+
+
+@dataclass(frozen=True)
+class TokenCounts:
+    """Places in the row of bytes (``StoredTexts``), from 0 to its end, and the tokens before each."""
+
+    places: Indices
+    tokens: Indices
+
+    @property
+    def total(self) -> int:
+        """The tokens of one epoch."""
+        return int(self.tokens[-1])
+
+    def place_of(self, token: int) -> int:
+        """Return about where a token lies, ``0 <= token < total``."""
+        cell = int(np.searchsorted(self.tokens, token, "right")) - 1
+        (start, stop), (before, after) = self.places[cell : cell + 2].tolist(), self.tokens[cell : cell + 2].tolist()
+        return int(start + (token - before) * (stop - start) // (after - before))
+
+    def write(self, path: Path) -> None:
+        """Store the counts in a file."""
+        np.stack([self.places, self.tokens]).astype("<i8").tofile(path)
+
+    @classmethod
+    def read(cls, path: Path) -> TokenCounts:
+        """Return what ``write`` has stored."""
+        return cls(*np.fromfile(path, "<i8").reshape(2, -1))
+
+
+def count_text(
+    texts: StoredTexts, encoder: Encoder, *, shards: int, holdout: float, progress: Callable[[float], None]
+) -> TokenCounts:
+    """Count the tokens that training reads of plain text.
+
+    Args:
+        holdout: the share of the documents that is held out.
+        progress: gets the share that is done.
+    """
+    places = _borders(texts, _CELLS_OF_A_SHARD * shards, divides=True)
+    documents = np.diff(texts.rows_at(places)).tolist()
+    counts = [0]
+    for (start, stop), count in zip(pairwise(places.tolist()), documents, strict=True):
+        margin = (stop - start - _SAMPLE_BYTES) // 2 if stop - start > 2 * _SAMPLE_BYTES else 0
+        # Whether the sampled document is held out says little about the many others.
+        by_share = margin > 0 and count >= _MANY_DOCUMENTS
+        tokens = sampled = 0
+        for row in texts.rows(start + margin, stop - margin):
+            if (part := texts.part(row, start + margin, stop - margin)) is not None:
+                sampled += len(part.text.encode()) + (not part.following)
+                tokens += _inputs(part, encoder) if by_share or not texts.is_held_out(row) else 0
+        scale = (stop - start) / max(sampled, 1) if margin else 1
+        counts.append(round(tokens * scale * (1 - holdout * by_share)))
+        progress(len(counts) / len(places))
+    return TokenCounts(places, np.cumsum(counts))
+
+
+def count_conversations(
+    texts: StoredTexts, encoder: Encoder, *, shards: int, seq_len: int, progress: Callable[[float], None]
+) -> TokenCounts:
+    """As ``count_text``, for conversations. The padding of their samples counts too.
+
+    Raises:
+        EnvironmentProblem: the chat template fails on a conversation.
+    """
+    places = _borders(texts, _CHAT_CELLS_OF_A_SHARD * shards, divides=False)
+    counts, lengths = [0.0], list[int]()
+    for start, stop in pairwise(places.tolist()):
+        tokens = sampled = 0
+        for row in texts.rows(start, stop):
+            sampled += int(texts.offsets[row + 1] - texts.offsets[row])
+            if not texts.is_held_out(row) and (part := texts.part(row, start, stop)) is not None:
+                try:
+                    ids, mask = encoder.conversation(part.text)
+                except ValueError as error:
+                    raise EnvironmentProblem(f"{texts.name(row)}: {error}") from error
+                found = [len(labels) for _, _, labels in windows(ids, mask, seq_len)]
+                lengths += found
+                tokens += sum(found)
+            if tokens and sampled >= _SAMPLE_BYTES:
+                break
+        counts.append(tokens * (stop - start) / sampled)
+        progress(len(counts) / len(places))
+    padding = padded_length((lengths[index] for index in permutation(len(lengths), 0)), seq_len) / max(sum(lengths), 1)
+    return TokenCounts(places, np.cumsum([round(count * padding) for count in counts]))
+
+
+def windows(ids: list[int], counts: list[bool], seq_len: int) -> list[tuple[int, list[int], list[bool]]]:
+    """Cut a conversation into parts that fit a sample, and return those that have a label that counts.
+
+    Each has its number, its inputs with one more token, and for each input whether its label counts.
+    """
+    parts = [
+        (number, ids[start : start + seq_len + 1], counts[start + 1 : start + seq_len + 1])
+        for number, start in enumerate(range(0, len(ids) - 1, seq_len))
+    ]
+    return [part for part in parts if any(part[2])]
+
+
+def padded_length(lengths: Iterable[int], seq_len: int) -> int:
+    """Return the tokens that parts of these lengths take, if one that does not fit begins the next sample."""
+    total = 0
+    for length in lengths:
+        room = -total % seq_len
+        total += length + (room if length > room else 0)
+    return total
+
+
+def _borders(texts: StoredTexts, cells: int, *, divides: bool) -> Indices:
+    """Return the borders of the cells. Each is a document's beginning, unless that is more than a cell away."""
+    width = max(_SAMPLE_BYTES, -(-texts.size // min(cells, _MOST_CELLS)))
+    grid = np.arange(0, texts.size, width)
+    beginnings = texts.offsets[texts.rows_at(grid)]
+    borders = np.where(grid - beginnings < width, beginnings, grid) if divides else beginnings
+    return np.append(np.unique(borders), texts.size)
+
+
+def _inputs(part: TextPart, encoder: Encoder) -> int:
+    try:
+        return len(encoder.encode(part.text, add_bos=part.opens, add_eos=False))
+    except Exception:  # tokenizers raises no narrower class.
+        # The reader that meets this record names it, and the run skips it.
+        return 0
