@@ -113,7 +113,10 @@ def faults(run: SampledRun) -> list[str]:
 
 def differences(one: SampledRun, other: SampledRun) -> list[str]:
     """Return the differences in the samples that both runs reached, a sentence each."""
-    if (one.seq_len, len(one.committed)) != (other.seq_len, len(other.committed)):
+    # A resume may have added sources.
+    fewer, more = sorted((one, other), key=lambda run: len(run.committed))
+    is_added = any(more.first) and not any(more.first[len(fewer.committed) :])
+    if one.seq_len != other.seq_len or (len(fewer.committed) != len(more.committed) and not is_added):
         return ["the runs cut their data differently: compare runs with the same seq_len and virtual_shards"]
     return [*_of_the_same_samples(one, other), *_of_the_same_multiset(one, other)]
 
@@ -161,10 +164,13 @@ def read_run(run_dir: Path) -> SampledRun:
     Raises:
         ConfigError: the required files are missing or unreadable.
     """
+    from elastic_train.data.run_data import data_of
     from elastic_train.replica.checkpoint.storage import newest_valid
 
     config = load_config(run_dir / "config.toml", {}, {}).config
-    shards = config.training.dataloader.virtual_shards
+    # The first release kept no list of its data, and the second no number of shards in it.
+    data, usual = data_of(run_dir), config.training.dataloader.virtual_shards
+    shards = usual if data is None else sum(source.shards or usual for source in data.training)
     files = sample_files(run_dir)
     if not files:
         raise ConfigError(f"{run_dir} has no log of samples: run with --training.dataloader.log_samples true")
@@ -202,10 +208,10 @@ def read_draws(path: Path, shards: int) -> list[Record]:
 
 
 def samples_in(snapshot: Path, shards: int) -> list[int]:
-    """Of each virtual shard the samples that are in a checkpoint.
+    """Of each virtual shard the samples that are in a checkpoint; none of the sources that a resume added.
 
     Raises:
-        ConfigError: it has none, or of another number of shards.
+        ConfigError: it has no positions, or those of more shards.
     """
     import torch
     import torch.distributed.checkpoint as dcp
@@ -217,8 +223,9 @@ def samples_in(snapshot: Path, shards: int) -> list[int]:
             # torch warns that it assumes a single process, which is intended.
             warnings.simplefilter("ignore")
             reader = dcp.FileSystemReader(snapshot)
-            dcp.load({"dataloader": {"positions": positions}}, storage_reader=reader, no_dist=True)
-    except (CheckpointException, OSError) as error:
+            stored = reader.read_metadata().state_dict_metadata["dataloader.positions"].size[0]  # type: ignore[union-attr]
+            dcp.load({"dataloader": {"positions": positions[:stored]}}, storage_reader=reader, no_dist=True)
+    except (CheckpointException, OSError, KeyError) as error:
         raise ConfigError(
             f"the checkpoint {snapshot} has no positions of {shards} virtual shards that can be read: "
             "put back what the run wrote or began with"
@@ -286,7 +293,7 @@ def _of_the_same_samples(one: SampledRun, other: SampledRun) -> Iterator[str]:
 def _of_the_same_multiset(one: SampledRun, other: SampledRun) -> Iterator[str]:
     """In whatever order: of each shard both have trained on the same, up to where the shorter one ends."""
     mine, theirs = one.hashes, other.hashes
-    for shard in range(len(one.committed)):
+    for shard in range(min(len(one.committed), len(other.committed))):
         both = range(
             max(one.first[shard], other.first[shard]),
             min(one.committed[shard], other.committed[shard]),

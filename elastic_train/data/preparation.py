@@ -18,6 +18,7 @@ from elastic_train.data.converted import ThrottledProgress, check_files, ensure_
 from elastic_train.data.corpus import ensure_corpus, tokenizer_folder
 from elastic_train.data.encoding import Encoder
 from elastic_train.data.run_data import RunData, settled
+from elastic_train.data.sequences import split_sequences
 from elastic_train.data.sources import Source
 from elastic_train.data.token_formats import TokenFile, describe
 from elastic_train.data.tokenizer import Tokenizer, copy_tokenizer
@@ -46,7 +47,7 @@ def prepare(data: RunData, progress: Progress) -> None:
         if source.kind == "tokens":
             # They are read in place, so the cache cannot vouch for them.
             check_files(source)
-            ensure_token_list(source, progress)
+            split_sequences(source, sum(file.tokens for file in ensure_token_list(source, progress)), data.seq_len)
             continue
         if source.kind == "stdlib":
             ensure_corpus()

@@ -124,6 +124,8 @@ def _gap(content: memoryview, place: int) -> int:
         return min(max(place, 0), len(content))
     if found := _BETWEEN_WORDS.search(content, place, place + _WORD_BYTES):
         return found.start()
-    while place < len(content) and content[place] & 0xC0 == 0x80:
+    if place + _WORD_BYTES >= len(content):
+        return len(content)
+    while content[place] & 0xC0 == 0x80:
         place += 1
     return place

@@ -57,6 +57,8 @@ class PieceTokenizer:
         self._tokenizer = tokenizer
         self._piece_chars = piece_chars
         self._frame: tuple[int, int] | None = None
+        if isinstance(tokenizer, Encoder):
+            self._frame = len(tokenizer.encode("", add_bos=True, add_eos=False)), 1
 
     def encode(
         self, text: str, first: int = 0, *, opens: bool = True, following: str = ""

@@ -28,7 +28,7 @@ from torchtitan.components.checkpoint import DATALOADER, LR_SCHEDULER, OPTIMIZER
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from elastic_train.config import ConfigError
-from elastic_train.data.position import MORE_POSITIONS, POSITIONS, PositionTable
+from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
 from elastic_train.diloco.recent_syncs import RecentSyncs
@@ -139,7 +139,7 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     try:
         if holds(checkpoint.path, OUTER_ANCHOR):
             state[OUTER_ANCHOR] = anchor = like_parameters(trainer.model_parts)
-        positions |= _empty_positions(checkpoint.path)
+        positions |= _stored_part(checkpoint.path, trainer.dataloader.committed)
         fill(state, dcp.FileSystemReader(checkpoint.path))
     except (CheckpointException, OSError) as error:
         raise ConfigError(
@@ -226,14 +226,15 @@ def _has_own_anchor(trainer: RankTrainer) -> bool:
     return diloco.fragments > 1 or diloco.overlap_steps > 0 or rounded
 
 
-def _empty_positions(path: Path) -> dict[str, torch.Tensor]:
-    """Return tensors for the positions in the checkpoint in that folder, as many as it has."""
+def _stored_part(path: Path, table: PositionTable) -> dict[str, torch.Tensor]:
+    """Return tensors for as much of a table as the checkpoint in that folder has."""
     stored: Mapping[str, Any] = dcp.FileSystemReader(path).read_metadata().state_dict_metadata
-    # Without the first, loading fails and names it.
-    sizes = {POSITIONS: (0,)} | {
-        name: stored[key].size for name in (POSITIONS, MORE_POSITIONS) if (key := f"{DATALOADER}.{name}") in stored
+    first = stored.get(f"{DATALOADER}.{POSITIONS}")
+    return {
+        name: tensor[: first and first.size[0]]
+        for name, tensor in table.tensors().items()
+        if name == POSITIONS or f"{DATALOADER}.{name}" in stored
     }
-    return {name: torch.zeros(size, dtype=torch.int64) for name, size in sizes.items()}
 
 
 def holds(path: Path, section: str) -> bool:

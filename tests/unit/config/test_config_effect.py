@@ -26,7 +26,7 @@ VALUES = {
     "lighthouse.address": "http://head:1",
     "faults.at": ("0.0@5:exit",),
     "faults.kinds": ("exit",),
-    "training.sources": (SourceConfig(dataset="other"),),
+    "training.sources": (SourceConfig(dataset="org/other"),),
     "parallelism.pipeline_parallel_schedule": "GPipe",
     "optimizer.stochastic_rounding": False,
     # Values that fit the other sizes, so that no refusal stands in for an effect.

@@ -85,9 +85,8 @@ def test_ids_are_checked_against_the_tokenizer(tmp_path: Path) -> None:
     make_tokenizer(tmp_path)
     fitting, large = (write_megatron(tmp_path / f"to {top}", [[1, top]]) for top in (2047, 2048))
 
-    config = mixture(fitting, holdout=0.1)
-    assert check_inputs(config) == []
-    assert input_notes(config) == ["training.sources[0].dataset reads 1 file, 4 B"]
+    assert check_inputs(mixture(fitting)) == []
+    assert input_notes(mixture(fitting))[0] == "training.sources[0].dataset reads 1 file, 4 B"
     assert_refused(mixture(fitting, large), f"training.sources[1].dataset: {large} has the id 2,048")
     assert_refused(mixture(fitting, dataset=str(large)), f"validation.dataset: {large} has the id 2,048")
     assert_refused(mixture(fitting, tokenizer=tmp_path), "has 5 tokens: set model.hf_assets_path")
@@ -121,4 +120,4 @@ def test_long_conversations_are_a_note(tmp_path: Path) -> None:
     config = chat(tmp_path, TEMPLATE, answer="b " * 5000)
 
     for notes in (check_inputs(config), input_notes(config), [findings(config)]):
-        assert "1 of 2 sampled conversations have more tokens than training.seq_len" in notes[-1]
+        assert "1 of 2 sampled conversations have more tokens than training.seq_len" in "".join(notes)

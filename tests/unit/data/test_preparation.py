@@ -172,7 +172,7 @@ def test_an_interrupted_preparation_goes_on_where_it_was(tmp_path: Path, monkeyp
     assert finished
     home = ensure_prepared(data.training[0], silent).parts[0].parent
     assert {name: (home / name).stat().st_ino for name in finished} == before
-    assert told[-1].endswith("converted")
+    assert any(line.endswith("converted") for line in told)
     assert rows(data) == [(f"{name}.jsonl", at, text) for name in texts for at, text in enumerate(texts[name], start=1)]
 
 

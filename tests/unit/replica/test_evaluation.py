@@ -130,7 +130,7 @@ class Rank(Trainer):
         self.engine = Engine(self)
         self.told: list[tuple[Any, ...]] = []
         self.sync_events = SimpleNamespace(
-            validated=lambda *values: self.told.append(values), note=lambda text: self.told.append((text,))
+            validated=lambda *values: self.told.append(values[:5]), note=lambda text: self.told.append((text,))
         )
         trainer: Any = self
         self.evaluation = Evaluation(trainer)

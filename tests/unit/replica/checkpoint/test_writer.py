@@ -361,7 +361,7 @@ def test_the_last_of_a_run_is_the_model_alone_in_the_type_that_was_asked_for(tmp
 
 REFUSALS: dict[str, Callable[[], Any]] = {
     "Size mismatch": lambda: make(width=3),
-    "dataloader.positions": lambda: make_with_shards(SHARDS + 1),
+    "dataloader.positions": lambda: make_with_shards(SHARDS - 1),
 }
 
 

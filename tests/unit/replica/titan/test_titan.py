@@ -93,7 +93,9 @@ def test_training(on_gpu: None) -> None:
         gc_debug=True,
     )
 
-    of_data = tuple(field.name for field in dataclasses.fields(ours) if field.name.startswith("data"))
+    of_data = tuple(
+        field.name for field in dataclasses.fields(ours) if field.name.startswith(("data", "sources", "shuffle"))
+    )
     assert_same(titan(training=ours).training, ours, without=of_data)
 
 
@@ -162,12 +164,14 @@ def test_metrics_of_a_replica() -> None:
     assert made.dump_folder == str(RUN_DIR)
 
 
-def test_data_is_shared_out_over_the_replicas() -> None:
-    training = TrainingConfig(dataset="c4_test", dataset_path="/data", dataloader=DataLoaderConfig(virtual_shards=12))
+def test_data_is_shared_out_over_the_replicas(tmp_path: Path) -> None:
+    training = TrainingConfig(
+        dataset="c4_test", dataset_path=str(tmp_path), dataloader=DataLoaderConfig(virtual_shards=12)
+    )
 
     made = titan(slot=2, training=training, orchestrator=OrchestratorConfig(replicas=3)).dataloader
 
-    assert (made.dataset, made.dataset_path, made.virtual_shards) == ("c4_test", "/data", 12)
+    assert (made.sources[0].name, made.sources[0].path, made.virtual_shards) == ("c4_test", str(tmp_path), 12)
     assert (made.replica, made.replicas, made.infinite) == (2, 3, True)
 
 
@@ -180,7 +184,7 @@ def test_every_replica_validates_on_all_of_the_validation_data() -> None:
 
     assert (made.enable, made.freq, made.steps) == (True, 5, 6)
     data = made.dataloader
-    assert (data.dataset, data.dataset_path) == ("c4_validation", None)
+    assert [(source.name, source.path) for source in data.sources] == [("c4_validation", "")]
     assert (data.replica, data.replicas, data.infinite) == (0, 1, False)
 
 

@@ -1,0 +1,266 @@
+"""Sources of all kinds in one run: their shares, and each sample once through deaths, retirements and resumes."""
+
+import json
+import shutil
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from elastic_train.config import ConfigError, DataLoaderConfig, SourceConfig
+from elastic_train.data.epochs import names_of
+from elastic_train.data.mixing import choose_source, steps_by_source
+from elastic_train.data.resumed_data import continued
+from elastic_train.data.run_data import DATA_FILE, settle, to_json
+from elastic_train.data.sample_log import sample_hash
+from elastic_train.data.sources import Source
+from elastic_train.tools.planning.input_notes import input_notes
+from tests.support.loaders import END, commit, config_of, inputs_of, loaders_of, take, word_tokenizer, write_records
+from tests.support.token_files import WRITERS
+
+TEMPLATE = "{% for m in messages %}{{ 'w1 ' if m.role == 'user' else 'w2 ' }}{% if m.role == 'assistant' %}{% generation %}{{ m.content }} <end>{% endgeneration %}{% else %}{{ m.content }}{% endif %} {% endfor %}"  # noqa: E501
+SPAN = 10_000
+"""The words of source n are the tokens from (n + 1) * SPAN on."""
+
+
+def words(start, stop):
+    return " ".join(f"w{number}" for number in range(start, stop))
+
+
+def conversation(start, question, answer):
+    return [
+        {"role": "user", "content": words(start, start + question)},
+        {"role": "assistant", "content": words(start + question, start + question + answer)},
+    ]
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("mixture")
+    (word_tokenizer(folder / "tokenizer") / "chat_template.jinja").write_text(TEMPLATE)
+    write_records(folder / "web" / "a.jsonl", [words(start, start + 50) for start in range(SPAN, SPAN + 2000, 50)])
+    WRITERS["megatron"](
+        folder / "code", [[*range(start, start + 49), END] for start in range(2 * SPAN, 2 * SPAN + 2000, 50)]
+    )
+    chats = [conversation(start, 3, 1 + start % 17) for start in range(3 * SPAN, 3 * SPAN + 2000, 25)]
+    write_records(folder / "chat.jsonl", chats, "messages")
+    return folder
+
+
+def mixture(place, replicas=1, shards=12, **weights):
+    names = {"web": "web", "code": "code.bin", "chat": "chat.jsonl"}
+    sources = tuple(
+        SourceConfig(dataset=str(place / names[name]), **(weight if isinstance(weight, dict) else {"weight": weight}))
+        for name, weight in weights.items()
+    )
+    return config_of(place / "tokenizer", replicas, sources=sources, dataloader=DataLoaderConfig(virtual_shards=shards))
+
+
+def sources_of(batches):
+    return Counter(max(inputs_of([batch])) // SPAN - 1 for batch in batches)
+
+
+@given(
+    st.lists(st.integers(0, 100), min_size=2, max_size=6).filter(any),
+    st.integers(1, 64),
+    st.sampled_from([1, 2, 4, 8]),
+    st.integers(0, 10**9),
+    st.randoms(use_true_random=False),
+)
+@settings(max_examples=50, derandomize=True)
+def test_shares_hold_over_any_3000_samples_of_any_living_replicas(weights, replicas, ranks, drawn, random):
+    shares = [weight / sum(weights) for weight in weights]
+    living = random.sample(range(replicas), random.randint(1, replicas))
+    each = range(drawn, drawn - -3000 // (len(living) * ranks))
+
+    chosen = Counter(
+        choose_source(shares, slot * ranks + rank, n) for slot in living for rank in range(ranks) for n in each
+    )
+
+    assert [chosen[source] / chosen.total() for source in range(len(shares))] == pytest.approx(shares, abs=0.01)
+    assert all(shares[source] for source in chosen)
+
+
+def test_each_replica_has_the_mixture_and_weights_change_at_their_step(place):
+    annealed = {"weight": 0.0, "weight_from_step": {"9": 10.0}}
+    for loader in loaders_of(mixture(place, 2, web=7.0, code=3.0, chat=annealed)):
+        loader.set_step(8)
+        assert sources_of(take(loader, 200)) == pytest.approx({0: 140, 1: 60}, abs=2)
+        loader.set_step(9)
+        assert sources_of(take(loader, 200)) == pytest.approx({0: 70, 1: 30, 2: 100}, abs=2)
+
+
+def test_the_plan_follows_the_weights():
+    sources = [Source(kind="stdlib", name="", weights=weights) for weights in (((0, 1.0),), ((0, 0.0), (11, 3.0)))]
+
+    assert steps_by_source(sources, 0, 30) == [15, 15]
+    assert steps_by_source(sources, 22, 30) == [2, 6]
+    assert steps_by_source(sources, 30, 30) == [0, 0]
+
+
+def test_conversations_stay_whole_and_only_answers_are_labels(place):
+    (loader,) = loaders_of(mixture(place, chat=1.0))
+    chats = [json.loads(line)["messages"] for line in (place / "chat.jsonl").read_text().splitlines()]
+    expected = {}
+    for question, answer in chats:
+        asked, said = ([int(word[1:]) for word in each["content"].split()] for each in (question, answer))
+        expected[1, *asked, 2, *said] = [-100] * (len(asked) + 1) + [*said, END]
+
+    seen, batches = set(), take(loader, 80)
+    for inputs, labels in batches:
+        tokens, positions = inputs["input"][0].tolist(), inputs["positions"][0].tolist()
+        starts = [at for at, position in enumerate(positions) if position == 0]
+        for start, stop in zip(starts, [*starts[1:], len(tokens)], strict=True):
+            own, is_padding = tuple(tokens[start:stop]), tokens[start] == 0
+            assert labels[0, start:stop].tolist() == ([-100] * len(own) if is_padding else expected[own])
+            seen.add(own)
+
+    assert seen >= expected.keys()
+    assert loader.labels == len(inputs_of(batches))
+
+
+def test_a_long_conversation_loses_no_answer_and_no_sample_is_without_a_label(place, tmp_path):
+    unanswered = conversation(500, 5, 5)[:1]
+    file = write_records(tmp_path / "a.jsonl", [conversation(100, 100, 70), unanswered], "messages")
+
+    for loader in loaders_of(
+        config_of(place / "tokenizer", 2, dataset=str(file), dataloader=DataLoaderConfig(virtual_shards=2))
+    ):
+        batches = take(loader, 3)
+
+        assert all((labels != -100).any() for _, labels in batches)
+        assert [label for _, labels in batches for label in labels[labels != -100].tolist()] == [*range(200, 270), END]
+
+
+def test_streamed_conversations_are_those_of_the_file(place, tmp_path):
+    shutil.copy(place / "chat.jsonl", tmp_path)
+    config = mixture(place, chat=1.0, shards=1)
+    data = settle(config)
+    stream = replace(data.training[0], kind="hub", name=str(tmp_path), key="", files=())
+
+    local, streamed = (loaders_of(config, each)[0] for each in (data, replace(data, training=(stream,))))
+
+    assert set(inputs_of(take(streamed, 80))) == set(inputs_of(take(local, 80)))
+
+
+class Log:
+    def __init__(self):
+        self.drawn = []
+
+    def add(self, shard, index, sample):
+        self.drawn.append((shard, index, sample_hash(sample)))
+
+
+def logged(loaders):
+    logs = [Log() for _ in loaders]
+    for loader, log in zip(loaders, logs, strict=True):
+        loader.log_to(log)
+    return logs
+
+
+def resumed(config, data, folder):
+    (folder / DATA_FILE).write_text(to_json(data))
+    return continued(config, settle(config), folder, {})
+
+
+@settings(max_examples=8, phases=[Phase.explicit, Phase.reuse, Phase.generate])
+@given(data=st.data())
+def test_every_sample_is_committed_once_and_is_the_same_for_any_reader(place, tmp_path_factory, data):
+    config = mixture(place, 3, web=2.0, chat=1.0)
+    run, table, committed = settle(config), None, []
+    for part in range(2):
+        loaders = loaders_of(config, run)
+        logs = logged(loaders)
+        for loader in loaders if table else ():
+            loader.load_state_dict(table.extended(len(loader.committed)).tensors())
+        living = list(range(len(loaders)))
+        for _ in range(4):
+            for slot in living:
+                take(loaders[slot], data.draw(st.integers(0, 30)))
+            dead = data.draw(st.sets(st.sampled_from(living), max_size=len(living) - 1))
+            commit([loaders[slot] for slot in living if slot not in dead])
+            table = next(loaders[slot].committed for slot in living if slot not in dead)
+            for slot in living:
+                committed += [] if slot in dead else logs[slot].drawn
+                logs[slot].drawn.clear()
+            for slot in dead:
+                loaders[slot].load_state_dict(table.tensors())
+            retired = dead if data.draw(st.booleans()) else set()
+            living = [slot for slot in living if slot not in retired]
+            for slot in living:
+                loaders[slot].retire(retired)
+        if not part:
+            config = mixture(place, data.draw(st.integers(1, 5)), code=1.0, chat=3.0, web=1.0)
+            run, _ = resumed(config, run, tmp_path_factory.mktemp("checkpoint"))
+
+    assert sorted(each[:2] for each in committed) == [
+        (row, at) for row in range(len(table)) for at in range(table[row].samples)
+    ]
+    (alone,) = loaders_of(replace(config, orchestrator=replace(config.orchestrator, replicas=1)), run, ahead=0)
+    (log,) = logged([alone])
+    while not set(committed) <= set(log.drawn):
+        assert len(log.drawn) < 5000
+        take(alone, 200)
+
+
+def test_a_resume_keeps_each_source_its_place_and_order_and_adds_new_ones_behind(place, tmp_path):
+    before = settle(mixture(place, 2, web=1.0, code=1.0))
+    shutil.copytree(place, tmp_path / "moved")
+    write_records(tmp_path / "moved" / "web" / "b.jsonl", ["w5"])
+    config = mixture(tmp_path / "moved", 5, chat=5.0, code=0.0, web=2.0)
+    config = replace(config, training=replace(config.training, shuffle_seed=7))
+
+    data, notes = resumed(config, before, tmp_path)
+
+    assert names_of(config, data.training) == ["web", "code.bin", "chat.jsonl"]
+    assert [(each.weights[0][1], each.seed, each.shards, len(each.files)) for each in data.training] == [
+        (2, 0, 12, 1),
+        (0, 0, 12, 1),
+        (5, 7, 15, 1),
+    ]
+    for words_of_note in (
+        "not read: 1 file",
+        'chat.jsonl" is new',
+        "they go on with 0",
+        "while 10% of the first is unread",
+    ):
+        assert sum(words_of_note in note for note in notes) == 1
+
+
+def test_a_resume_refuses_to_drop_a_source_or_to_have_more_readers_than_shards(place, tmp_path):
+    before = settle(mixture(place, web=1.0, code=1.0))
+
+    with pytest.raises(ConfigError, match=r'code\.bin", which the config lacks.* weight = 0'):
+        resumed(mixture(place, web=1.0, chat=1.0), before, tmp_path)
+    with pytest.raises(ConfigError, match=r"began with 12 virtual shards .* 13 readers"):
+        resumed(mixture(place, 13, web=1.0, code=1.0), before, tmp_path)
+
+
+def test_a_source_of_an_earlier_release_keeps_its_order_beside_a_new_one(place, tmp_path):
+    stored = json.loads(to_json(settle(mixture(place, web=1.0))))
+    released = {key: stored["datasets"][0][key] for key in ("kind", "name", "path", "key", "files")}
+    (tmp_path / DATA_FILE).write_text(json.dumps({"tokenizer": stored["tokenizer"], "datasets": [released]}))
+    config = mixture(place, shards=1, code=1.0, web=1.0)
+
+    (loader,) = loaders_of(config, continued(config, settle(config), tmp_path, {})[0])
+
+    web = [token for token in inputs_of(take(loader, 40)) if SPAN <= token < 2 * SPAN]
+    assert web == list(range(SPAN, SPAN + len(web)))
+    assert len(web) == pytest.approx(20 * 32, abs=64)
+
+
+def test_the_dry_run_tells_the_epochs_that_the_run_counts(place):
+    config = mixture(place, 2, web=2.0, code=1.0, chat=1.0)
+    config = replace(config, training=replace(config.training, steps=100))
+    sizes = [read.epoch_tokens for read in loaders_of(config)[0].progress()]
+
+    web, code, chat = input_notes(config)[-3:]
+
+    assert code == "the run makes 0.79 epochs of code.bin (about 2.02 k tokens)"
+    assert web.endswith("so it repeats that data")
+    told = [float(note.split()[3]) for note in (web, code, chat)]
+    assert told == pytest.approx(
+        [tokens / size for tokens, size in zip((3200, 1600, 1600), sizes, strict=True)], rel=0.1
+    )

@@ -1,0 +1,101 @@
+import threading
+from contextlib import contextmanager
+from itertools import count
+
+import pytest
+
+from elastic_train.data import read_monitor
+from elastic_train.data.read_ahead import ReadAhead
+
+WAIT_S = 30
+
+
+def test_it_reads_in_a_thread_as_far_as_its_depth():
+    threads, full = [], threading.Event()
+
+    def items():
+        for number in count():
+            threads.append(threading.current_thread())
+            if number == 3:
+                full.set()
+            yield number
+
+    ahead = ReadAhead(4)
+    ahead.follow(items())
+
+    assert ahead.take() == 0
+    assert full.wait(WAIT_S)
+    threads[-1].join(WAIT_S)
+    assert not threads[-1].is_alive()
+    assert len(threads) <= 5
+    assert [ahead.take() for _ in range(50)] == list(range(1, 51))
+
+
+def test_an_error_comes_in_its_place_and_other_items_can_follow():
+    ahead = ReadAhead(8)
+    ahead.follow(6 // number for number in (2, 1, 0))
+
+    assert [ahead.take(), ahead.take()] == [3, 6]
+    with pytest.raises(ZeroDivisionError):
+        ahead.take()
+    ahead.follow(count(7))
+    assert ahead.take() == 7
+
+
+def test_what_was_being_read_is_dropped_without_waiting_for_it():
+    inside, release = threading.Event(), threading.Event()
+
+    def slow():
+        yield "first"
+        inside.set()
+        release.wait(WAIT_S)
+        yield "stale"
+
+    ahead = ReadAhead(2)
+    ahead.follow(slow())
+    assert ahead.take() == "first"
+    assert inside.wait(WAIT_S)
+
+    ahead.follow(count())
+    release.set()
+
+    assert [ahead.take(), ahead.take()] == [0, 1]
+
+
+def test_a_wait_for_a_hub_is_the_ranks_only_once_it_needs_the_item(monkeypatch):
+    told, inside, noticed = [], threading.Event(), threading.Event()
+
+    class Monitor(read_monitor.ReadMonitor):
+        @contextmanager
+        def remote(self, source):
+            told.append((source, threading.current_thread()))
+            yield
+            told.append("over")
+
+        def retried(self, source, error):
+            told.append(error)
+            noticed.set()
+
+    def items():
+        yield 1
+        with read_monitor.current().remote("hub"):
+            read_monitor.current().retried("hub", "503")
+            inside.set()
+            noticed.wait(WAIT_S)
+        yield from count(2)
+
+    def held_back(items):
+        yield next(items)
+        taken.wait(WAIT_S)
+        yield from items
+
+    monkeypatch.setattr(read_monitor, "_installed", Monitor())
+    ahead, taken = ReadAhead(2), threading.Event()
+    ahead.follow(held_back(items()))
+
+    assert ahead.take() == 1
+    taken.set()
+    assert inside.wait(WAIT_S)
+    assert told == []
+    assert ahead.take() == 2
+    assert told == [("hub", threading.current_thread()), "503", "over"]

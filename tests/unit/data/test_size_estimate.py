@@ -1,0 +1,37 @@
+import gzip
+import random
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from elastic_train.data import size_estimate
+from elastic_train.data.encoding import Encoder
+from elastic_train.data.sources import find_source
+from tests.support.loaders import word_tokenizer, write_records
+
+
+@pytest.mark.parametrize("read_bytes", [1 << 25, 1 << 20], ids=["whole", "beginnings"])
+@pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "a.txt", "a.parquet", "a.arrow"])
+def test_the_estimate_is_near_the_tokens(tmp_path, monkeypatch, name, read_bytes):
+    monkeypatch.setattr(size_estimate, "_READ_BYTES", read_bytes)
+    draw, path = random.Random(0), tmp_path / name
+    texts = [" ".join(f"w{n}" for n in draw.choices(range(1, 9999), k=draw.randint(50, 150))) for _ in range(12_000)]
+    table = pa.table({"text": texts})
+    match path.suffix:
+        case ".jsonl":
+            write_records(path, texts)
+        case ".gz":
+            path.write_bytes(gzip.compress(write_records(tmp_path / "plain", texts).read_bytes(), 1))
+        case ".txt":
+            path.write_text("\n".join(texts))
+        case ".parquet":
+            pq.write_table(table, path)
+        case ".arrow":
+            with pa.ipc.new_stream(path, table.schema) as stream:
+                stream.write_table(table)
+    encoder = Encoder.load(word_tokenizer(tmp_path / "tokenizer", 9999))
+
+    estimate = size_estimate.estimated_tokens(find_source(str(path), ""), encoder, 128)
+
+    assert estimate == pytest.approx(sum(text.count("w") for text in texts), rel=0.1)
