@@ -1,7 +1,7 @@
-"""Measure how time and memory grow with the data, for converting it at startup and reopening it in a recovery.
+"""Measure how fast a rank reads, and how time and memory grow with the data: to read, to convert and to reopen it.
 
 Each kind of data is made in two sizes, the second ten times the first, and read in processes of their own. A ratio of
-10 is the least that converting can have; opening should not grow at all.
+10 is the least that converting can have; reading and opening should not grow at all.
 """
 
 from __future__ import annotations
@@ -36,18 +36,25 @@ prepare(data, lambda text: None)
 done = time.monotonic()
 own = int(re.search(r"VmHWM:\s+(\d+)", open("/proc/self/status").read())[1])
 peak = 1024 * max(own, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
-key = data.training.key
-print(json.dumps({"settle_s": settled - began, "convert_s": done - settled, "peak_bytes": peak, "key": key}))
+print(json.dumps({"settle_s": settled - began, "convert_s": done - settled, "peak_bytes": peak}))
 """
 _OPEN = """
 import json, sys, time
-from elastic_train.data.documents import open_documents
-from elastic_train.data.sources import Source
-source = Source(kind=sys.argv[2], name="data", path=sys.argv[1], key=sys.argv[3])
+from elastic_train.data.shard_samples import open_source
+from elastic_train.config import RunConfig, TrainingConfig
+from elastic_train.data.preparation import ensure_tokenizer
+from elastic_train.data.run_data import settle
+from torchtitan.components.tokenizer import HuggingFaceTokenizer
+data = settle(RunConfig(training=TrainingConfig(dataset=sys.argv[1]))).brief()
+tokenizer = HuggingFaceTokenizer(tokenizer_path=str(ensure_tokenizer(data.tokenizer)))
 began = time.monotonic()
-documents = open_documents(source, 64)
-print(json.dumps({"open_s": time.monotonic() - began, "documents": documents.count}))
+opened = open_source(data.training[0], tokenizer, seq_len=data.seq_len, infinite=True)
+print(json.dumps({"open_s": time.monotonic() - began, "tokens": opened.tokens}))
 """
+_READING = ("long documents", "short documents", "conversations", "token files")
+_COPIES = 10
+"""Of the embedded corpus, in the smaller data that is read."""
+_STEPS = 40
 
 
 def records(folder: Path, count: int) -> None:
@@ -75,11 +82,11 @@ def array(folder: Path, size: int) -> None:
         file.write("[" + ",\n".join([record] * (size // len(record))) + "]")
 
 
-KINDS: dict[str, tuple[Callable[[Path, int], None], str, int]] = {
-    "short JSON records": (records, "json", 5_000_000),
-    "small text files": (files, "text", 100_000),
-    "bytes in one line of text": (line, "text", 50_000_000),
-    "bytes in a JSON array": (array, "json", 300_000_000),
+KINDS: dict[str, tuple[Callable[[Path, int], None], int]] = {
+    "short JSON records": (records, 5_000_000),
+    "small text files": (files, 100_000),
+    "bytes in one line of text": (line, 50_000_000),
+    "bytes in a JSON array": (array, 300_000_000),
 }
 
 
@@ -87,36 +94,68 @@ KINDS: dict[str, tuple[Callable[[Path, int], None], str, int]] = {
 @click.option(
     "--scale", default=1.0, show_default=True, type=click.FloatRange(min=0.001), metavar="PART", help="Size factor."
 )
+@click.option("--only", type=click.Choice(["reading", "conversion"]), help="Measure only this part.")
+@click.option(
+    "--tokenizer",
+    type=click.Path(exists=True, file_okay=False),
+    help="Folder of the tokenizer to read with. [default: the embedded one]",
+)
 @JSON
-def bench(scale: float, as_json: bool) -> int:
-    """Measure how long data of several kinds takes to be converted and to be opened."""
-    found = []
-    for name, (make, kind, most) in KINDS.items():
-        small, large = (measure(make, kind, max(1000, int(most * scale) // part)) for part in (10, 1))
-        ratios = {key: round(large[key] / small[key], 1) for key in ("settle_s", "convert_s", "open_s", "peak_bytes")}
-        found.append({"what": name, "small": small, "large": large, "ratios": ratios})
-        click.echo(
-            f"{large['size']:,} {name}: settled in {large['settle_s']:.2f} s, converted in {large['convert_s']:.1f} s, "
-            f"opened in {large['open_s']:.3f} s, {large['peak_bytes'] / 1e6:.0f} MB a process at most; ratios {ratios}"
-        )
+def bench(scale: float, only: str | None, tokenizer: str | None, as_json: bool) -> int:
+    """Measure one rank's tokens a second beside torchtitan's loader on the same files, and how long a step of 16,384
+    tokens in half a second waits for them. Then measure how long data takes to be converted and to be opened."""
+    found = [] if only == "conversion" else [_reading(name, scale, tokenizer or "") for name in _READING]
+    found += [] if only == "reading" else [_conversion(name, scale) for name in KINDS]
     if as_json:
         click.echo(json.dumps(found))
     return PASSED
 
 
-def measure(make: Callable[[Path, int], None], kind: str, size: int) -> dict[str, Any]:
+def _reading(name: str, scale: float, tokenizer: str) -> dict[str, Any]:
+    def read(copies: int) -> dict[str, Any]:
+        with tempfile.TemporaryDirectory() as folder:
+            steps = max(2, int(_STEPS * scale))
+            return _output(folder, "-m", "scripts.benchmarks.data_reading", name, folder, copies, tokenizer, steps)
+
+    small, large = (read(max(1, int(_COPIES * scale)) * factor) for factor in (1, 10))
+    ratios = {"memory_bytes": round(large["memory_bytes"] / small["memory_bytes"], 2)}
+    told = [
+        f"{loader} {figures['tokens_per_s']:,} tokens/s, waiting {figures['waiting_pct']} %, steps slowed by "
+        f"{figures['slowed_pct']} %"
+        for loader in ("ours", "torchtitan")
+        if (figures := large.get(loader))
+    ]
+    if "torchtitan" in large:
+        ratios["to_torchtitan"] = round(large["ours"]["tokens_per_s"] / large["torchtitan"]["tokens_per_s"], 2)
+    click.echo(f"{large['bytes'] / 1e6:,.0f} MB of {name}: {'; '.join(told)}; ratios {ratios}")
+    return {"what": name, "small": small, "large": large, "ratios": ratios}
+
+
+def _conversion(name: str, scale: float) -> dict[str, Any]:
+    make, most = KINDS[name]
+    small, large = (measure(make, max(1000, int(most * scale) // part)) for part in (10, 1))
+    ratios = {key: round(large[key] / small[key], 1) for key in ("settle_s", "convert_s", "open_s", "peak_bytes")}
+    click.echo(
+        f"{large['size']:,} {name}: settled in {large['settle_s']:.2f} s, converted in {large['convert_s']:.1f} s, "
+        f"opened in {large['open_s']:.3f} s, {large['peak_bytes'] / 1e6:.0f} MB a process at most; ratios {ratios}"
+    )
+    return {"what": name, "small": small, "large": large, "ratios": ratios}
+
+
+def measure(make: Callable[[Path, int], None], size: int) -> dict[str, Any]:
     """Make data of a size, and read it with an empty cache and then from it."""
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder, "data")
         data.mkdir()
         make(data, size)
-        told = _output(folder, _PREPARE, data)
-        return {"size": size, **told, **_output(folder, _OPEN, data, kind, told["key"])}
+        return {"size": size, **_output(folder, "-c", _PREPARE, data), **_output(folder, "-c", _OPEN, data)}
 
 
-def _output(folder: str, program: str, *arguments: object) -> dict[str, Any]:
+def _output(folder: str, *arguments: object) -> dict[str, Any]:
     environment = {**os.environ, "ELASTIC_TRAIN_CACHE": f"{folder}/cache", "HF_HOME": f"{folder}/huggingface"}
-    command = [sys.executable, "-c", program, *map(str, arguments)]
+    # As in a rank.
+    environment |= {"TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, *map(str, arguments)]
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True)
     result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     return result

@@ -129,8 +129,8 @@ def test_the_seed_and_the_epoch_choose_the_order_and_stored_runs_rely_on_it(tmp_
         (loader,) = loaders_of(config_of(tokenizer, dataset=str(dataset), shuffle_seed=seed))
         return xxhash.xxh3_64_hexdigest(str(inputs_of(take(loader, skipped + 100)[skipped:])).encode())[:8]
 
-    assert [order(file, 0), order(file, 1), order(file, 0, TOKENS // 32)] == ['aae2615b', ...', 'acfa7e0a']
-    assert [order(tokens, 0), order(tokens, 1), order(tokens, 0, TOKENS // 32)] == 
+    assert [order(file, 0), order(file, 1), order(file, 0, TOKENS // 32)] == ["aae2615b", "24ba08b4", "acfa7e0a"]
+    assert [order(tokens, 0), order(tokens, 1), order(tokens, 0, TOKENS // 32)] == ["25ee3608", "59b236ad", "217731d0"]
 
 
 @given(st.integers(1, 3000), st.integers(0, 2**64 - 1), st.integers(0, 3000))
