@@ -149,6 +149,8 @@ def _borders(texts: StoredTexts, cells: int, *, divides: bool) -> Indices:
 def _inputs(part: TextPart, encoder: Encoder) -> int:
     try:
         return len(encoder.encode(part.text, add_bos=part.opens, add_eos=False))
-    except Exception:  # tokenizers raises no narrower class.
+    except (KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException:  # A panic of the tokenizer is no Exception.
         # The reader that meets this record names it, and the run skips it.
         return 0

@@ -2,29 +2,33 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
 
+from elastic_train.config import load_config
+from elastic_train.data.corpus import ensure_corpus
+from elastic_train.data.tokenizer_trial import load_tokenizer
+from scripts.testbed.launched_run import config_path
 from tests.process.conftest import Launch
+from tests.support.loaders import inputs_of, loaders_of, take
 
 END_S = 300
-DEADLY = 41
-"""The record that kills, counted from 1; its reader comes to it around step 15."""
 FLAGS = [
     # So that the other replica waits at its sync, and the run does not end meanwhile.
     *("--orchestrator.replicas", "2", "--lighthouse.min_replicas", "2"),
     *("--training.steps", "40", "--diloco.sync_every", "5", "--training.dataloader.virtual_shards", "2"),
 ]
 
-# Python imports it at the start of each process. It gives the tokenizer what a bug in native code would do.
+# Python imports it at the start of each process. It gives the encoder what a lack of memory in a rank would do.
 SITECUSTOMIZE = """
 import os, signal, sys
 from importlib.util import find_spec
 
 class Finder:
     def find_spec(self, name, path=None, target=None):
-        if name != "torchtitan.components.tokenizer":
+        if name != "elastic_train.data.encoding":
             return None
         sys.meta_path.remove(self)
         spec = find_spec(name)
@@ -32,14 +36,14 @@ class Finder:
 
         def exec_module(module):
             execute(module)
-            encode = module.HuggingFaceTokenizer.encode
+            encode = module.Encoder.encode
 
             def encode_or_die(self, text, *args, **kwargs):
-                if "abracadabra" in text:
+                if text.startswith(os.environ["DEADLY"]) and "RANK" in os.environ:
                     os.kill(os.getpid(), signal.SIGKILL)
                 return encode(self, text, *args, **kwargs)
 
-            module.HuggingFaceTokenizer.encode = encode_or_die
+            module.Encoder.encode = encode_or_die
 
         spec.loader.exec_module = exec_module
         return spec
@@ -48,14 +52,23 @@ sys.meta_path.insert(0, Finder())
 """
 
 
+def number_read_at(step: int, data: Path) -> int:
+    """The number of a document that replica 0 comes to around that step."""
+    flags = {flag[2:]: value for flag, value in zip(FLAGS[::2], FLAGS[1::2], strict=True)}
+    config = load_config(config_path("llama3_tiny.toml"), flags | {"training.dataset": str(data)}, {}).config
+    tokens = inputs_of(take(loaders_of(config)[0], step)[-2:])
+    return int(re.findall(r"document (\d+) ", load_tokenizer(ensure_corpus().tokenizer).decode(tokens))[0])
+
+
 @pytest.mark.timeout(2 * END_S)
 def test_a_record_that_kills_its_reader_twice_is_skipped(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     texts = [f"document {number} " + "counts its own words " * 6 for number in range(1, 401)]
-    texts[DEADLY - 1] += "abracadabra"
     data = tmp_path / "texts.jsonl"
     data.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    deadly = number_read_at(15, data)
+    monkeypatch.setenv("DEADLY", f"document {deadly} ")
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text(SITECUSTOMIZE)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")]))
@@ -63,7 +76,7 @@ def test_a_record_that_kills_its_reader_twice_is_skipped(
     run = launch("llama3_tiny.toml", *FLAGS, "--training.dataset", str(data), own_server=True)
     assert run.wait(END_S) == 0, run.tail()
 
-    record = f"{data}, record {DEADLY}"
+    record = f"{data}, record {deadly}"
     failures = [event for event in run.events() if event["event"] == "failure_detected"]
     assert [(event["signal"], event["record"], event["host"]) for event in failures] == [
         ("SIGKILL", record, "localhost")
