@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -213,24 +212,14 @@ def samples_in(snapshot: Path, shards: int) -> list[int]:
     Raises:
         ConfigError: it has no positions, or those of more shards.
     """
-    import torch
-    import torch.distributed.checkpoint as dcp
-    from torch.distributed.checkpoint.api import CheckpointException
+    from elastic_train.data.position import stored_samples
 
-    positions = torch.zeros(shards, 4, dtype=torch.int64)
-    try:
-        with warnings.catch_warnings():
-            # torch warns that it assumes a single process, which is intended.
-            warnings.simplefilter("ignore")
-            reader = dcp.FileSystemReader(snapshot)
-            stored = reader.read_metadata().state_dict_metadata["dataloader.positions"].size[0]  # type: ignore[union-attr]
-            dcp.load({"dataloader": {"positions": positions[:stored]}}, storage_reader=reader, no_dist=True)
-    except (CheckpointException, OSError, KeyError) as error:
+    samples = stored_samples(snapshot)
+    if len(samples) > shards:
         raise ConfigError(
-            f"the checkpoint {snapshot} has no positions of {shards} virtual shards that can be read: "
-            "put back what the run wrote or began with"
-        ) from error
-    return [int(count) for count in positions[:, 3]]
+            f"the checkpoint {snapshot} has no positions of {shards} virtual shards: put back what the run began with"
+        )
+    return samples + [0] * (shards - len(samples))
 
 
 def _of_the_hashes(run: SampledRun) -> Iterator[str]:

@@ -218,12 +218,11 @@ def _view(config: RunConfig) -> LiveView:
 
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int:
-    from elastic_train.tools.planning.input_notes import input_notes
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.plan import plan_lines, plan_of
 
-    config, step, start_notes = _rehearse_start(loaded.config, run_dir, resume)
-    notes = [*loaded.notes, *input_notes(config, step), *start_notes]
+    config, data_notes = _rehearse_start(loaded.config, run_dir, resume)
+    notes = [*loaded.notes, *data_notes]
     for line in plan_lines(config, plan_of(config), requests_of(config)):
         click.echo(line)
     for note in notes:
@@ -231,23 +230,22 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int
     return 0
 
 
-def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, int, list[str]]:
-    """Refuse a resume that the run would refuse, and return the config, first step and notes that it would have."""
-    from elastic_train.data.resumed_data import continued
+def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, list[str]]:
+    """Refuse the data or the resume that the run would refuse, and return the config and notes that it would have."""
+    from elastic_train.data.resumed_data import continued, tokens_read
     from elastic_train.data.run_data import settle
     from elastic_train.orchestrator.resume import refuse_step_without_run, resumption
     from elastic_train.orchestrator.run_folder import refuse_taken
+    from elastic_train.tools.planning.input_notes import input_notes
 
     if resume is None:
         refuse_step_without_run(config)
-        return config, 0, []
+        return config, input_notes(config)
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
-    return (
-        config,
-        checkpoint.facts.step,
-        [*notes, *continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)[1]],
-    )
+    data, remarks = continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)
+    read = tokens_read(config, data, checkpoint.path)
+    return config, [*input_notes(config, checkpoint.facts.step, read), *notes, *remarks]
 
 
 _FOLDERS: tuple[click.Parameter, ...] = (

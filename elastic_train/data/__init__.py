@@ -9,8 +9,9 @@
 - ``balanced_shards``: shuffles converted documents, and gives each shard equal tokens
 - ``stored_texts``: reads any part of converted documents
 - ``token_counts``: counts their tokens, by samples
-- ``token_shards``: shuffles the sequences of token files
-- ``sequences``: counts those, and holds some out
+- ``sequence_shards``: shuffles sequences that are known in advance
+- ``sequences``: counts those of token files, and holds some out
+- ``packed_conversations``: finds those of a small dataset of conversations
 - ``size_estimate``: the tokens of a dataset that is not converted
 - ``epochs``: how many epochs a run makes
 - ``stream``: tokenizes one shard and packs it into samples

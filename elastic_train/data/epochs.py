@@ -26,24 +26,20 @@ def tokens_to_come(config: RunConfig, sources: Sequence[Source], step: int) -> l
     return [steps * of_step for steps in steps_by_source(sources, step, config.training.steps)]
 
 
-def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int | None = 0) -> str:
+def epochs_note(name: str, tokens: float, epoch_tokens: int | None, before: int) -> str:
     """Say how often a run reads a source.
 
     Args:
         tokens: that the run will read of it.
         epoch_tokens: its size; None: unknown.
-        before: tokens that the runs before it have read; None: unknown.
+        before: tokens that the runs before it have read.
     """
     if not tokens:
         return f"the run reads nothing{' more' * bool(before)} of {name}: its weight is 0"
     if epoch_tokens is None:
         return f"the run reads {_count(tokens)} tokens of {name}, whose size is unknown: a note comes if it repeats"
-    epochs = ((before or 0) + tokens) / epoch_tokens
-    so_far = (
-        f", {_figure(before / epoch_tokens)} of them before this resume"
-        if before
-        else " after this resume" * (before is None)
-    )
+    epochs = (before + tokens) / epoch_tokens
+    so_far = f", {_figure(before / epoch_tokens)} of them before this resume" if before else ""
     plan = f"the run makes {_figure(epochs)} epochs of {name} (about {_count(epoch_tokens)} tokens){so_far}"
     return plan + ", so it repeats that data" * (epochs > _REPEATS)
 

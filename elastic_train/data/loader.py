@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, count, islice, pairwise
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -58,7 +59,7 @@ class _Draw(NamedTuple):
     sample: Sample
     after: ShardPosition
     repeats: int | None
-    """The sample's source, if even its least-read shard has been read once."""
+    """The sample's source, if it is the first beyond the reader's part of the first epoch."""
 
 
 class _OwnShard:
@@ -164,9 +165,8 @@ class ElasticDataLoader(BaseDataLoader):
         self._log: SampleLog | None = None
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
-        self._repeating: set[int] = set()
         self.on_repeat: Callable[[int], None] = lambda source: None
-        """Called once with a source's number, when this reader begins to read its shards of it again."""
+        """Called with a source's number, when this reader begins to read its shards of it again."""
         self._committed = PositionTable.start(self._rows[-1].stop)
         self._own: dict[int, ShardPosition] = {}
         self._shards: dict[int, _OwnShard] = {}
@@ -196,11 +196,15 @@ class ElasticDataLoader(BaseDataLoader):
 
     def progress(self) -> list[SourceProgress]:
         """Return how much of each source all readers have committed."""
-        found, table = [], [ShardPosition(*row) for row in self._committed.to_list()]
+        found, table = [], self._committed.rows
         for opened, rows in zip(self._opened, self._rows, strict=True):
-            positions = table[rows.start : rows.stop]
-            tokens = sum(position.samples for position in positions) * self._seq_len
-            found.append(SourceProgress(tokens, opened.epochs(positions, self._seq_len), opened.tokens))
+            own = PositionTable(table[rows.start : rows.start + opened.filled])
+            tokens = own.samples * self._seq_len
+            if opened.tokens is None:
+                epochs = fmean(opened.shard_epochs(ShardPosition(*row)) for row in own.to_list())
+            else:
+                epochs = tokens / opened.tokens
+            found.append(SourceProgress(tokens, epochs, opened.tokens))
         return found
 
     def set_step(self, step: int) -> None:
@@ -294,8 +298,7 @@ class ElasticDataLoader(BaseDataLoader):
             self._log.add(draw.shard, before.samples, draw.sample)
         self._shards[draw.shard].ahead.pop(before, None)
         self._own[draw.shard] = draw.after
-        if draw.repeats is not None and draw.repeats not in self._repeating:
-            self._repeating.add(draw.repeats)
+        if draw.repeats is not None:
             self.on_repeat(draw.repeats)
         return draw.sample
 
@@ -310,7 +313,8 @@ class ElasticDataLoader(BaseDataLoader):
             sorted(entry(source, shard, position) for shard, position in own.items() if shard in rows)
             for source, rows in enumerate(self._rows)
         ]
-        for drawn in count(sum(position.samples for position in own.values())):
+        taken = [sum(samples for _, samples, _, _ in queue) for queue in queues]
+        for drawn in count(sum(taken)):
             source = choose_source(shares, self._reader, drawn)
             queue, found = queues[source], None
             while queue and found is None:
@@ -321,7 +325,12 @@ class ElasticDataLoader(BaseDataLoader):
                     raise self._nothing_to_read(source)
                 return
             heapq.heappush(queue, entry(source, shard, found[1]))
-            yield _Draw(shard, *found, source if position.epoch else None)
+            if (tokens := self._opened[source].tokens) is None:
+                repeats = position.epoch == 0 < queue[0][3].epoch
+            else:
+                repeats = taken[source] == -(-tokens * len(queue) // (self._seq_len * self.sources[source].shards))
+            taken[source] += 1
+            yield _Draw(shard, *found, source if repeats else None)
 
     def _collate(self, rows: list[Sample]) -> Batch:
         rows += [empty_sample(self._seq_len)] * (self._batch_size - len(rows))
@@ -335,15 +344,13 @@ class ElasticDataLoader(BaseDataLoader):
 
     def _take_over(self, retired: frozenset[int]) -> None:
         """Add the shards with documents that are this reader's when these slots are retired. It loses none."""
-        readers = [
-            owners(source.shards, replicas=self._replicas, ranks=self._ranks, retired=retired)
-            for source in self.sources
-        ]
+        sizes = {source.shards for source in self.sources}
+        readers = {size: owners(size, replicas=self._replicas, ranks=self._ranks, retired=retired) for size in sizes}
         if self._slot in retired:
             raise ValueError(f"replica {self._slot} is retired and others read its shards: it must end, not train on")
-        for opened, rows, of_shards in zip(self._opened, self._rows, readers, strict=True):
+        for opened, rows in zip(self._opened, self._rows, strict=True):
             for shard, row in enumerate(rows[: opened.filled]):
-                if of_shards[shard] == self._reader and row not in self._own:
+                if readers[len(rows)][shard] == self._reader and row not in self._own:
                     self._own[row] = self._committed[row]
                     self._shards[row] = _OwnShard(partial(opened.samples, shard))
                     self._draws = None

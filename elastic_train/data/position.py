@@ -9,11 +9,16 @@ different times, and still never own the same shard.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple, dataclass, fields
+from pathlib import Path
+from typing import Any
 
 import torch
 import xxhash
+
+from elastic_train.config import ConfigError
 
 # Columns that the first release stored. In its states the later columns are 0, which means the same position.
 _FIRST_COLUMNS = 4
@@ -55,6 +60,7 @@ class ShardPosition:
 
 
 COLUMNS = len(fields(ShardPosition))
+_SAMPLES = [field.name for field in fields(ShardPosition)].index("samples")
 
 
 class PositionTable:
@@ -88,7 +94,13 @@ class PositionTable:
 
     def to_list(self) -> list[list[int]]:
         """Plain integers, one row a shard."""
-        return [[int(value) for value in row] for row in self._rows.tolist()]
+        rows: list[list[int]] = self._rows.tolist()
+        return rows
+
+    @property
+    def samples(self) -> int:
+        """The samples that were taken from all shards."""
+        return int(self._rows[:, _SAMPLES].sum())
 
     @property
     def rows(self) -> torch.Tensor:
@@ -158,6 +170,30 @@ class PositionTable:
                 f"positions of {shards} virtual shards do not fit a table of {len(self)}: "
                 "training.dataloader.virtual_shards must stay what it was when the run began"
             )
+
+
+def stored_samples(checkpoint: Path) -> list[int]:
+    """Return the samples of each virtual shard that are in the checkpoint in a folder.
+
+    Raises:
+        ConfigError: it has no positions that can be read.
+    """
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.api import CheckpointException
+
+    key = f"dataloader.{POSITIONS}"
+    try:
+        reader = dcp.FileSystemReader(checkpoint)
+        stored: Mapping[str, Any] = reader.read_metadata().state_dict_metadata
+        rows = torch.zeros(stored[key].size, dtype=torch.int64)
+        # torch warns that it assumes a single process, which is intended.
+        with warnings.catch_warnings(action="ignore"):
+            dcp.load({key: rows}, storage_reader=reader, no_dist=True)
+    except (CheckpointException, OSError, KeyError) as error:
+        raise ConfigError(
+            f"the checkpoint {checkpoint} has no positions that can be read: put back what the run wrote or began with"
+        ) from error
+    return [int(count) for count in rows[:, _SAMPLES]]
 
 
 def owners(virtual_shards: int, *, replicas: int, ranks: int, retired: Collection[int] = ()) -> list[int]:

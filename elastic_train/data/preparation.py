@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import xxhash
 
@@ -25,12 +25,22 @@ from elastic_train.data.tokenizer import Tokenizer, copy_tokenizer
 from elastic_train.data.tokenizer_trial import ensure_single_file
 
 if TYPE_CHECKING:
+    from elastic_train.data.shuffle import Indices
     from elastic_train.data.stored_texts import StoredTexts
     from elastic_train.data.token_counts import TokenCounts
 
 # Part of the folders' names. Raise it when the written files change.
 _FORMAT_VERSION = 1
-_OFFSETS, _COUNTS, _FILES = "offsets", "counts", "files.json"
+_OFFSETS, _COUNTS, _STARTS, _FILES = "offsets", "counts", "starts", "files.json"
+
+
+class Counted(NamedTuple):
+    """A dataset whose tokens were counted on this host."""
+
+    texts: StoredTexts
+    counts: TokenCounts
+    starts: Indices | None
+    """Of few conversations: where their sequences begin (``packed_conversations.pack``)."""
 
 
 def prepare(data: RunData, progress: Progress) -> None:
@@ -64,7 +74,7 @@ def prepare(data: RunData, progress: Progress) -> None:
 
 def ensure_counted(
     source: Source, load: Callable[[], Encoder], *, tokenizer: str, seq_len: int, progress: Progress
-) -> tuple[StoredTexts, TokenCounts]:
+) -> Counted:
     """Return the documents of a settled dataset on this host, and their tokens. Count those, if no one has yet.
 
     Args:
@@ -74,7 +84,9 @@ def ensure_counted(
     Raises:
         EnvironmentProblem: as for ``prepare``; or it has no token to train on.
     """
-    from elastic_train.data import stored_texts, token_counts
+    import numpy as np
+
+    from elastic_train.data import packed_conversations, stored_texts, token_counts
 
     parts, files = _stored(source, progress)
     table = stored_texts.open_parts(parts)
@@ -88,32 +100,35 @@ def ensure_counted(
     def count(folder: Path) -> None:
         folder.mkdir()
         stored_texts.write_offsets(table, folder / _OFFSETS)
-        texts, throttled = texts_in(folder), ThrottledProgress(progress)
+        texts, encoder, throttled = texts_in(folder), load(), ThrottledProgress(progress)
 
         def report(share: float) -> None:
             throttled.report(f"data: counting the tokens of {source.name}, {share:.0%}")
 
         if source.is_chat:
             counts = token_counts.count_conversations(
-                texts, load(), shards=source.shards, seq_len=seq_len, progress=report
+                texts, encoder, shards=source.shards, seq_len=seq_len, progress=report
             )
         else:
             counts = token_counts.count_text(
-                texts, load(), shards=source.shards, holdout=source.holdout, progress=report
+                texts, encoder, shards=source.shards, holdout=source.holdout, progress=report
             )
         if not counts.total:
             what = "no message of an assistant" if source.is_chat else "no text that the tokenizer makes tokens of"
             raise EnvironmentProblem(f"{source.subject} has {what}: give it other data")
         counts.write(folder / _COUNTS)
-        for name in (_OFFSETS, _COUNTS):
-            flush(folder / name)
+        if source.is_chat and counts.total <= packed_conversations.MOST_TOKENS:
+            packed_conversations.pack(texts, encoder, seq_len, report).tofile(folder / _STARTS)
+        for file in folder.iterdir():
+            flush(file)
 
     chat = [source.chat_template, seq_len] if source.is_chat else []
     identity = xxhash.xxh3_128_hexdigest(
         json.dumps([source.key, tokenizer, source.holdout, source.shards, *chat]).encode()
     )
     home = made_once(cache_folder() / "counts" / f"{identity}-{_FORMAT_VERSION}", count, progress)
-    return texts_in(home), token_counts.TokenCounts.read(home / _COUNTS)
+    starts = np.fromfile(home / _STARTS, "<i8").reshape(-1, 2) if (home / _STARTS).exists() else None
+    return Counted(texts_in(home), token_counts.TokenCounts.read(home / _COUNTS), starts)
 
 
 def ensure_token_list(source: Source, progress: Progress) -> list[TokenFile]:

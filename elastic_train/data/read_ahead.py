@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Generic, TypeVar
 
@@ -24,7 +24,8 @@ class ReadAhead(Generic[T]):
         self._items: Iterator[T] | None = None
         self._ready: deque[T | BaseException] = deque()
         self._is_reading = False
-        self._monitor = _ThreadMonitor(self._changed)
+        self._is_wanted = False
+        self._monitor = _ThreadMonitor(self._changed, self._wait_until_wanted)
 
     def follow(self, items: Iterator[T] | None) -> None:
         """Drop what is ready, and read these endless items from the next ``take`` on. It does not block."""
@@ -35,13 +36,15 @@ class ReadAhead(Generic[T]):
     def take(self) -> T:
         """Return the next item. What the iterator raised in its place is raised here; ``follow`` another then."""
         with self._changed:
+            self._is_wanted = True
+            self._changed.notify_all()
             while not self._ready:
                 self._start()
                 if self._monitor.awaited:
                     self._wait_for_hub()
                 else:
                     self._changed.wait()
-            item = self._ready.popleft()
+            item, self._is_wanted = self._ready.popleft(), False
             # Refill by halves, so that a thread does not start for every item.
             if 2 * len(self._ready) <= self._depth:
                 self._start()
@@ -82,11 +85,15 @@ class ReadAhead(Generic[T]):
             self._changed.notify_all()
             return None
 
+    def _wait_until_wanted(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_wanted and not self._ready)
+
     def _wait_for_hub(self) -> None:
         """Count as waiting for a data hub as long as the thread does."""
         monitor, hub, told = read_monitor.current(), self._monitor.awaited, ""
         with monitor.remote(hub):
-            while self._monitor.awaited:
+            while self._monitor.awaited and not self._ready:
                 if self._monitor.error != told:
                     monitor.retried(hub, told := self._monitor.error)
                 self._changed.wait()
@@ -95,8 +102,9 @@ class ReadAhead(Generic[T]):
 class _ThreadMonitor(read_monitor.ReadMonitor):
     """Passes on the records that the thread reads. Its waits are the rank's only while the rank waits for it."""
 
-    def __init__(self, changed: threading.Condition) -> None:
+    def __init__(self, changed: threading.Condition, wait_until_wanted: Callable[[], None]) -> None:
         self._changed = changed
+        self._wait_until_wanted = wait_until_wanted
         self._process = read_monitor.current()
         self.skipped = self._process.skipped
         self.awaited = ""
@@ -105,6 +113,10 @@ class _ThreadMonitor(read_monitor.ReadMonitor):
         """Why that hub has failed last."""
 
     def reading(self, record: str) -> None:
+        if record in self._process.suspects:
+            # The step may have caused the first death. It does not compute now, so a second one is the record's fault.
+            self._process.reading("")
+            self._wait_until_wanted()
         self._process.reading(record)
 
     def passed_over(self, record: str) -> None:

@@ -15,6 +15,8 @@ class ReadMonitor:
 
     skipped: frozenset[str] = frozenset()
     """Records to skip, by the names that ``reading`` gets."""
+    suspects: frozenset[str] = frozenset()
+    """Records at which a process has died. They are not read ahead."""
 
     def reading(self, record: str) -> None:
         """Report the record being parsed or tokenized, ``<file>, record <number>`` counted from 1; empty: none.

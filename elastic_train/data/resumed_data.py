@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 
 _NAMED = 3
 """How many files a message names."""
+_SAME_DATA = "give it the same data, or name both in [[training.sources]]"
 _NOTED_MISS = 0.02
 
 
@@ -60,23 +62,42 @@ def continued(
     return replace(data, training=(*kept, *added), validation=validation), notes
 
 
+def tokens_read(config: RunConfig, data: RunData, checkpoint: Path) -> dict[str, int]:
+    """Return the tokens that a checkpoint has of each source of the ``continued`` data, by its section.
+
+    Raises:
+        ConfigError: its positions cannot be read.
+    """
+    # The import takes seconds, and only a dry run needs this.
+    from elastic_train.data.position import stored_samples
+
+    samples, usual = iter(stored_samples(checkpoint)), config.training.dataloader.virtual_shards
+    return {
+        source.selection.section: sum(islice(samples, source.shards or usual)) * config.training.seq_len
+        for source in data.training
+    }
+
+
 def selection_changes(before: Source, now: Source) -> list[str]:
     """Return the keys that select other documents than before, each with both values.
 
     Of local data only the column counts. The list of files shows the effect of the other keys.
     """
-    old, new = replace(before.selection, section=now.selection.section).settings(), now.selection.settings()
-    if now.kind == "hub":
-        split = f"{now.selection.key}_split"
-        old[split], new[split] = old[split] or "train", new[split] or "train"
-    keys = [f"{now.selection.key}_column"] if now.is_local else list(new)
-    changes = [f"{key} was {old[key]!r} and is {new[key]!r}" for key in keys if old[key] != new[key]]
+    changes = [text for key, text in _changed_keys(before, now).items() if not now.is_local or key.endswith("_column")]
     if before.holdout != now.holdout:
         changes.append(
             f"validation.holdout was {before.holdout:g} and is {now.holdout:g} (with another share, held-out documents "
             f"and trained ones would mix: pass --validation.holdout {before.holdout:g})"
         )
     return changes
+
+
+def _changed_keys(before: Source, now: Source) -> dict[str, str]:
+    old, new = replace(before.selection, section=now.selection.section).settings(), now.selection.settings()
+    if now.kind == "hub":
+        split = f"{now.selection.key}_split"
+        old[split], new[split] = old[split] or "train", new[split] or "train"
+    return {key: f"{key} was {old[key]!r} and is {new[key]!r}" for key in new if old[key] != new[key]}
 
 
 def as_first_release(now: Source) -> Source:
@@ -140,7 +161,7 @@ def _likeness(before: Source, now: Source) -> tuple[bool, ...]:
     holds_files = before.is_local and any(before.files[0].is_like(file) and file.size for file in now.files)
     same_selection = replace(before.selection, section="") == replace(now.selection, section="")
     is_related = same_name or same_content or holds_files
-    return same_name and same_selection, same_content, holds_files, is_related and same_selection, same_name
+    return same_content, holds_files, same_name, is_related and same_selection
 
 
 def _missing(refusal: str, name: str) -> ConfigError:
@@ -170,10 +191,7 @@ def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tu
         return source, notes + remarks
     if (before.kind, before.name, before.path) != (now.kind, now.name, now.path):
         names = [" at ".join(filter(None, (source.name, source.path))) for source in (before, now)]
-        raise ConfigError(
-            f"{refusal} {now.selection.key} = {names[0]}, not {names[1]}: give it the same data, or name both in "
-            "[[training.sources]]"
-        )
+        raise ConfigError(f"{refusal} {now.selection.key} = {names[0]}, not {names[1]}: {_SAME_DATA}")
     if now.kind == "hub" and before.key not in ("", now.key):
         notes.append(f"{now.name} on the hub has another revision by now: the run goes on with {before.key}")
         return replace(now, key=before.key), notes
@@ -185,7 +203,10 @@ def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tu
 def _with_stored_files(before: Source, now: Source, refusal: str, listing: Path) -> tuple[Source, list[str]]:
     found = {file.name: file for file in now.files}
     if left_out := {file.name for file in before.files}.difference(found):
+        if keys := _changed_keys(before, now):
+            raise ConfigError(f"{refusal} other data: {', '.join(keys.values())}; {_SAME_DATA}")
         # An earlier release may have chosen them by other rules.
+        now = replace(now, left_out="")
         present = [file for name, file in listed_files(now).items() if name in left_out]
         found |= {file.name: file for file in sampled(Path(now.path), present)}
     differing = [_how_it_differs(file, found.get(file.name)) for file in before.files]

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from statistics import fmean
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
@@ -19,11 +18,11 @@ from elastic_train.data.encoding import Encoder
 from elastic_train.data.position import ShardPosition
 from elastic_train.data.preparation import ensure_counted, ensure_token_list
 from elastic_train.data.run_data import settled
-from elastic_train.data.sequences import split_sequences
+from elastic_train.data.sequence_shards import PackedConversations, SequenceShards, token_sample
+from elastic_train.data.sequences import sequences_in, split_sequences
 from elastic_train.data.sources import Source
 from elastic_train.data.stream import Sample, ShardStream
 from elastic_train.data.token_files import TokenFiles
-from elastic_train.data.token_shards import TokenShards
 from elastic_train.data.virtual_shards import Shard
 
 logger = logging.getLogger(__name__)
@@ -44,12 +43,6 @@ class ShardSamples:
     """In one epoch, if known."""
     shard_epochs: Callable[[ShardPosition], float] = lambda position: position.epoch
     """How often a shard has been read, if ``tokens`` is unknown."""
-
-    def epochs(self, positions: Sequence[ShardPosition], seq_len: int) -> float:
-        """Return how often the source has been read."""
-        if self.tokens is None:
-            return fmean(map(self.shard_epochs, positions[: self.filled]))
-        return sum(position.samples for position in positions) * seq_len / self.tokens
 
 
 def open_source(
@@ -82,7 +75,13 @@ def open_source(
             shard_epochs=documents.epochs,
         )
     digest = Path(tokenizer.tokenizer_path).name
-    texts, counts = ensure_counted(source, lambda: encoder, tokenizer=digest, seq_len=seq_len, progress=logger.info)
+    texts, counts, starts = ensure_counted(
+        source, lambda: encoder, tokenizer=digest, seq_len=seq_len, progress=logger.info
+    )
+    if starts is not None:
+        read, count = PackedConversations(texts, starts, stream).sample, len(starts)
+        packed = SequenceShards(read, count, range(count), shards=source.shards, seed=source.seed, infinite=infinite)
+        return ShardSamples(samples=packed.samples, filled=source.shards, tokens=count * seq_len)
     shards = BalancedShards(
         texts, counts, shards=source.shards, seq_len=seq_len, seed=source.seed, divides=not source.is_chat
     )
@@ -98,9 +97,8 @@ def _open_tokens(source: Source, encoder: Encoder, *, seq_len: int, infinite: bo
     files = TokenFiles(listed, encoder.size, encoder.end_token)
     kept_out, trained = split_sequences(source, files.count, seq_len)
     part = kept_out if held_out else trained
-    shards = TokenShards(
-        files, shards=source.shards, seq_len=seq_len, seed=source.seed or 0, part=part, infinite=infinite
-    )
+    read, count = partial(token_sample, files, seq_len, wraps=infinite), sequences_in(files.count, seq_len)
+    shards = SequenceShards(read, count, part, shards=source.shards, seed=source.seed or 0, infinite=infinite)
     filled = source.shards if infinite else min(source.shards, len(part))
     return ShardSamples(samples=shards.samples, filled=filled, tokens=len(part) * seq_len)
 

@@ -102,11 +102,15 @@ class StoredTexts:
         files, records = self._origins
         return f"{self._files[files[row].as_py()]}, record {records[row].as_py()}"
 
+    def text(self, row: int) -> str:
+        """Return a whole document."""
+        return str(self._texts[row].as_py())
+
     def part(self, row: int, start: int, stop: int) -> TextPart | None:
         """Return the part of a document that lies in a range of bytes; None if there is none."""
         begin, end = self.offsets[row : row + 2].tolist()
         if start <= begin and end <= stop:
-            return TextPart(self._texts[row].as_py())
+            return TextPart(self.text(row))
         content = memoryview(self._texts[row].as_buffer()).cast("B")
         first, last = _gap(content, start - begin), _gap(content, stop - begin)
         if first == last and start > begin:
@@ -115,7 +119,7 @@ class StoredTexts:
         return TextPart(str(content[first:last], "utf-8"), start <= begin, str(following, "utf-8"))
 
     def _holds(self, row: int) -> bool:
-        return self._is_held_out is not None and self._is_held_out(self._texts[row].as_py())
+        return self._is_held_out is not None and self._is_held_out(self.text(row))
 
 
 def _gap(content: memoryview, place: int) -> int:

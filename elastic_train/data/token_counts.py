@@ -1,7 +1,7 @@
 """How many tokens lie where in a converted dataset, so that shards can get equal numbers of them.
 
 Tokenizing everything would take days for a large dataset, and bytes are no measure: one language has four times as
-many tokens in a byte as another. So the dataset is cut into cells of equal bytes, and a sample of each is tokenized.
+many tokens in a byte as another. So the dataset is cut into cells of equal bytes, and samples of each are tokenized.
 Small data is counted whole. Stored positions rely on these counts: never change the rules.
 """
 
@@ -23,9 +23,12 @@ if TYPE_CHECKING:
     from elastic_train.data.encoding import Encoder
 
 _CELLS_OF_A_SHARD = 256
-"""The errors of that many samples add up to a few percent of a shard at worst, and to far less as a rule."""
-_MOST_CELLS = 1 << 17
-_SAMPLE_BYTES = 256
+"""The errors of that many cells add up to a few percent of a shard at worst, and to far less as a rule."""
+_MOST_CELLS = 1 << 18
+_CELL_BYTES = 256
+"""At least."""
+_SAMPLES = 4
+_SAMPLE_BYTES = 128
 _CHAT_CELLS_OF_A_SHARD = 32
 """Fewer, since a conversation is tokenized whole."""
 _MANY_DOCUMENTS = 16
@@ -72,15 +75,16 @@ def count_text(
     documents = np.diff(texts.rows_at(places)).tolist()
     counts = [0]
     for (start, stop), count in zip(pairwise(places.tolist()), documents, strict=True):
-        margin = (stop - start - _SAMPLE_BYTES) // 2 if stop - start > 2 * _SAMPLE_BYTES else 0
-        # Whether the sampled document is held out says little about the many others.
-        by_share = margin > 0 and count >= _MANY_DOCUMENTS
+        is_whole = stop - start <= _SAMPLES * _SAMPLE_BYTES
+        # Whether a sampled document is held out says little about the many others.
+        by_share = not is_whole and count >= _MANY_DOCUMENTS
         tokens = sampled = 0
-        for row in texts.rows(start + margin, stop - margin):
-            if (part := texts.part(row, start + margin, stop - margin)) is not None:
-                sampled += len(part.text.encode()) + (not part.following)
-                tokens += _inputs(part, encoder) if by_share or not texts.is_held_out(row) else 0
-        scale = (stop - start) / max(sampled, 1) if margin else 1
+        for first, last in [(start, stop)] if is_whole else _samples(start, stop):
+            for row in texts.rows(first, last):
+                if (part := texts.part(row, first, last)) is not None:
+                    sampled += len(part.text.encode()) + (not part.following)
+                    tokens += _inputs(part, encoder) if by_share or not texts.is_held_out(row) else 0
+        scale = 1 if is_whole else (stop - start) / max(sampled, 1)
         counts.append(round(tokens * scale * (1 - holdout * by_share)))
         progress(len(counts) / len(places))
     return TokenCounts(places, np.cumsum(counts))
@@ -100,20 +104,30 @@ def count_conversations(
         tokens = sampled = 0
         for row in texts.rows(start, stop):
             sampled += int(texts.offsets[row + 1] - texts.offsets[row])
-            if not texts.is_held_out(row) and (part := texts.part(row, start, stop)) is not None:
-                try:
-                    ids, mask = encoder.conversation(part.text)
-                except ValueError as error:
-                    raise EnvironmentProblem(f"{texts.name(row)}: {error}") from error
-                found = [len(labels) for _, _, labels in windows(ids, mask, seq_len)]
-                lengths += found
-                tokens += sum(found)
-            if tokens and sampled >= _SAMPLE_BYTES:
+            found = window_lengths(texts, row, encoder, seq_len).values()
+            lengths += found
+            tokens += sum(found)
+            if tokens and sampled >= _CELL_BYTES:
                 break
         counts.append(tokens * (stop - start) / sampled)
         progress(len(counts) / len(places))
     padding = padded_length((lengths[index] for index in permutation(len(lengths), 0)), seq_len) / max(sum(lengths), 1)
     return TokenCounts(places, np.cumsum([round(count * padding) for count in counts]))
+
+
+def window_lengths(texts: StoredTexts, row: int, encoder: Encoder, seq_len: int) -> dict[int, int]:
+    """Return the inputs of each of a conversation's ``windows``, by its number. A held-out one has none.
+
+    Raises:
+        EnvironmentProblem: the chat template fails on it.
+    """
+    if texts.is_held_out(row):
+        return {}
+    try:
+        ids, mask = encoder.conversation(texts.text(row))
+    except ValueError as error:
+        raise EnvironmentProblem(f"{texts.name(row)}: {error}") from error
+    return {number: len(labels) for number, _, labels in windows(ids, mask, seq_len)}
 
 
 def windows(ids: list[int], counts: list[bool], seq_len: int) -> list[tuple[int, list[int], list[bool]]]:
@@ -139,11 +153,19 @@ def padded_length(lengths: Iterable[int], seq_len: int) -> int:
 
 def _borders(texts: StoredTexts, cells: int, *, divides: bool) -> Indices:
     """Return the borders of the cells. Each is a document's beginning, unless that is more than a cell away."""
-    width = max(_SAMPLE_BYTES, -(-texts.size // min(cells, _MOST_CELLS)))
+    width = max(_CELL_BYTES, -(-texts.size // min(cells, _MOST_CELLS)))
     grid = np.arange(0, texts.size, width)
     beginnings = texts.offsets[texts.rows_at(grid)]
     borders = np.where(grid - beginnings < width, beginnings, grid) if divides else beginnings
     return np.append(np.unique(borders), texts.size)
+
+
+def _samples(start: int, stop: int) -> list[tuple[int, int]]:
+    """Return ranges of bytes that are spread evenly over a cell."""
+    firsts = (
+        start + (stop - start) * (2 * number + 1) // (2 * _SAMPLES) - _SAMPLE_BYTES // 2 for number in range(_SAMPLES)
+    )
+    return [(first, first + _SAMPLE_BYTES) for first in firsts]
 
 
 def _inputs(part: TextPart, encoder: Encoder) -> int:

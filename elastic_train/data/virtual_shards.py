@@ -30,6 +30,8 @@ _SHUFFLE_SEED = 42
 
 # Rows of a streamed file that are decoded, skipped or shuffled together. Stored positions rely on it.
 _TABLE_ROWS = 1000
+_FEW_FILES = 8
+"""So few may differ much in size and kind. Of more, reading all in each shard would download too much."""
 _UNLUCKY_EPOCHS = 8
 """A shard may be dealt only empty files."""
 
@@ -140,7 +142,7 @@ class _ShuffledStream(Shard):
         self._index = index
         self._shards = shards
         self._seed = seed
-        self.empty_epochs = _UNLUCKY_EPOCHS if data.files >= shards else 0
+        self.empty_epochs = 0 if _reads_all_files(data.files, shards) else _UNLUCKY_EPOCHS
 
     def documents(self, start: ShardPosition) -> Iterator[Document]:
         document = start.document
@@ -162,8 +164,8 @@ class _ShuffledStream(Shard):
 
     def _files(self, epoch: int) -> list[tuple[int, range]]:
         """Return the shard's files of an epoch in order, each with the stripes that it reads."""
-        whole, left = divmod(self._data.files, self._shards)
-        if whole:
+        left = self._data.files % self._shards
+        if not _reads_all_files(self._data.files, self._shards):
             files = permutation(self._data.files, shuffle_key(self._seed, "files", epoch))
             own = [(file, range(self._shards)) for file in files[left + self._index :: self._shards].tolist()]
             # The stripes of the other files, in a row, are cut into equal parts.
@@ -173,9 +175,13 @@ class _ShuffledStream(Shard):
                 for number in range(start // self._shards, -(-stop // self._shards))
             ]
         else:
-            # Few files may differ much in size and kind, so every shard takes some of each.
             own = [(file, range(self._index, self._index + 1)) for file in range(left)]
         return [own[index] for index in shuffled(len(own), shuffle_key(self._seed, "order", epoch, self._index))]
+
+
+def _reads_all_files(files: int, shards: int) -> bool:
+    """Return whether each shard of a shuffled stream takes some rows of every file."""
+    return files < shards and files <= _FEW_FILES
 
 
 class _StreamedData:
@@ -257,10 +263,12 @@ class Documents:
         self._is_held_out = is_held_out
         self._seed = seed
         self._retry = {"patient": patient, "first_pause_s": first_pause_s}
-        if isinstance(data, datasets.IterableDataset) and data.num_shards < virtual_shards:
+        streamed = data.num_shards if isinstance(data, datasets.IterableDataset) else virtual_shards
+        self._reads_all = streamed < virtual_shards if seed is None else _reads_all_files(streamed, virtual_shards)
+        if self._reads_all:
             logger.warning(
                 "the dataset is streamed from %d files, fewer than the %d virtual shards, so every shard "
-                "reads all of it: set training.dataloader.virtual_shards to at most the number of files",
+                "reads all of it: download it, or begin with a lower training.dataloader.virtual_shards",
                 data.num_shards,
                 virtual_shards,
             )
@@ -274,14 +282,8 @@ class Documents:
         """Return how often a shard at this position has been read, by its completed files or documents."""
         if self.count is not None:
             return position.epoch + min(1.0, position.document * self.virtual_shards / self.count)
-        files = self._data.num_shards
-        return position.epoch + position.file / (
-            -(-files // self.virtual_shards) if files >= self.virtual_shards else files
-        )
-
-    def is_empty(self, index: int) -> bool:
-        """Whether the shard is known to have no document."""
-        return self.count is not None and index >= self.count
+        files = self._data.num_shards if self._reads_all else -(-self._data.num_shards // self.virtual_shards)
+        return position.epoch + min(1.0, position.file / files)
 
     def shard(self, index: int) -> Shard:
         """Open one virtual shard, ``0 <= index < virtual_shards``."""

@@ -273,6 +273,7 @@ class ReplicaSlot:
             host_names=tuple(allocation.host_names),
             data=None if run.data is None else run.data.brief(),
             skipped=frozenset(run.skipped),
+            suspects=frozenset(failure.suspect for failure in run.failures) - {""},
             fired=frozenset(run.fired),
             registry=run.registry,
             token=run.token,

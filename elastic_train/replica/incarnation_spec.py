@@ -34,6 +34,8 @@ class Incarnation:
     """The run's data, resolved at its start; None: each rank resolves the names in the config."""
     skipped: frozenset[str] = frozenset()
     """Data records to skip, because two earlier incarnations died at them."""
+    suspects: frozenset[str] = frozenset()
+    """Data records that were being read at a failure."""
     part: int = 0
     """Index of this host in ``hosts``."""
     fired: frozenset[str]

@@ -159,7 +159,7 @@ class TrainerActor(Actor):
             supervisor_pid=incarnation.supervisor_pid,
         )
         fault_injection.install(plan)
-        read_monitor.install(RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped))
+        read_monitor.install(RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped, incarnation.suspects))
 
         from elastic_train.replica.trainer import ElasticTrainer
 

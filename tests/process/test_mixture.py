@@ -1,6 +1,7 @@
 """A run on every kind of source at once trains on each sample once, through a kill and a resume that anneals."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -68,11 +69,12 @@ def test_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokeni
     )  # fmt: skip
     assert first.wait(END_S) == 0, first.tail()
     annealed = chats | {"weight_from_step": "{46 = 1}"}
-    second = launch(
+    resume = (
         *flags, *sources_flag(annealed, web | {"weight": 1}, code | {"weight": 0}, stream | {"weight": 0}),
         "--training.steps", "60", "--orchestrator.replicas", "1", "--orchestrator.procs_per_replica", "2",
-        "--resume", str(first.run_dir), name="second",
+        "--resume", str(first.run_dir),
     )  # fmt: skip
+    second = launch(*resume, name="second")
     assert second.wait(END_S) == 0, second.tail()
 
     check_the_states(first)
@@ -93,6 +95,11 @@ def test_each_sample_once_and_each_source_by_its_weight(launch, tmp_path, tokeni
     start, end = named(first, "validated")
     assert [each["name"] for each in end["sources"]] == list(before)
     assert all(early["loss"] > late["loss"] for early, late in zip(start["sources"], end["sources"], strict=True))
+    assert not named(second, "data_repeats")
+    plan = launch(*resume, "--dry_run", name="plan")
+    assert plan.wait(END_S) == 0, plan.tail()
+    told = re.search(r"epochs of web.jsonl .*, (.*) of them before", plan.tail())
+    assert float(told[1]) == pytest.approx(before["web.jsonl"]["epochs"], rel=0.1)
     assert "chats.jsonl" in second.command("status").stdout
 
 

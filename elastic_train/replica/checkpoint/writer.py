@@ -270,8 +270,7 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
 
 def _committed_tokens(trainer: RankTrainer) -> int:
     """Count by the data positions: they travel with the state, through every failure and resume."""
-    positions = trainer.dataloader.committed
-    return sum(positions[shard].samples for shard in range(len(positions))) * trainer.run_config.training.seq_len
+    return int(trainer.dataloader.committed.samples) * trainer.run_config.training.seq_len
 
 
 def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None) -> dict[str, Any] | None:

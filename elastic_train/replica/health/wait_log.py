@@ -109,10 +109,18 @@ class WaitLog:
 
 
 class RankMonitor(ReadMonitor):
-    """The read monitor of one rank of one incarnation. The training thread calls it."""
+    """The read monitor of one rank of one incarnation. Only the training thread may call ``remote``."""
 
-    def __init__(self, heartbeat: Heartbeat, events: EventWriter, clock: Clock, skipped: frozenset[str]) -> None:
+    def __init__(
+        self,
+        heartbeat: Heartbeat,
+        events: EventWriter,
+        clock: Clock,
+        skipped: frozenset[str],
+        suspects: frozenset[str] = frozenset(),
+    ) -> None:
         self.skipped = skipped
+        self.suspects = suspects
         self._heartbeat = heartbeat
         self._events = events
         self._waits = WaitLog(events, clock)

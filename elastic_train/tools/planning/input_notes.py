@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -28,11 +29,12 @@ from elastic_train.data.sources import (
 )
 
 
-def input_notes(config: RunConfig, step: int = 0) -> list[str]:
+def input_notes(config: RunConfig, step: int = 0, read: Mapping[str, int] | None = None) -> list[str]:
     """Return notes about data and tokenizer. A missing path is only a note: a plan often precedes the download.
 
     Args:
         step: the inner step that the run resumes from.
+        read: the tokens that it has read by then, by the section of each source.
 
     Raises:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
@@ -59,10 +61,10 @@ def input_notes(config: RunConfig, step: int = 0) -> list[str]:
         notes.append(_unless_present(config.model.hf_assets_path, problem))
         return notes
     notes += [note for source in found.values() for note in check_tokens(config, source)]
-    return notes + (_epochs_notes(config, step) if len(training) == len(training_sources(config)) else [])
+    return notes + (_epochs_notes(config, step, read or {}) if len(training) == len(training_sources(config)) else [])
 
 
-def _epochs_notes(config: RunConfig, step: int) -> list[str]:
+def _epochs_notes(config: RunConfig, step: int, read: Mapping[str, int]) -> list[str]:
     # The imports take a quarter of a second.
     from elastic_train.data.size_estimate import estimated_tokens
 
@@ -72,7 +74,7 @@ def _epochs_notes(config: RunConfig, step: int) -> list[str]:
     encoder = Encoder.load(folder, chat_template_of(folder) if any(source.is_chat for source in sources) else "")
     for source, name, tokens in zip(sources, source_names(config), tokens_to_come(config, sources, step), strict=True):
         size = estimated_tokens(source, encoder, config.training.seq_len)
-        notes.append(epochs_note(name, tokens, size, None if step else 0))
+        notes.append(epochs_note(name, tokens, size, read.get(source.selection.section, 0)))
     return notes
 
 

@@ -169,7 +169,6 @@ def test_shards_of_a_stored_dataset_share_it_out(count: int, virtual_shards: int
 
     assert all_texts(documents) == texts
     assert max(sizes) - min(sizes) <= 1
-    assert [documents.is_empty(shard) for shard in range(virtual_shards)] == [size == 0 for size in sizes]
 
 
 @pytest.mark.parametrize("epoch", [0, 1, 2])
@@ -201,7 +200,6 @@ def test_streamed_shards_share_the_files_out(
     files = [[f"{name}{number}" for number in range(count)] for name, count in zip("abcd", (5, 1, 8, 4), strict=True)]
     documents = Documents(streamed(tmp_path, files), virtual_shards, name="the hub's")
     assert documents.count is None
-    assert not documents.is_empty(virtual_shards - 1)
 
     for index in range(virtual_shards):
         shard = documents.shard(index)
@@ -235,7 +233,7 @@ def test_few_streamed_files_are_warned_about(tmp_path: Path, caplog: pytest.LogC
     assert not caplog.records
 
     Documents(streamed(tmp_path, [["a"], ["b"]]), 3)
-    assert "set training.dataloader.virtual_shards to at most" in caplog.text
+    assert "a lower training.dataloader.virtual_shards" in caplog.text
 
 
 def test_stream_that_breaks_off_is_a_data_error(tmp_path: Path) -> None:

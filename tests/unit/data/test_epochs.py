@@ -23,7 +23,7 @@ from elastic_train.data.shuffle import permutation, shuffled
 from elastic_train.data.sources import DataError, Source
 from elastic_train.data.stored_texts import StoredTexts, write_offsets
 from elastic_train.data.token_counts import count_text
-from elastic_train.data.virtual_shards import Documents
+from elastic_train.data.virtual_shards import Documents, _StreamedData
 from elastic_train.replica.held_out import HeldOutData
 from tests.support.loaders import (
     END,
@@ -300,3 +300,27 @@ def test_a_reader_ends_the_epoch_of_unequal_streamed_files_before_it_tells_that_
     assert repeats == []
     take(loader, 10)
     assert repeats == [0]
+
+
+def test_a_few_more_shards_than_streamed_files_do_not_each_read_all(tmp_path, monkeypatch):
+    opened, tables = [], _StreamedData.tables
+    monkeypatch.setattr(_StreamedData, "tables", lambda self, file: opened.append(file) or tables(self, file))
+    stream = Documents(stream_of(tmp_path, [12] * 10), 12, seed=0)
+
+    shards = [[int(each.text) for each in stream.shard(shard).documents(ShardPosition())] for shard in range(12)]
+
+    assert sorted(number for shard in shards for number in shard) == list(range(120))
+    assert {len(shard) for shard in shards} == {10}
+    assert len(opened) <= 2 * 12
+
+
+def test_a_reader_tells_of_a_repeat_with_the_first_sample_beyond_its_part(tmp_path, tokenizer):
+    config = config_of(tokenizer, 2, dataset=str(write_records(tmp_path / "a.jsonl", documents((30, 32, 0)))))
+    for loader in loaders_of(config):
+        repeats = []
+        loader.on_repeat = repeats.append
+
+        take(loader, 15)
+        assert repeats == []
+        take(loader, 1)
+        assert repeats == [0]

@@ -73,11 +73,12 @@ def sources_of(batches):
 def test_shares_hold_over_any_3000_samples_of_any_living_replicas(weights, replicas, ranks, drawn, random):
     shares = [weight / sum(weights) for weight in weights]
     living = random.sample(range(replicas), random.randint(1, replicas))
-    each = range(drawn, drawn - -3000 // (len(living) * ranks))
+    readers = [slot * ranks + rank for slot in living for rank in range(ranks)]
+    # After retirements and resumes, the readers' counts are unrelated.
+    firsts = {reader: drawn + random.randrange(10**6) * (len(readers) <= 64) for reader in readers}
+    each = -(-3000 // len(readers))
 
-    chosen = Counter(
-        choose_source(shares, slot * ranks + rank, n) for slot in living for rank in range(ranks) for n in each
-    )
+    chosen = Counter(choose_source(shares, reader, first + n) for reader, first in firsts.items() for n in range(each))
 
     assert [chosen[source] / chosen.total() for source in range(len(shares))] == pytest.approx(shares, abs=0.01)
     assert all(shares[source] for source in chosen)
@@ -100,7 +101,28 @@ def test_the_plan_follows_the_weights():
     assert steps_by_source(sources, 30, 30) == [0, 0]
 
 
-def test_conversations_stay_whole_and_only_answers_are_labels(place):
+@pytest.fixture(params=["few", "many"])
+def conversations(request, tmp_path, monkeypatch):
+    """Few are packed in advance, and many by their shards."""
+    if request.param == "many":
+        monkeypatch.setattr("elastic_train.data.packed_conversations.MOST_TOKENS", 0)
+        monkeypatch.setenv("ELASTIC_TRAIN_CACHE", str(tmp_path / "cache"))
+
+
+@pytest.mark.parametrize("readers", [2, 24])
+def test_an_epoch_of_few_conversations_has_each_answer_once(place, readers):
+    loaders = loaders_of(mixture(place, readers, 64, chat=1.0))
+    samples = loaders[0].progress()[0].epoch_tokens // 32
+
+    batches = [batch for at, loader in enumerate(loaders) for batch in take(loader, len(range(at, samples, readers)))]
+
+    answers = [
+        number for start in range(3 * SPAN, 3 * SPAN + 2000, 25) for number in range(start + 3, start + 4 + start % 17)
+    ]
+    assert sorted(label for _, labels in batches for label in labels[labels > 0].tolist()) == answers
+
+
+def test_conversations_stay_whole_and_only_answers_are_labels(place, conversations):
     (loader,) = loaders_of(mixture(place, chat=1.0))
     chats = [json.loads(line)["messages"] for line in (place / "chat.jsonl").read_text().splitlines()]
     expected = {}
@@ -121,17 +143,20 @@ def test_conversations_stay_whole_and_only_answers_are_labels(place):
     assert loader.labels == len(inputs_of(batches))
 
 
-def test_a_long_conversation_loses_no_answer_and_no_sample_is_without_a_label(place, tmp_path):
+def test_a_long_conversation_loses_no_answer_and_no_sample_is_without_a_label(place, tmp_path, conversations):
     unanswered = conversation(500, 5, 5)[:1]
     file = write_records(tmp_path / "a.jsonl", [conversation(100, 100, 70), unanswered], "messages")
 
     for loader in loaders_of(
-        config_of(place / "tokenizer", 2, dataset=str(file), dataloader=DataLoaderConfig(virtual_shards=2))
+        config_of(place / "tokenizer", dataset=str(file), dataloader=DataLoaderConfig(virtual_shards=1))
     ):
         batches = take(loader, 3)
 
         assert all((labels != -100).any() for _, labels in batches)
-        assert [label for _, labels in batches for label in labels[labels != -100].tolist()] == [*range(200, 270), END]
+        assert sorted(label for _, labels in batches for label in labels[labels != -100].tolist()) == [
+            END,
+            *range(200, 270),
+        ]
 
 
 def test_streamed_conversations_are_those_of_the_file(place, tmp_path):
@@ -264,3 +289,45 @@ def test_the_dry_run_tells_the_epochs_that_the_run_counts(place):
     assert told == pytest.approx(
         [tokens / size for tokens, size in zip((3200, 1600, 1600), sizes, strict=True)], rel=0.1
     )
+
+
+def test_a_resume_with_another_subset_is_refused_and_with_both_goes_on(place, tmp_path):
+    for name in ("en", "de"):
+        write_records(tmp_path / "wiki" / name / "a.jsonl", [f"w1 {name}"])
+
+    def subsets(*names):
+        sources = tuple(SourceConfig(dataset=str(tmp_path / "wiki"), dataset_subset=name) for name in names)
+        return config_of(place / "tokenizer", sources=sources)
+
+    before = settle(subsets("en"))
+
+    with pytest.raises(ConfigError, match=r"dataset_subset was 'en' and is 'de'; .* name both"):
+        resumed(subsets("de"), before, tmp_path)
+    assert [each.files[0].name for each in resumed(subsets("de", "en"), before, tmp_path)[0].training] == [
+        "en/a.jsonl",
+        "de/a.jsonl",
+    ]
+
+
+def test_a_resume_follows_a_renamed_file_and_not_its_name(place, tmp_path):
+    file = write_records(tmp_path / "a.jsonl", ["w1"])
+    before = settle(config_of(place / "tokenizer", dataset=str(file)))
+    old = file.rename(tmp_path / "old.jsonl")
+    sources = (SourceConfig(dataset=str(write_records(file, ["w2"]))), SourceConfig(dataset=str(old)))
+
+    data, _ = resumed(config_of(place / "tokenizer", sources=sources), before, tmp_path)
+
+    assert [source.path for source in data.training] == [str(old), str(file)]
+
+
+def test_a_resume_keeps_a_file_that_an_earlier_release_chose_by_other_rules(place, tmp_path):
+    for name in ("a.txt", "test.txt"):
+        (tmp_path / name).write_text(name)
+    config = config_of(place / "tokenizer", dataset=str(tmp_path))
+    whole = settle(replace(config, training=replace(config.training, dataset_split="all"))).training[0]
+    now = settle(config)
+    (checkpoint := tmp_path / ".checkpoint").mkdir()
+
+    data, _ = resumed(config, replace(now, training=(replace(whole, selection=now.training[0].selection),)), checkpoint)
+
+    assert (data.training[0].files, data.training[0].left_out) == (whole.files, "")

@@ -99,3 +99,51 @@ def test_a_wait_for_a_hub_is_the_ranks_only_once_it_needs_the_item(monkeypatch):
     assert told == []
     assert ahead.take() == 2
     assert told == [("hub", threading.current_thread()), "503", "over"]
+
+
+def test_an_item_is_taken_although_the_thread_waits_for_the_hub_again():
+    release = threading.Event()
+
+    def items():
+        with read_monitor.current().remote("hub"):
+            waits.wait(WAIT_S)
+        yield 1
+        with read_monitor.current().remote("hub"):
+            late.append(not release.wait(5))
+        yield from count(2)
+
+    class Monitor(read_monitor.ReadMonitor):
+        def remote(self, source):
+            waits.set()
+            return super().remote(source)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(read_monitor, "_installed", Monitor())
+        ahead, waits, late = ReadAhead(4), threading.Event(), []
+        ahead.follow(items())
+
+        assert ahead.take() == 1
+        release.set()
+        assert (ahead.take(), late) == (2, [False])
+
+
+def test_a_record_at_which_a_process_died_is_read_only_while_the_step_waits(monkeypatch):
+    told, parked = [], threading.Event()
+
+    class Monitor(read_monitor.ReadMonitor):
+        suspects = frozenset({"2"})
+
+        def reading(self, record):
+            told.append(record)
+            if not record:
+                parked.set()
+
+    monkeypatch.setattr(read_monitor, "_installed", Monitor())
+    ahead = ReadAhead(4)
+    ahead.follow(number for number in count() if read_monitor.begin_record(str(number)))
+
+    assert ahead.take() == 0
+    assert parked.wait(WAIT_S)
+    assert ahead.take() == 1
+    assert told == ["0", "1", ""]
+    assert ahead.take() == 2
