@@ -27,7 +27,7 @@ from elastic_train.config.keys import source_lines, value_text
 from elastic_train.config.mixture import SOURCES, source_names, training_sources
 from elastic_train.config.model_schema import shape_of
 from elastic_train.data.holdout import TooFewDocuments
-from elastic_train.data.input_checks import check_inputs, preview_holdout
+from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import extent
 from elastic_train.data.sources import STDLIB, Source, source_of
 from elastic_train.data.tokenizer import Tokenizer
@@ -149,15 +149,20 @@ def first_config(answers: InitAnswers) -> FirstConfig:
         for section, source in sources.items()
         if not answers.is_elsewhere(source.dataset)
     }
-    if small := [source.name for source in here.values() if not _can_hold_out(config, source)]:
+    if small := next((source for source in here.values() if not _can_hold_out(config, source)), None):
         entries = [entry for entry in entries if not entry.key.startswith("validation.")]
         config = _checked(entries)
+        parts, remedy = "documents", "divide the text into more files or records"
+        if small.kind == "tokens":
+            parts, remedy = "tokens", "add data"
         notes.append(
-            f"{small[0] if len(sources) > 1 else 'the data'} has too few documents to hold any out, so the run cannot "
-            "show whether its model gets better: divide the text into more files or records"
+            f"{small.name if len(sources) > 1 else 'the data'} has too few {parts} to hold any out, so the run cannot "
+            f"show whether its model gets better: {remedy}"
         )
     if len(here) == len(sources) and not answers.is_elsewhere(answers.tokenizer):
         notes += check_inputs(config)
+    else:
+        notes += source_warnings(config, list(here.values()))
     return FirstConfig(_text(entries), list(_reads(answers, config, here)), [*notes, *_notes(answers, config)])
 
 

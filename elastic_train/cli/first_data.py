@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ from elastic_train.data.sources import STDLIB, check_dataset
 
 SELECTING = ("column", "subset", "split", "files")
 """Each is a flag of init, and the end of a key training.dataset_*."""
+_KEY = re.compile(rf'(?:training\.|(?<= ))dataset_(?P<flag>{"|".join(SELECTING)})\b(?: = "(?P<value>[^"]*)")?')
 
 
 def chosen_sources(data: Sequence[str], selecting: Mapping[str, Sequence[str]]) -> list[SourceConfig]:
@@ -52,10 +54,16 @@ def check_with_flags(source: SourceConfig, *, is_mixed: bool) -> None:
     try:
         check_dataset(source.dataset, "", Selection.of(source))
     except EnvironmentProblem as problem:
-        text, flags = re.subn(rf"training\.dataset_({'|'.join(SELECTING)})\b", r"--\1", str(problem))
+        text, flags = _KEY.subn(_as_flag, str(problem))
+        text = re.sub(r"\bset (--\w+ )(?!to )", r"give \1", text).replace("remove that key", "remove that flag")
         if flags and is_mixed:
             text += '. A flag that is given once holds for every --data: to differ, give it once for each, "" for none'
         raise EnvironmentProblem(text) from problem
+
+
+def _as_flag(key: re.Match[str]) -> str:
+    """Return a key, and its value if it has one, as they are typed in a shell."""
+    return f"--{key['flag']}" + ("" if key["value"] is None else f" {shlex.quote(key['value'])}")
 
 
 def absolute(name: str) -> str:

@@ -36,7 +36,10 @@ def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str
 
 @click.command(short_help="Generate text with a trained model.")
 @click.argument("model", type=FOLDER, default=LATEST)
-@click.option("--prompt", default="", help="Text to continue. [default: empty]")
+@click.option("--prompt", default="", help="Text to continue, or with --chat the user's message. [default: empty]")
+@click.option(
+    "--chat", is_flag=True, help="Put the prompt into the model's chat template, and print the answer to its end."
+)
 @click.option(
     "--max_new_tokens", type=click.IntRange(min=1), default=100, show_default=True, help="Most tokens to generate."
 )
@@ -57,11 +60,16 @@ def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str
 @click.option(
     "--seed", type=click.IntRange(0, 2**32 - 1), default=0, show_default=True, help="Random seed for sampling."
 )
-def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, top_k: int, seed: int) -> int:
+def generate(
+    model: Path, prompt: str, chat: bool, max_new_tokens: int, temperature: float, top_k: int, seed: int
+) -> int:
     """Generate text with MODEL, as a quick check.
 
     MODEL is a run's folder (outputs/latest), or a model in Hugging Face's format.
     """
+    if chat and not prompt:
+        raise click.UsageError("--chat needs the user's message: give it with --prompt")
+
     from contextlib import ExitStack
     from tempfile import TemporaryDirectory
 
@@ -77,7 +85,7 @@ def generate(model: Path, prompt: str, max_new_tokens: int, temperature: float, 
             for note in export(run_dir, model).inexact:
                 click.echo(f"note: {note}", err=True)
         generation.generate(
-            model, prompt, max_new_tokens=max_new_tokens, temperature=temperature, top_k=top_k, seed=seed
+            model, prompt, chat=chat, max_new_tokens=max_new_tokens, temperature=temperature, top_k=top_k, seed=seed
         )
     return 0
 

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from elastic_train.config import EnvironmentProblem
 CACHE_VARIABLE = "ELASTIC_TRAIN_CACHE"
 
 _LOCK_POLL_S = 5.0
+_PARTS = ("counts", "data", "holdout", "tokenizers", "tokens")
+"""The subfolders that get entries. In a shared cache, another user may have made them."""
 
 Progress = Callable[[str], None]
 
@@ -25,6 +28,19 @@ def cache_folder() -> Path:
     """``$ELASTIC_TRAIN_CACHE``, or the user's cache folder on this platform."""
     named = os.environ.get(CACHE_VARIABLE)
     return Path(named).expanduser() if named else platformdirs.user_cache_path("elastic_train")
+
+
+def write_failure() -> str:
+    """Return which folder of the cache cannot be written, and why; empty if all can. Nothing is left behind."""
+    cache = cache_folder().absolute()
+    nearest = next(folder for folder in (cache, *cache.parents) if os.path.lexists(folder))
+    for folder in (nearest, *(cache / part for part in _PARTS if os.path.lexists(cache / part))):
+        try:
+            # Permissions alone do not tell: root has them all, and a server may still refuse it.
+            tempfile.TemporaryFile(dir=folder).close()
+        except OSError as error:
+            return f"{folder}: {error.strerror or error}"
+    return ""
 
 
 def made_once(home: Path, make: Callable[[Path], None], progress: Progress) -> Path:

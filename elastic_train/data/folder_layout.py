@@ -20,7 +20,7 @@ from elastic_train.data.file_formats import SUFFIXES, FileKind, format_suffix, i
 from elastic_train.data.folder_listing import DataFile, is_token_file, size_text
 from elastic_train.data.selection import VALIDATION, Selection, listed
 from elastic_train.data.split_names import SPLITS, splits_by_name
-from elastic_train.data.token_formats import is_companion
+from elastic_train.data.token_formats import describe, is_companion
 
 _ALL = "all"
 _HELD_OUT = ("validation", "test")
@@ -35,6 +35,8 @@ _EXAMPLES = 3
 _OTHER_FORMAT = "of another format"
 _SCRIPTS = (".py", ".md")
 """The program that made token files, and its manual, often lie beside them."""
+_MEGATRON_INDEX = b"MMIDIDX"
+"""How such a file begins. LaTeX, Git and FAISS use its suffix too."""
 
 _Card = Mapping[str, Mapping[str, list[str]]]
 """The file patterns of each split of each subset. The default subset also has the name ""."""
@@ -63,12 +65,46 @@ def choose_files(path: Path, name: str, files: Sequence[DataFile], selection: Se
     if selection.as_first_release:
         choice.keep(lambda file: os.path.splitext(file.name)[1].lower() in _FIRST_SUFFIXES, _OTHER_FORMAT)
         return choice.result(choice.by_format(), "")
+    if not any(_may_be_document(file) and _matches(file.name, [selection.files or "*"]) for file in files):
+        # Otherwise the error would be that there are no documents.
+        _refuse_lone_indexes(path, files, subject, selection.files)
     choice.by_pattern()
     if choice.is_mostly_tokens(path):
+        _refuse_lone_indexes(path, files, subject, selection.files)
         choice.as_tokens()
     elif selection.files:
         choice.with_named_text(path)
     return choice.finish(path)
+
+
+def refuse_lone_index(index: Path, subject: str) -> None:
+    """Raise ``EnvironmentProblem`` if ``index`` describes a token file that is missing."""
+    name = _token_file_of(index.name)
+    if not name or os.path.lexists(tokens := index.with_name(name)) or not index.is_file():
+        return
+    if index.suffix == ".idx":
+        with index.open("rb") as file:
+            if file.read(len(_MEGATRON_INDEX)) != _MEGATRON_INDEX:
+                return
+    raise EnvironmentProblem(
+        f"{subject}: {tokens} is missing, and {index.name} only describes its tokens: download or copy it too"
+    )
+
+
+def _refuse_lone_indexes(path: Path, files: Sequence[DataFile], subject: str, pattern: str) -> None:
+    """An index is never named as left out, so the run would lack its tokens without a word."""
+    names = {file.name for file in files}
+    for file in files:
+        if (tokens := _token_file_of(file.name)) and tokens not in names and _matches(tokens, [pattern or "*"]):
+            refuse_lone_index(path / file.name, subject)
+
+
+def _token_file_of(name: str) -> str:
+    """Return the token file that an index or metadata of this name belongs to; empty for another name."""
+    stem, suffix = os.path.splitext(name)
+    if suffix == ".idx":
+        return f"{stem}.bin"
+    return stem if name.endswith((".ds.index", ".ds.metadata")) else ""
 
 
 class _Choice:
@@ -93,7 +129,24 @@ class _Choice:
         if any(_is_data(file) and self._kinds[file.name] for file in self.files):
             self.keep(_is_data, "of metadata")
         split = self.by_split(self.by_subset(_card(path)))
-        return self.result(self.by_format(), split)
+        kind = self.by_format()
+        if kind != "tokens":
+            self._offer_tokens(path)
+        return self.result(kind, split)
+
+    def _offer_tokens(self, path: Path) -> None:
+        """Say how to read the token files that lie beside the documents, as in a folder of nanoGPT."""
+        found = [file for file in self._reasons.get(_OTHER_FORMAT, ()) if is_token_file(file.name)]
+        if not found:
+            return
+        largest = max(found, key=lambda file: file.size)
+        try:
+            describe([Path(largest.place(path))])
+        except EnvironmentProblem:
+            # Weights and embeddings have these suffixes too.
+            return
+        pattern = f"*{os.path.splitext(largest.name)[1]}"
+        self._remedies.append(f'{self._selection.key}_files = "{pattern}" reads the token files instead')
 
     def result(self, kind: FileKind, split: str) -> ChosenFiles:
         left_out = [*(_described(files, reason) for reason, files in self._reasons.items()), *self._remedies]
@@ -115,6 +168,9 @@ class _Choice:
         names, is_named = {file.name for file in self.files}, bool(self._selection.files)
         tokens = _size(file for file in self.files if is_token_file(file.name))
         rest = [file for file in self.files if not is_token_file(file.name) and not is_companion(file.name, names)]
+        if not rest:
+            # Even if they are empty, so that the error is about them.
+            return any(map(is_token_file, names))
         if tokens <= _size(file for file in rest if is_named or self._kinds[file.name]):
             return False
         try:
@@ -214,8 +270,10 @@ class _Choice:
         """Keep the one format that the folder is made of."""
         key = f"{self._selection.key}_files"
         if not (sizes := self._sizes(self.files)):
-            unread = f" (not read: {_described(self.files, _OTHER_FORMAT)})" if self.files else ""
-            named = f', or set {key} = "*" to read those as plain text' if self.files else ""
+            # Those with the name of a split have gone already.
+            others = [*self.files, *self._reasons.get(_OTHER_FORMAT, ())]
+            unread = f" (not read: {_described(others, _OTHER_FORMAT)})" if others else ""
+            named = f', or set {key} = "*" to read those as plain text' if others else ""
             raise EnvironmentProblem(
                 f"{self._subject} is a folder without documents{unread}: put files in {', '.join(SUFFIXES)} "
                 f"there{named}"
@@ -259,6 +317,10 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 
 def _is_data(file: DataFile) -> bool:
     return not _METADATA.fullmatch(os.path.basename(file.name).lower())
+
+
+def _may_be_document(file: DataFile) -> bool:
+    return _is_data(file) and not is_companion(file.name)
 
 
 def _size(files: Iterable[DataFile]) -> int:

@@ -6,7 +6,8 @@ The command line runs them before it starts a process, so nothing heavy is impor
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -21,18 +22,19 @@ from elastic_train.data.conversation_files import read_conversations
 from elastic_train.data.conversations import messages_of
 from elastic_train.data.holdout import Holdout, choose
 from elastic_train.data.selection import VALIDATION, listed
-from elastic_train.data.sequences import holdout_note
+from elastic_train.data.sequences import holdout_note, split_sequences
 from elastic_train.data.sources import (
     Source,
     check_source,
     first_texts,
+    mistyped_path_warning,
     name_bad_encodings,
     source_of,
     spread_files,
     texts_in,
     training_sources_found,
 )
-from elastic_train.data.token_files import check_token_files
+from elastic_train.data.token_files import check_token_files, describe
 from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.data.tokenizer_trial import refuse_bare_vocabulary, try_tokenizer
 
@@ -46,6 +48,7 @@ _PREVIEW_CHARS = 1 << 28
 """Compressed files hold more text than their size says."""
 _PREVIEW_ROWS = 256
 _NAMED_FILES = 3
+_NAMED_OVERLAPS = 4
 _ENGLISH = "The quick brown fox jumps over the lazy dog, and then it reads 3 books about the history of the world."
 
 
@@ -63,6 +66,7 @@ def check_inputs(config: RunConfig) -> list[str]:
         check_source(validation := source_of(config.validation))
         sources.append(validation)
         notes += validation_warnings(config, training, validation)
+    notes += source_warnings(config, sources)
     if config.validation.holdout:
         for source in training:
             preview_holdout(config, source)
@@ -80,10 +84,14 @@ def preview_holdout(config: RunConfig, training: Source) -> Holdout:
     """Return what will be held out, without converting anything. Only small local documents are counted out here.
 
     Raises:
-        EnvironmentProblem: it has too few documents, or a file cannot be read.
+        EnvironmentProblem: it has too few documents or tokens, or a file cannot be read.
     """
     share = config.validation.holdout
-    if not training.is_local or training.kind == "tokens" or sum(file.size for file in training.files) > _PREVIEW_BYTES:
+    if training.kind == "tokens":
+        tokens = sum(file.tokens for file in describe(training.paths))
+        split_sequences(replace(training, holdout=share), tokens, config.training.seq_len)
+        return Holdout(share=share)
+    if not training.is_local or sum(file.size for file in training.files) > _PREVIEW_BYTES:
         return Holdout(share=share)
     paths = spread_files(training, len(training.files))
     with name_bad_encodings(training):
@@ -95,9 +103,56 @@ def holdout_notes(config: RunConfig, source: Source) -> list[str]:
     """Tell which documents will be held out of a dataset, if any. Raises as ``preview_holdout`` does."""
     if not config.validation.holdout or source.selection.section == VALIDATION:
         return []
+    holdout = preview_holdout(config, source)
     if source.kind == "tokens":
-        return [holdout_note(replace(source, holdout=config.validation.holdout))]
-    return [preview_holdout(config, source).note(config, source.selection.key)]
+        return [holdout_note(replace(source, holdout=holdout.share))]
+    return [holdout.note(config, source.selection.key)]
+
+
+def source_warnings(config: RunConfig, sources: Sequence[Source]) -> list[str]:
+    """Return the names on the hub that may be mistyped paths, and the training sources that read the same data."""
+    notes = [note for source in sources if (note := mistyped_path_warning(source))]
+    # A resumed run must keep a source that it no longer reads.
+    read = {section for section, each in training_sources(config).items() if any(dict(each.weights).values())}
+    training = [source for source in sources if source.selection.section in read]
+    overlaps = [*_shared_files(training), *_shared_streams(training)]
+    remedy = "unless that is meant, remove one, or narrow it with dataset_files or dataset_split"
+    notes += [
+        f"{earlier} and {later} both read {shared}, so that data is trained on more often than the rest: {remedy}"
+        for earlier, later, shared in overlaps[:_NAMED_OVERLAPS]
+    ]
+    if more := len(overlaps[_NAMED_OVERLAPS:]):
+        notes.append(f"{more} more of the sources share{'s' * (more == 1)} data with an earlier one: {remedy}")
+    return notes
+
+
+def _shared_files(sources: Sequence[Source]) -> Iterator[tuple[str, str, str]]:
+    """For each source with files of an earlier one, yield both keys and those files. The time is linear in files."""
+    # Links share size and time, and resolving every path of a large dataset would be slow.
+    stamps = Counter(stamp for source in sources for stamp in {(file.size, file.modified_ns) for file in source.files})
+    readers: dict[tuple[str, str], str] = {}
+    for source in sources:
+        key, shared = source.selection.key, defaultdict[str, list[str]](list)
+        for file in source.files:
+            if stamps[file.size, file.modified_ns] > 1:
+                path = os.path.realpath(file.place(source.path))
+                # Another column of the same file is other data.
+                if (first := readers.setdefault((path, source.selection.column), key)) != key:
+                    shared[first].append(os.path.basename(path))
+        for first, names in islice(shared.items(), 1):
+            yield first, key, listed(names, _NAMED_FILES)
+
+
+def _shared_streams(sources: Sequence[Source]) -> Iterator[tuple[str, str, str]]:
+    """Yield the same for datasets that are not local, as far as names show."""
+    alike = defaultdict[tuple[str, ...], list[Source]](list)
+    for source in sources:
+        if not source.is_local:
+            part = source.selection
+            earlier = alike[source.name, part.subset, part.files, part.column]
+            if first := next((other for other in earlier if _shared(other, source)), None):
+                yield first.selection.key, part.key, source.name
+            earlier.append(source)
 
 
 def validation_warnings(config: RunConfig, training: Sequence[Source], validation: Source) -> list[str]:

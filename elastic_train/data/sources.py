@@ -22,7 +22,7 @@ from elastic_train.data.conversation_files import holds_conversations, read_conv
 from elastic_train.data.conversations import CHAT_COLUMN
 from elastic_train.data.csv_files import read_csv
 from elastic_train.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
-from elastic_train.data.folder_layout import choose_files
+from elastic_train.data.folder_layout import choose_files, refuse_lone_index
 from elastic_train.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
 from elastic_train.data.folder_listing import is_token_file, list_folder
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
@@ -40,6 +40,8 @@ _URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
 _WITH_COLUMNS = ("json", "csv", *TABLES)
 _CHECKED_FILES = 32
 """The quick check opens this many files, spread over the dataset. The conversion reads all."""
+_COMPARED_NAMES = 10_000
+"""Of a folder, in the search for a name that was mistyped."""
 
 
 class DataError(Exception):
@@ -151,10 +153,12 @@ def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHI
     elif dataset and os.path.isfile(f"{path}.bin"):
         # Megatron names a pair of files by their prefix.
         source = _find_files(dataset, Path(f"{path}.bin").absolute(), selection)
-    elif _may_be_on_hub(dataset):
-        source = Source(kind="hub", name=dataset, selection=selection, is_chat=selection.column == CHAT_COLUMN)
     else:
-        raise EnvironmentProblem(_unknown(dataset, key))
+        with _unreadable_named(subject := f'{key} "{dataset}"'):
+            refuse_lone_index(Path(f"{path}.idx"), subject)
+        if not _may_be_on_hub(dataset):
+            raise EnvironmentProblem(_unknown(dataset, key))
+        source = Source(kind="hub", name=dataset, selection=selection, is_chat=selection.column == CHAT_COLUMN)
     _check_selection(source)
     return _with_column(source) if source.kind in _WITH_COLUMNS else source
 
@@ -170,6 +174,26 @@ def listed_files(source: Source) -> dict[str, DataFile]:
     with _unreadable_named(source.subject):
         files = list_folder(Path(source.path)) if os.path.isdir(source.path) else source.files
     return {file.name: file for file in files}
+
+
+def mistyped_path_warning(source: Source) -> str:
+    """Return a warning if a name on the hub begins with a local folder, so that a path may be meant; else nothing."""
+    key, name = source.selection.key, source.name
+    if source.kind == "torchtitan":
+        key, name = f"{key}_path", source.path
+    folder, _, rest = name.partition("/")
+    if not source.is_streamed or not _may_be_on_hub(name) or os.path.exists(name) or not os.path.isdir(folder):
+        return ""
+    try:
+        with os.scandir(folder) as entries:
+            near = difflib.get_close_matches(rest, [entry.name for entry in islice(entries, _COMPARED_NAMES)], n=1)
+    except OSError:
+        near = []
+    hint = f' (did you mean "{folder}/{listed(near)}"?)' if near else ""
+    return (
+        f'{key} "{name}" is taken as a name on the Hugging Face hub, since the folder {folder} here has no "{rest}": '
+        f"if you meant a path, correct it{hint}"
+    )
 
 
 def check_dataset(dataset: str, dataset_path: str, selection: Selection = EVERYTHING) -> None:
@@ -303,6 +327,7 @@ def _find_files(dataset: str, path: Path, selection: Selection) -> Source:
 
 def _find_file(dataset: str, path: Path, selection: Selection) -> Source:
     if is_companion(path.name):
+        refuse_lone_index(path, f'{selection.key} "{dataset}"')
         beside = (path.with_suffix(""), path.with_suffix(".bin"))
         path = next((each for each in beside if is_token_file(each.name) and each.is_file()), path)
     kind: FileKind | None = "tokens" if is_token_file(path.name) else kind_of(path.name)

@@ -3,21 +3,37 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.chat_template import ChatTemplate
+from elastic_train.data.tokenizer import stored_template
 from elastic_train.device import detect
 
+_ANSWER = "Zebras"
+_TURN = ({"role": "user", "content": "Which animals?"}, {"role": "assistant", "content": _ANSWER})
 
-def generate(folder: Path, prompt: str, *, max_new_tokens: int, temperature: float, top_k: int, seed: int) -> None:
+
+def generate(
+    folder: Path, prompt: str, *, chat: bool = False, max_new_tokens: int, temperature: float, top_k: int, seed: int
+) -> None:
     """Stream a prompt and its continuation to stdout. ``folder`` has a model in Hugging Face's format.
 
     Args:
+        chat: the prompt is a user's message. Only the answer is printed, up to the end of its turn.
         temperature: sampling temperature; 0: take the most likely token.
         top_k: sample from the k most likely tokens; 0: all.
 
     Raises:
-        EnvironmentProblem: transformers is not installed, or cannot read the model.
+        EnvironmentProblem: transformers is not installed, or cannot read the model; or ``chat`` finds no template
+            that works.
     """
+    template = stored_template(folder) if chat else ""
+    if chat and not template.strip():
+        raise EnvironmentProblem(
+            "--chat needs a chat template, but the model's tokenizer has none: leave out --chat to continue the prompt "
+            "as plain text"
+        )
     try:
         from safetensors import SafetensorError
         from transformers import AutoModelForCausalLM, AutoTokenizer, TextStreamer, set_seed
@@ -34,10 +50,52 @@ def generate(folder: Path, prompt: str, *, max_new_tokens: int, temperature: flo
         raise EnvironmentProblem(f"transformers cannot read the model in {folder}: {error}") from error
     set_seed(seed)
     drawn = {"do_sample": True, "temperature": temperature, "top_k": top_k} if temperature else {"do_sample": False}
+    if chat:
+        inputs, stops = _as_chat(tokenizer, template, prompt, model.generation_config.eos_token_id)
+    else:
+        inputs, stops = tokenizer(prompt, return_tensors="pt"), {}
     model.generate(
-        **tokenizer(prompt, return_tensors="pt").to(model.device),
+        **inputs.to(model.device),
         max_new_tokens=max_new_tokens,
         pad_token_id=tokenizer.eos_token_id,
-        streamer=TextStreamer(tokenizer, skip_special_tokens=True),
+        streamer=TextStreamer(tokenizer, skip_prompt=chat, skip_special_tokens=True),
         **drawn,
+        **stops,
     )
+
+
+def _as_chat(tokenizer: Any, template: str, prompt: str, ends: int | list[int] | None) -> tuple[Any, dict[str, Any]]:
+    """Return the inputs for a user's message, and the arguments of ``generate`` that stop after the answer.
+
+    Args:
+        ends: the model's end tokens. Those of a base model do not include the one that ends a turn.
+    """
+    added = {token: number for token, number in tokenizer.get_added_vocab().items() if token.strip()}
+    try:
+        ending = _turn_ending(ChatTemplate(template, tokenizer.special_tokens_map, added))
+        inputs = tokenizer.apply_chat_template(
+            [{"role": "user", "content": prompt}],
+            chat_template=template,
+            add_generation_prompt=True,
+            return_dict=True,
+            return_tensors="pt",
+        )
+    except Exception as error:  # A template is a program, and may raise anything.
+        raise EnvironmentProblem(f"--chat cannot use the model's template ({error}): leave out --chat") from error
+    if last := max((token for token in added if ending.endswith(token)), key=len, default=""):
+        return inputs, {"eos_token_id": [added[last], *([ends] if isinstance(ends, int) else ends or ())]}
+    start = inputs["input_ids"].shape[1]
+
+    # transformers' stop_strings fails on a tokenizer that lacks some letters.
+    def has_ended(ids: Any, *_: object, **__: object) -> bool:
+        return ending in tokenizer.decode(ids[0, start:])
+
+    return inputs, {"stopping_criteria": [has_ended]} if ending else {}
+
+
+def _turn_ending(template: ChatTemplate) -> str:
+    """Return what training teaches the model to put behind an answer."""
+    text, answers = template.render(_TURN * 2)
+    # The last turn may have an end of its own. If it has none, the token that opens the next turn ends an answer.
+    endings = (text[start:end].partition(_ANSWER)[2].strip() for start, end in reversed(answers))
+    return next(filter(None, endings), "")

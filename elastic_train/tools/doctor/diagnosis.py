@@ -96,6 +96,7 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Chec
         ("tokenizer", lambda: paths.judge_tokenizer(config)),
         ("weights", lambda: paths.judge_initial_weights(config)),
         ("tls", lambda: paths.judge_tls(config)),
+        ("cache", lambda: paths.judge_cache(config)),
         ("run folder", lambda: _folder(config)),
     ]
     return [Check(name=name, examine=examine) for name, examine in found]

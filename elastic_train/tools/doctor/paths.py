@@ -1,4 +1,4 @@
-"""Check a run's files: data, tokenizer, weights, certificates and the run folder."""
+"""Check a run's files: data, tokenizer, weights, certificates, the cache and the run folder."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.data.cache import CACHE_VARIABLE, cache_folder, write_failure
 from elastic_train.data.input_checks import (
     check_tokenizer,
     check_tokens,
     holdout_notes,
     sections_read,
+    source_warnings,
     trial_texts,
     validation_warnings,
 )
@@ -101,10 +103,27 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
             read = f" ({extent(source)})" if source.is_local else ""
             yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
         yield from map(ok, held_out)
+    notes = source_warnings(config, list(found.values()))
     if validation := found.pop(VALIDATION, None):
-        for note in validation_warnings(config, list(found.values()), validation):
-            fact, _, remedy = note.rpartition(": ")
-            yield warning(fact, remedy)
+        notes += validation_warnings(config, list(found.values()), validation)
+    for note in notes:
+        fact, _, remedy = note.rpartition(": ")
+        yield warning(fact, remedy)
+
+
+def judge_cache(config: RunConfig | None) -> Iterator[Finding]:
+    """Check that this machine's cache can be written."""
+    cache = cache_folder()
+    if not (failure := write_failure()):
+        yield ok(str(cache))
+        return
+    fact, remedy = f"{cache} cannot be written ({failure})", f"set {CACHE_VARIABLE} to a folder that can be written"
+    if os.path.isdir(cache):
+        yield warning(f"{fact}, so a run starts only if its data and tokenizer are in it already", remedy)
+    elif config is not None and config.scheduler.kind not in ON_THIS_MACHINE:
+        yield warning(f"{fact} on this machine; each host of the run needs a cache", remedy)
+    else:
+        yield error(fact, remedy)
 
 
 def judge_tokenizer(config: RunConfig | None) -> Iterator[Finding]:

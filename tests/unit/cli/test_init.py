@@ -10,6 +10,7 @@ from elastic_train.cli import init_command
 from elastic_train.config import RunConfig, load_config
 from elastic_train.config.flavors import FLAVORS
 from elastic_train.config.model_schema import shape_of
+from tests.support.token_files import write_flat
 
 
 @pytest.fixture(autouse=True)
@@ -208,3 +209,36 @@ def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_p
     config = written()
     assert (config.training.dataset, config.model.flavor) == (str(tmp_path / "texts"), "tiny")
     assert (config.orchestrator.replicas, config.scheduler.hosts) == (3, ("a", "b", "c"))
+
+
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        ("--data raw", "or give --files '*' to read"),
+        ("--data raw --files *.txt", "matches --files '*.txt':"),
+        ("--data texts --column body", "--column body does not apply"),
+        ("--data texts/a.txt --split test", "remove that flag"),
+        ("--data weights.bin", "select the token files with --files"),
+    ],
+)
+def test_remedies_can_be_typed(call, flags, remedy):
+    texts()
+    Path(texts("raw"), "a.txt").rename("raw/chapter")
+    Path("weights.bin").write_text("Some words, and no ids. " * 100)
+
+    assert remedy in call("init", *flags.split())[2]
+
+
+def test_too_few_tokens_leave_the_holdout_out(call):
+    code, out, _ = call("init", "--data", str(write_flat(Path("train"), [range(50)])))
+
+    assert (code, written().validation.holdout) == (0, 0)
+    assert "too few tokens" in out
+
+
+@pytest.mark.parametrize("more", ["", "--scheduler slurm --data /only/on/the/cluster"])
+def test_mistyped_paths_and_shared_files_are_notes(call, more):
+    code, out, _ = call("init", "--data", texts(), "--data", "texts/a.txt", "--data", "texts/a", *more.split())
+
+    assert code == 0
+    assert out.count("both read a.txt") == out.count('"texts/a" is taken as a name on the Hugging Face hub') == 1

@@ -8,7 +8,7 @@ import pytest
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source, check_source, find_source, listed_files
-from tests.support.token_files import write_megatron
+from tests.support.token_files import write_datatrove, write_flat, write_megatron, write_numpy
 from tests.unit.data.test_data_folders import make
 
 
@@ -192,4 +192,52 @@ def test_a_token_file_that_was_not_downloaded_is_no_silent_gap(tmp_path: Path) -
     (tmp_path / "b.bin").symlink_to("gone")
 
     with pytest.raises(EnvironmentProblem, match=r"b\.bin"):
+        check_source(found(tmp_path))
+
+
+def test_token_files_beside_the_text_are_offered(tmp_path: Path) -> None:
+    (tmp_path / "input.txt").write_text("Some words. " * 500)
+    for split in ("train", "val"):
+        write_flat(tmp_path / split, [range(300)])
+
+    assert names(tmp_path) == ["input.txt"]
+    assert found(tmp_path).left_out.endswith('; training.dataset_files = "*.bin" reads the token files instead')
+    assert (found(tmp_path, files="*.bin").kind, names(tmp_path, files="*.bin")) == ("tokens", ["train.bin"])
+    assert "token files" not in found(tmp_path, files="*.txt").left_out
+
+
+def test_other_arrays_are_not_offered_as_tokens(tmp_path: Path) -> None:
+    (tmp_path / "input.txt").write_text("Some words. " * 500)
+    write_numpy(tmp_path / "embeddings", [range(30)], "float32")
+
+    assert found(tmp_path).left_out == "1 file of another format (embeddings.npy)"
+
+
+def test_an_index_names_its_missing_token_file(tmp_path: Path) -> None:
+    write_megatron(tmp_path / "a", [[1, 2, 3]]).unlink()
+
+    for place, files in ((tmp_path, ""), (tmp_path, "*.bin"), (tmp_path / "a", ""), (tmp_path / "a.idx", "")):
+        with pytest.raises(EnvironmentProblem, match=r"a\.bin is missing"):
+            found(place, files=files)
+    write_megatron(tmp_path / "b", [[1, 2, 3]])
+    with pytest.raises(EnvironmentProblem, match=r"a\.bin is missing"):
+        found(tmp_path)
+    assert names(tmp_path, files="b*") == ["b.bin"]
+    write_datatrove(tmp_path / "c", [[1, 2, 3]]).unlink()
+    with pytest.raises(EnvironmentProblem, match=r"c\.ds is missing"):
+        found(tmp_path, files="c*")
+
+
+def test_an_index_of_another_program_lacks_nothing(tmp_path: Path) -> None:
+    (tmp_path / "book.idx").write_text("an entry")
+    write_megatron(tmp_path / "a", [[1, 2, 3]])
+
+    assert (found(tmp_path / "book.idx").kind, names(tmp_path)) == ("text", ["a.bin"])
+
+
+@pytest.mark.parametrize(("name", "complaint"), [("train.bin", "train.bin has no tokens"), ("train.raw", "train.raw")])
+def test_the_only_file_is_named(tmp_path: Path, name: str, complaint: str) -> None:
+    (tmp_path / name).touch()
+
+    with pytest.raises(EnvironmentProblem, match=complaint):
         check_source(found(tmp_path))

@@ -1,6 +1,7 @@
 """The quick checks cover every source of a mixture, and name the one that they mean."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,7 @@ import pytest
 
 from elastic_train.config import EnvironmentProblem, ModelConfig, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.source_schema import SourceConfig
-from elastic_train.data.input_checks import check_inputs
+from elastic_train.data.input_checks import check_inputs, source_warnings
 from elastic_train.data.sources import training_sources_found
 from elastic_train.tools.doctor.paths import judge_data, judge_tokenizer
 from elastic_train.tools.planning.input_notes import input_notes
@@ -121,3 +122,55 @@ def test_long_conversations_are_a_note(tmp_path: Path) -> None:
 
     for notes in (check_inputs(config), input_notes(config), [findings(config)]):
         assert "1 of 2 sampled conversations have more tokens than training.seq_len" in "".join(notes)
+
+
+def test_too_few_tokens_for_the_holdout_are_refused_at_once(tmp_path: Path) -> None:
+    assert_refused(mixture(write_megatron(tmp_path / "a", [[1, 2, 3]]), holdout=0.01), "leaves none of the 3 tokens")
+
+
+def test_a_hub_name_that_begins_with_a_folder_is_a_note(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    make(tmp_path / "web", "types.txt")
+    titan = RunConfig(training=TrainingConfig(dataset="c4", dataset_path="web/types"))
+
+    for config in (mixture(Path("web/types")), mixture(Path("o/a"), dataset="web/types", steps=1), titan):
+        for notes in ("".join(check_inputs(config)), findings(config)):
+            assert '"web/types" is taken as a name on the Hugging Face hub' in notes
+            assert 'did you mean "web/types.txt"?' in notes
+    assert check_inputs(mixture(Path("org/types"), Path("web/types.txt"))) == []
+
+
+def test_sources_that_share_files_are_a_note(tmp_path: Path) -> None:
+    web = make(tmp_path / "web", "a.txt", "b.txt")
+    (tmp_path / "link.txt").symlink_to(web / "b.txt")
+    config = mixture(web, make(tmp_path / "other", "b.txt"), tmp_path / "link.txt")
+
+    for notes in ("".join(check_inputs(config)), findings(config)):
+        assert notes.count("both read") == 1
+        assert "training.sources[0].dataset and training.sources[2].dataset both read b.txt," in notes
+
+
+def test_what_counts_as_the_same_data(tmp_path: Path) -> None:
+    (file := tmp_path / "a.jsonl").write_text('{"text": "a", "title": "b"}')
+
+    def notes(*sources: SourceConfig) -> list[str]:
+        return check_inputs(RunConfig(training=TrainingConfig(sources=sources)))
+
+    whole, hub = SourceConfig(dataset=str(tmp_path)), SourceConfig(dataset="o/a")
+    assert not notes(whole, SourceConfig(dataset=str(file), dataset_column="title"))
+    assert not notes(whole, SourceConfig(dataset=str(file), weight=0))
+    assert not notes(hub, SourceConfig(dataset="o/a", dataset_split="test"))
+    assert "both read o/a" in notes(hub, SourceConfig(dataset="o/a", dataset_split="all"))[0]
+
+
+def test_many_sources_are_compared_in_one_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = [records(tmp_path / f"{number}.jsonl", "a") for number in range(255)]
+    config = mixture(tmp_path, *files)
+    sources, resolved = training_sources_found(config), []
+    monkeypatch.setattr(os.path, "realpath", lambda path: resolved.append(path) or path)
+
+    notes = source_warnings(config, sources)
+
+    monkeypatch.undo()
+    assert len(resolved) == 2 * len(files)
+    assert (len(notes), notes[-1].partition(" of")[0]) == (5, "251 more")
