@@ -8,7 +8,7 @@ therefore have each character once.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -90,10 +90,10 @@ class StoredTexts:
         """Return the documents that these bytes belong to."""
         return np.searchsorted(self.offsets, places, "right") - 1
 
-    def rows(self, start: int, stop: int) -> Iterator[int]:
-        """Yield the documents that a range of bytes touches."""
+    def rows(self, start: int, stop: int) -> range:
+        """Return the documents that a range of bytes touches."""
         first, last = self.rows_at(np.array([start, stop - 1])).tolist()
-        yield from range(first, last + 1)
+        return range(first, last + 1)
 
     def name(self, row: int) -> str:
         """Return ``<file>, record <number>``."""

@@ -100,19 +100,28 @@ def count_conversations(
     """
     places = _borders(texts, _CHAT_CELLS_OF_A_SHARD * shards, divides=False)
     counts, lengths = [0.0], list[int]()
+    all_tokens = all_bytes = 0.0
     for start, stop in pairwise(places.tolist()):
-        tokens = sampled = 0
-        for row in texts.rows(start, stop):
-            sampled += int(texts.offsets[row + 1] - texts.offsets[row])
+        rows = texts.rows(start, stop)
+        tokens = size = sampled = 0
+        # From the last on: a cell begins with a long conversation more often than with a short one.
+        for row in reversed(rows):
             found = window_lengths(texts, row, encoder, seq_len).values()
             lengths += found
-            tokens += sum(found)
-            if tokens and sampled >= _CELL_BYTES:
+            tokens, size, sampled = (
+                tokens + sum(found),
+                size + int(texts.offsets[row + 1] - texts.offsets[row]),
+                sampled + 1,
+            )
+            if tokens and size >= _CELL_BYTES:
                 break
-        counts.append(tokens * (stop - start) / sampled)
+        counts.append(tokens * (stop - start) / size)
+        all_tokens, all_bytes = all_tokens + tokens * len(rows) / sampled, all_bytes + size * len(rows) / sampled
         progress(len(counts) / len(places))
     padding = padded_length((lengths[index] for index in permutation(len(lengths), 0)), seq_len) / max(sum(lengths), 1)
-    return TokenCounts(places, np.cumsum([round(count * padding) for count in counts]))
+    # Short conversations have fewer tokens in a byte of JSON, so the sum of the cells' ratios would be too low.
+    scale = padding * all_tokens * texts.size / all_bytes / max(sum(counts), 1)
+    return TokenCounts(places, np.cumsum([round(count * scale) for count in counts]))
 
 
 def window_lengths(texts: StoredTexts, row: int, encoder: Encoder, seq_len: int) -> dict[int, int]:

@@ -4,6 +4,7 @@ import json
 import shutil
 from collections import Counter
 from dataclasses import replace
+from random import Random
 
 import pytest
 from hypothesis import Phase, given, settings
@@ -120,6 +121,22 @@ def test_an_epoch_of_few_conversations_has_each_answer_once(place, readers):
         number for start in range(3 * SPAN, 3 * SPAN + 2000, 25) for number in range(start + 3, start + 4 + start % 17)
     ]
     assert sorted(label for _, labels in batches for label in labels[labels > 0].tolist()) == answers
+
+
+def test_an_epoch_of_many_conversations_has_nearly_each_answer_once(place, tmp_path, monkeypatch):
+    monkeypatch.setattr("elastic_train.data.packed_conversations.MOST_TOKENS", 0)
+    draw = Random(0)
+    chats = [conversation(100 + number, 1, 1 + int(draw.expovariate(0.1))) for number in range(4000)]
+    file = str(write_records(tmp_path / "a.jsonl", chats, "messages"))
+    loaders = loaders_of(
+        config_of(place / "tokenizer", 2, dataset=file, seq_len=64, dataloader=DataLoaderConfig(virtual_shards=16))
+    )
+
+    batches = [batch for loader in loaders for batch in take(loader, loader.progress()[0].epoch_tokens // 128)]
+
+    firsts = Counter(label for inputs, labels in batches for label in labels[inputs["input"] == 2].tolist())
+    assert len(firsts) >= 0.98 * len(chats)
+    assert firsts.total() <= 1.03 * len(chats)
 
 
 def test_conversations_stay_whole_and_only_answers_are_labels(place, conversations):
