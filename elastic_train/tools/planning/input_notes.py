@@ -16,6 +16,7 @@ from elastic_train.data.input_checks import (
     check_tokens,
     holdout_notes,
     sections_read,
+    source_warnings,
     trial_texts,
     validation_warnings,
 )
@@ -51,6 +52,7 @@ def input_notes(config: RunConfig, step: int = 0, read: Mapping[str, int] | None
         if source.is_local:
             notes.append(f"{source.selection.key} reads {extent(source)}")
         notes += holdout_notes(config, source)
+    notes += source_warnings(config, list(found.values()))
     training = [source for section, source in found.items() if section != VALIDATION]
     if VALIDATION in found:
         notes += validation_warnings(config, training, found[VALIDATION])
