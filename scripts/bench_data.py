@@ -52,9 +52,9 @@ opened = open_source(data.training[0], tokenizer, seq_len=data.seq_len, infinite
 print(json.dumps({"open_s": time.monotonic() - began, "tokens": opened.tokens}))
 """
 _READING = ("long documents", "short documents", "conversations", "token files")
-_COPIES = 10
+_COPIES = 5
 """Of the embedded corpus, in the smaller data that is read."""
-_STEPS = 40
+_STEPS = 24
 
 
 def records(folder: Path, count: int) -> None:
@@ -120,8 +120,7 @@ def _reading(name: str, scale: float, tokenizer: str) -> dict[str, Any]:
     small, large = (read(max(1, int(_COPIES * scale)) * factor) for factor in (1, 10))
     ratios = {"memory_bytes": round(large["memory_bytes"] / small["memory_bytes"], 2)}
     told = [
-        f"{loader} {figures['tokens_per_s']:,} tokens/s, waiting {figures['waiting_pct']} %, steps slowed by "
-        f"{figures['slowed_pct']} %"
+        f"{loader} {figures['tokens_per_s']:,} tokens/s, waiting {figures['waiting_pct']} %"
         for loader in ("ours", "torchtitan")
         if (figures := large.get(loader))
     ]
@@ -154,7 +153,7 @@ def measure(make: Callable[[Path, int], None], size: int) -> dict[str, Any]:
 def _output(folder: str, *arguments: object) -> dict[str, Any]:
     environment = {**os.environ, "ELASTIC_TRAIN_CACHE": f"{folder}/cache", "HF_HOME": f"{folder}/huggingface"}
     # As in a rank.
-    environment |= {"TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1"}
+    environment |= {"TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1", "HF_DATASETS_DISABLE_PROGRESS_BARS": "1"}
     command = [sys.executable, *map(str, arguments)]
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True)
     result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])

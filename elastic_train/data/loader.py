@@ -62,6 +62,13 @@ class _Draw(NamedTuple):
     """The sample's source, if it is the first beyond the reader's part of the first epoch."""
 
 
+class _Ready(NamedTuple):
+    draws: list[_Draw]
+    batch: Batch
+    labels: int
+    """That count in the loss."""
+
+
 class _OwnShard:
     """A shard, with the samples that were read and not handed out yet. After a change of plan they are still good."""
 
@@ -160,8 +167,10 @@ class ElasticDataLoader(BaseDataLoader):
         self._reader = config.replica * dp_world_size + dp_rank
         self._retired: frozenset[int] = frozenset()
         self._shares = shares_at(self.sources, 1) if len(self.sources) > 1 else (1.0,)
-        self._ahead = ReadAhead[_Draw](config.ahead) if config.ahead and config.infinite else None
-        self._draws: Iterator[_Draw] | None = None
+        self._ahead = (
+            ReadAhead[_Ready](-(-config.ahead // local_batch_size)) if config.ahead and config.infinite else None
+        )
+        self._plan: Iterator[_Ready] | None = None
         self._log: SampleLog | None = None
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
@@ -210,7 +219,7 @@ class ElasticDataLoader(BaseDataLoader):
     def set_step(self, step: int) -> None:
         """Mix the sources by the weights of this inner step from now on."""
         if len(self.sources) > 1 and (shares := shares_at(self.sources, step)) != self._shares:
-            self._shares, self._draws = shares, None
+            self._shares, self._plan = shares, None
 
     def commit(self, table: PositionTable) -> None:
         """Take over the positions of a committed sync. Moves no shard: ``restore`` does.
@@ -232,7 +241,7 @@ class ElasticDataLoader(BaseDataLoader):
             if position != table[shard]:
                 self._own[shard] = table[shard]
                 self._shards[shard].ahead.clear()
-                self._draws = None
+                self._plan = None
 
     def retire(self, slots: Collection[int]) -> None:
         """Take over this reader's share of the shards of replicas that are given up for good.
@@ -251,7 +260,7 @@ class ElasticDataLoader(BaseDataLoader):
 
     def close(self) -> None:
         """Stop reading ahead."""
-        self._draws = None
+        self._plan = None
         if self._ahead is not None:
             self._ahead.close()
 
@@ -272,27 +281,29 @@ class ElasticDataLoader(BaseDataLoader):
 
         The last batch of finite data is filled up with labels that the loss ignores.
         """
-        while rows := list(islice(iter(self._draw, None), self._batch_size)):
-            inputs, labels = self._collate(rows)
-            self.labels += int((labels != IGNORE_INDEX).sum())
-            yield inputs, labels
+        while (ready := self._next()) is not None:
+            for draw in ready.draws:
+                self._hand_out(draw)
+            self.labels += ready.labels
+            yield self._pinned(ready.batch)
 
     def empty_batch(self) -> Batch:
         """Return a padding batch, which the loss ignores."""
-        return self._collate([])
+        return self._pinned(self._collate([]))
 
-    def _draw(self) -> Sample | None:
-        """Hand out the next sample, and move its shard's position."""
-        if self._draws is None:
-            self._draws = self._planned(dict(self._own), self._shares)
+    def _next(self) -> _Ready | None:
+        """Return the next batch; None at the end. After that, or an error, the next call plans anew."""
+        plan, self._plan = self._plan, None
+        if plan is None:
+            plan = self._batched(self._planned(dict(self._own), self._shares))
             if self._ahead is not None:
-                self._ahead.follow(self._draws)
-        draws, self._draws = self._draws, None
-        draw = next(draws, None) if self._ahead is None else self._ahead.take()
-        if draw is None:
-            return None
-        # Only now: after an error or the end, the next call plans anew.
-        self._draws = draws
+                self._ahead.follow(plan)
+        ready = next(plan, None) if self._ahead is None else self._ahead.take()
+        self._plan = None if ready is None else plan
+        return ready
+
+    def _hand_out(self, draw: _Draw) -> None:
+        """Move the position of a sample's shard."""
         before = self._own[draw.shard]
         if self._log is not None:
             self._log.add(draw.shard, before.samples, draw.sample)
@@ -300,7 +311,11 @@ class ElasticDataLoader(BaseDataLoader):
         self._own[draw.shard] = draw.after
         if draw.repeats is not None:
             self.on_repeat(draw.repeats)
-        return draw.sample
+
+    def _batched(self, draws: Iterator[_Draw]) -> Iterator[_Ready]:
+        while rows := list(islice(draws, self._batch_size)):
+            inputs, labels = self._collate([draw.sample for draw in rows])
+            yield _Ready(rows, (inputs, labels), int((labels != IGNORE_INDEX).sum()))
 
     def _planned(self, own: Mapping[int, ShardPosition], shares: tuple[float, ...]) -> Iterator[_Draw]:
         """Yield the samples that follow these positions. Each is of its source's least-read shard."""
@@ -335,12 +350,14 @@ class ElasticDataLoader(BaseDataLoader):
     def _collate(self, rows: list[Sample]) -> Batch:
         rows += [empty_sample(self._seq_len)] * (self._batch_size - len(rows))
         inputs, labels = zip(*rows, strict=True)
-        batch = {name: self._stack([row[name] for row in inputs]) for name in inputs[0]}
-        return batch, self._stack(list(labels))
+        return {name: torch.stack([row[name] for row in inputs]) for name in inputs[0]}, torch.stack(labels)
 
-    def _stack(self, tensors: list[torch.Tensor]) -> torch.Tensor:
-        stacked = torch.stack(tensors)
-        return stacked.pin_memory() if self._pin_memory else stacked
+    def _pinned(self, batch: Batch) -> Batch:
+        """Call it in the training thread: another would open the host's first accelerator for that."""
+        inputs, labels = batch
+        if not self._pin_memory:
+            return batch
+        return {name: tensor.pin_memory() for name, tensor in inputs.items()}, labels.pin_memory()
 
     def _take_over(self, retired: frozenset[int]) -> None:
         """Add the shards with documents that are this reader's when these slots are retired. It loses none."""
@@ -353,7 +370,7 @@ class ElasticDataLoader(BaseDataLoader):
                 if readers[len(rows)][shard] == self._reader and row not in self._own:
                     self._own[row] = self._committed[row]
                     self._shards[row] = _OwnShard(partial(opened.samples, shard))
-                    self._draws = None
+                    self._plan = None
         self._retired = retired
 
     def _check(self, table: PositionTable) -> None:

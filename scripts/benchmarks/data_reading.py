@@ -116,14 +116,13 @@ def measure(kind: str, folder: Path, copies: int, tokenizer: Path, steps: int) -
         theirs = HuggingFaceTextDataLoader.Config(dataset="c4_test", dataset_path=str(place))
         loaders["torchtitan"] = iter(theirs.build(**settings, snapshot_every_n_steps=None))
     rounds = [{name: _tokens_per_s(batches, steps) for name, batches in loaders.items()} for _ in range(_ROUNDS)]
-    alone = statistics.median(_step() for _ in range(steps))
     return {
         "bytes": sum(file.size for file in data.training[0].files),
         **memory,
         **{
             name: {
                 "tokens_per_s": round(statistics.median(each[name] for each in rounds)),
-                **_beside(batches, steps, alone),
+                "waiting_pct": _waiting_pct(batches, steps),
             }
             for name, batches in loaders.items()
         },
@@ -138,28 +137,22 @@ def _tokens_per_s(batches: Iterator[Any], steps: int) -> float:
     return tokens / (time.perf_counter() - began)
 
 
-def _beside(batches: Iterator[Any], steps: int, alone: float) -> dict[str, float]:
-    """Return the percent of the time that steps wait for a batch, and the percent of their work that they lose."""
-    waited, work = 0.0, []
-    _step()
+def _waiting_pct(batches: Iterator[Any], steps: int) -> float:
+    """Return the percent of the time that steps wait for their batches."""
+    waited = 0.0
     for _ in range(steps):
+        _step()
         began = time.perf_counter()
         next(batches)
         waited += time.perf_counter() - began
-        work.append(_step())
-    return {
-        "waiting_pct": round(100 * waited / (waited + steps * _STEP_S), 2),
-        "slowed_pct": round(100 * (1 - statistics.mean(work) / alone), 1),
-    }
+    return round(100 * waited / (waited + steps * _STEP_S), 2)
 
 
-def _step() -> int:
-    """Launch small operations from Python for the time of a step, as for an accelerator. Return how many."""
-    tensor, end, done = torch.zeros(64), time.perf_counter() + _STEP_S, 0
+def _step() -> None:
+    """Launch small operations from Python for the time of a step, as for an accelerator. They compete for the GIL."""
+    tensor, end = torch.zeros(64), time.perf_counter() + _STEP_S
     while time.perf_counter() < end:
         tensor.add_(1)
-        done += 1
-    return done
 
 
 def _own_memory() -> int:

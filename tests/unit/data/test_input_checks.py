@@ -134,7 +134,7 @@ def test_a_hub_name_that_begins_with_a_folder_is_a_note(tmp_path: Path, monkeypa
     titan = RunConfig(training=TrainingConfig(dataset="c4", dataset_path="web/types"))
 
     for config in (mixture(Path("web/types")), mixture(Path("o/a"), dataset="web/types", steps=1), titan):
-        for notes in ("".join(check_inputs(config)), findings(config)):
+        for notes in ("".join(check_inputs(config)), "".join(input_notes(config)), findings(config)):
             assert '"web/types" is taken as a name on the Hugging Face hub' in notes
             assert 'did you mean "web/types.txt"?' in notes
     assert check_inputs(mixture(Path("org/types"), Path("web/types.txt"))) == []
@@ -145,7 +145,7 @@ def test_sources_that_share_files_are_a_note(tmp_path: Path) -> None:
     (tmp_path / "link.txt").symlink_to(web / "b.txt")
     config = mixture(web, make(tmp_path / "other", "b.txt"), tmp_path / "link.txt")
 
-    for notes in ("".join(check_inputs(config)), findings(config)):
+    for notes in ("".join(check_inputs(config)), "".join(input_notes(config)), findings(config)):
         assert notes.count("both read") == 1
         assert "training.sources[0].dataset and training.sources[2].dataset both read b.txt," in notes
 
