@@ -26,6 +26,7 @@ from elastic_train.config.flavors import FLAVORS, FOR_ANY_TOKENIZER
 from elastic_train.config.keys import source_lines, value_text
 from elastic_train.config.mixture import SOURCES, source_names, training_sources
 from elastic_train.config.model_schema import shape_of
+from elastic_train.config.path_keys import names_data
 from elastic_train.data.holdout import TooFewDocuments
 from elastic_train.data.input_checks import check_inputs, preview_holdout, source_warnings
 from elastic_train.data.run_data import extent
@@ -85,7 +86,7 @@ class InitAnswers:
 
     def is_elsewhere(self, path: str) -> bool:
         """Return whether `path` may exist on the cluster alone, so that it cannot be checked here."""
-        return self.scheduler != "local" and path.startswith("/") and not os.path.exists(path)
+        return self.scheduler != "local" and path.startswith("/") and not names_data(path)
 
 
 class _Entry(NamedTuple):

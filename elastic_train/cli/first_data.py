@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem, SourceConfig
+from elastic_train.config.path_keys import names_data
 from elastic_train.config.toml_text import NOT_UTF8
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import STDLIB, check_dataset
@@ -69,4 +70,4 @@ def _as_flag(key: re.Match[str]) -> str:
 def absolute(name: str) -> str:
     """Return an existing path as an absolute one, so that the config works from any folder. Other names stay."""
     path = os.path.expanduser(name)
-    return os.path.abspath(path) if os.path.exists(path) and name != STDLIB else name
+    return os.path.abspath(path) if names_data(path) and name != STDLIB else name

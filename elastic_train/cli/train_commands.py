@@ -236,7 +236,7 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None
     from elastic_train.data.run_data import settle
     from elastic_train.orchestrator.resume import refuse_step_without_run, resumption
     from elastic_train.orchestrator.run_folder import refuse_taken
-    from elastic_train.tools.planning.input_notes import input_notes
+    from elastic_train.tools.planning.input_notes import Resumed, input_notes
 
     if resume is None:
         refuse_step_without_run(config)
@@ -244,8 +244,8 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
     data, remarks = continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)
-    read = tokens_read(config, data, checkpoint.path)
-    return config, [*input_notes(config, checkpoint.facts.step, read), *notes, *remarks]
+    resumed = Resumed(data, checkpoint.facts.step, tokens_read(config, data, checkpoint.path))
+    return config, [*input_notes(config, resumed), *notes, *remarks]
 
 
 _FOLDERS: tuple[click.Parameter, ...] = (

@@ -117,7 +117,7 @@ _RANDOM_FAULTS = above("faults.every_s", 0)
 _SCHEDULER = partial(equals, "scheduler.kind")
 _BATCH_SYSTEMS = ("slurm", "kubernetes", "skypilot")
 
-_IN_PROCESS = "there are no workers, as a thread of the training process reads two steps ahead"
+_IN_PROCESS = "there are no workers, as the training process reads the data itself"
 _NO_LOADING = "a run starts from new parameters, from checkpoint.initial_load_path or, with --resume, from a checkpoint"
 _GONE = "torchtitan no longer has it"
 _NO_PYTHON_CONFIGS = "torchtitan's Python configs do not exist here"

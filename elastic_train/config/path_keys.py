@@ -115,7 +115,7 @@ def _settled(key: str, written: str, scheduler: str) -> str:
         raise ConfigError("names a home folder that is unknown here: write ~/ for your own, or the path from /")
     if rule.role == "below_run" or (rule.role == "program" and "/" not in path):
         return path
-    if rule.role != "output" and not os.path.exists(path):
+    if rule.role != "output" and not (names_data(path) if key.endswith(".dataset") else os.path.exists(path)):
         # It is a name on the hub, or exists only on other hosts, or is refused later in the user's own spelling.
         return path
     try:
@@ -123,6 +123,11 @@ def _settled(key: str, written: str, scheduler: str) -> str:
     except FileNotFoundError:
         raise ConfigError("is relative to the current folder, which was deleted: change to one that exists") from None
     return written if NOT_UTF8.search(place) else place
+
+
+def names_data(path: str) -> bool:
+    """Return whether a path exists, or is the prefix by which Megatron names a pair of files."""
+    return os.path.exists(path) or os.path.isfile(f"{path}.bin")
 
 
 def _absolute(path: Path, *, resolves_links: bool) -> Path:

@@ -12,7 +12,8 @@ from typing import Any
 CHAT_COLUMN = "messages"
 
 _FORM = 'write a list of objects with "role" and "content"'
-_ROLES = {role: role for role in ("system", "user", "assistant", "tool")}
+ROLES = frozenset({"system", "developer", "user", "assistant", "tool"})
+_ROLES = {role: role for role in ROLES}
 _ROLES |= {"human": "user", "gpt": "assistant", "observation": "tool"}
 """With ShareGPT's names. An answer under another spelling would silently not count in the loss."""
 _BEGINS = re.compile(r"""\s*\[\s*\{.*?["'](?:role|from)["']\s*:""", re.DOTALL)

@@ -19,7 +19,7 @@ from elastic_train.config.model_schema import ModelConfig, shape_of
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.conversation_files import read_conversations
-from elastic_train.data.conversations import messages_of
+from elastic_train.data.conversations import ROLES, messages_of
 from elastic_train.data.holdout import Holdout, choose
 from elastic_train.data.selection import VALIDATION, listed
 from elastic_train.data.sequences import holdout_note, split_sequences
@@ -52,8 +52,11 @@ _NAMED_OVERLAPS = 4
 _ENGLISH = "The quick brown fox jumps over the lazy dog, and then it reads 3 books about the history of the world."
 
 
-def check_inputs(config: RunConfig) -> list[str]:
+def check_inputs(config: RunConfig, *, resumes: bool = False) -> list[str]:
     """Run the quick checks of training data, validation data and tokenizer, and return notes for the user.
+
+    Args:
+        resumes: leave out ``check_tokens``, since the checkpoint says how each source becomes tokens.
 
     Raises:
         EnvironmentProblem: one of them cannot be used.
@@ -72,7 +75,7 @@ def check_inputs(config: RunConfig) -> list[str]:
             preview_holdout(config, source)
     if assets := config.model.hf_assets_path:
         notes += check_tokenizer(assets, config.model, trial_texts(training))
-    return notes + [note for source in sources for note in check_tokens(config, source)]
+    return notes + [note for source in sources if not resumes for note in check_tokens(config, source)]
 
 
 def sections_read(config: RunConfig) -> dict[str, SourceConfig | ValidationConfig]:
@@ -275,7 +278,7 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
     from elastic_train.data.encoding import Encoder, chat_template_of
 
     folder = Path(hf_assets_path).expanduser().absolute()
-    template = chat_template_of(folder)
+    template = source.chat_template or chat_template_of(folder)
     if not source.is_local:
         return []
     encoder = Encoder.load(folder, template)
@@ -300,9 +303,14 @@ def _check_conversations(source: Source, hf_assets_path: str, seq_len: int) -> l
         raise EnvironmentProblem(
             f"only the assistant's tokens count in the loss, and the first conversations have none: {remedy}"
         )
+    unknown = sorted(roles - ROLES)
+    notes = [f'only messages of the role "assistant" count in the loss, and not those of {listed(unknown)}'] * bool(
+        unknown
+    )
     if not (longer := sum(length > seq_len for length in lengths)):
-        return []
+        return notes
     return [
+        *notes,
         f"{longer} of {len(lengths)} sampled conversations have more tokens than training.seq_len = {seq_len} (up to "
-        f"{max(lengths)}), and are split over samples: raise it, so that an answer sees its question"
+        f"{max(lengths)}), and are split over samples: raise it, so that an answer sees its question",
     ]

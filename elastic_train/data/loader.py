@@ -174,8 +174,9 @@ class ElasticDataLoader(BaseDataLoader):
         self._log: SampleLog | None = None
         self.labels = 0
         """Labels that count in the loss, in all batches that it has handed out."""
+        self._repeating: set[int] = set()
         self.on_repeat: Callable[[int], None] = lambda source: None
-        """Called with a source's number, when this reader begins to read its shards of it again."""
+        """Called once with a source's number, when this reader begins to read its shards of it again."""
         self._committed = PositionTable.start(self._rows[-1].stop)
         self._own: dict[int, ShardPosition] = {}
         self._shards: dict[int, _OwnShard] = {}
@@ -309,7 +310,8 @@ class ElasticDataLoader(BaseDataLoader):
             self._log.add(draw.shard, before.samples, draw.sample)
         self._shards[draw.shard].ahead.pop(before, None)
         self._own[draw.shard] = draw.after
-        if draw.repeats is not None:
+        if draw.repeats is not None and draw.repeats not in self._repeating:
+            self._repeating.add(draw.repeats)
             self.on_repeat(draw.repeats)
 
     def _batched(self, draws: Iterator[_Draw]) -> Iterator[_Ready]:

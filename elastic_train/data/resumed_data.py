@@ -59,6 +59,11 @@ def continued(
     notes += dict.fromkeys(note for source in kept for note in _order_notes(config, source))
     # The held-out loss stays comparable only with the same tokens.
     validation = data.validation and replace(data.validation, begins_as_prompts=kept[0].begins_as_prompts)
+    if template := next((source.chat_template for source in kept if source.is_chat), ""):
+        if template != data.chat_template:
+            notes.append("the tokenizer has another chat template by now: training and export keep the run's own")
+        added = [replace(source, chat_template=template * source.is_chat) for source in added]
+        validation = validation and replace(validation, chat_template=template * validation.is_chat)
     return replace(data, training=(*kept, *added), validation=validation), notes
 
 
@@ -175,9 +180,6 @@ def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tu
     """Return a source with the documents, the order and the tokens that it had, and remarks."""
     if before.kind == now.kind and (keys := selection_changes(before, now)):
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
-    notes = []
-    if before.is_chat and before.chat_template != now.chat_template:
-        notes.append(f"the tokenizer has another chat template by now: {now.subject} goes on with the run's own")
     now = replace(
         now,
         seed=before.seed,
@@ -187,17 +189,16 @@ def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tu
         chat_template=before.chat_template,
     )
     if before.is_local and before.kind == now.kind:
-        source, remarks = _with_stored_files(before, now, refusal, listing)
-        return source, notes + remarks
+        return _with_stored_files(before, now, refusal, listing)
     if (before.kind, before.name, before.path) != (now.kind, now.name, now.path):
         names = [" at ".join(filter(None, (source.name, source.path))) for source in (before, now)]
         raise ConfigError(f"{refusal} {now.selection.key} = {names[0]}, not {names[1]}: {_SAME_DATA}")
     if now.kind == "hub" and before.key not in ("", now.key):
-        notes.append(f"{now.name} on the hub has another revision by now: the run goes on with {before.key}")
-        return replace(now, key=before.key), notes
+        note = f"{now.name} on the hub has another revision by now: the run goes on with {before.key}"
+        return replace(now, key=before.key), [note]
     if now.kind != "hub" and before.key != now.key:
         raise ConfigError(f"{refusal} the corpus {before.key}, and here is {now.key}: use the same version of Python")
-    return now, notes
+    return now, []
 
 
 def _with_stored_files(before: Source, now: Source, refusal: str, listing: Path) -> tuple[Source, list[str]]:

@@ -16,11 +16,10 @@ import xxhash
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.corpus import corpus_name, tokenizer_folder
-from elastic_train.data.encoding import chat_template_of
 from elastic_train.data.folder_listing import DataFile, sampled, size_text
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import Source, source_of, training_sources_found
-from elastic_train.data.tokenizer import Tokenizer
+from elastic_train.data.tokenizer import Tokenizer, stored_template
 
 DATA_FILE = "data.json"
 """In the folders of runs and checkpoints."""
@@ -43,6 +42,11 @@ class RunData:
     def sources(self) -> tuple[Source, ...]:
         """Return all datasets that the run reads."""
         return self.training if self.validation is None else (*self.training, self.validation)
+
+    @property
+    def chat_template(self) -> str:
+        """Return the template of its conversations; empty if it has none."""
+        return next((source.chat_template for source in self.sources if source.is_chat), "")
 
     def brief(self) -> RunData:
         """Return the data without the lists of files, which a prepared host has in its cache."""
@@ -75,7 +79,7 @@ def settle(config: RunConfig) -> RunData:
     shards = -(-training.dataloader.virtual_shards // readers_of(config)) * readers_of(config)
 
     def pinned(source: Source) -> Source:
-        template = chat_template_of(folder) if source.is_chat else ""
+        template = stored_template(folder) if source.is_chat else ""
         return replace(settled(source), chat_template=template, begins_as_prompts=True)
 
     return replace(

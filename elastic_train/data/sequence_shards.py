@@ -7,7 +7,7 @@ position. Stored positions rely on these rules.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import count
+from itertools import count, islice
 
 from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
 
@@ -88,7 +88,7 @@ def token_sample(files: TokenFiles, seq_len: int, number: int, *, wraps: bool) -
     return {"input": torch.from_numpy(ids[:-1]), "positions": torch.from_numpy(positions)}, torch.from_numpy(labels)
 
 
-class PackedConversations(Shard):
+class PackedConversations:
     """The sequences that ``packed_conversations.pack`` has found."""
 
     def __init__(self, texts: StoredTexts, starts: Indices, open_stream: Callable[..., ShardStream]) -> None:
@@ -96,18 +96,31 @@ class PackedConversations(Shard):
         self._starts = starts
         self._open_stream = open_stream
 
+    def sample(self, number: int) -> Sample:
+        """Return a sequence by its number. If its records are all skipped, the next one stands in.
+
+        Raises:
+            DataError: a conversation cannot be read, or all are skipped.
+        """
+        for tried in range(number, number + len(self._starts)):
+            (first, piece), *following = self._starts[tried % len(self._starts) :][:2].tolist()
+            # Without an end, the next sequence's conversations would fill the room that a skipped one leaves.
+            shard = _Conversations(self._texts, max(following[0][0] - first, 1) if following else None)
+            sample = self._open_stream(shard, start=ShardPosition(document=first, piece=piece), infinite=False).draw()
+            if sample is not None:
+                return sample
+        raise DataError("all conversations that have an answer are skipped")
+
+
+class _Conversations(Shard):
+    """Up to ``most`` conversations in the order of their packing."""
+
+    def __init__(self, texts: StoredTexts, most: int | None) -> None:
+        self._texts = texts
+        self._most = most
+
     def documents(self, start: ShardPosition) -> Iterator[Document]:
-        for number, row in enumerate(rows_in_order(self._texts, start.document), start=start.document):
+        for number, row in enumerate(islice(rows_in_order(self._texts, start.document), self._most), start.document):
             name = self._texts.name(row)
             is_read = read_monitor.begin_record(name) and not self._texts.is_held_out(row)
             yield Document(ShardPosition(start.epoch, number), name, self._texts.text(row) if is_read else None)
-
-    def sample(self, number: int) -> Sample:
-        """Return a sequence by its number."""
-        document, piece = self._starts[number].tolist()
-        # A skipped record leaves room, which the next ones take. The last sequence may then need the first ones.
-        stream = self._open_stream(self, start=ShardPosition(document=document, piece=piece), infinite=False)
-        sample = stream.draw() or self._open_stream(self, start=ShardPosition(), infinite=False).draw()
-        if sample is None:
-            raise DataError("all conversations that have an answer are skipped")
-        return sample

@@ -134,8 +134,10 @@ def window_lengths(texts: StoredTexts, row: int, encoder: Encoder, seq_len: int)
         return {}
     try:
         ids, mask = encoder.conversation(texts.text(row))
-    except ValueError as error:
-        raise EnvironmentProblem(f"{texts.name(row)}: {error}") from error
+    except (KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # A panic of the tokenizer is no Exception.
+        raise EnvironmentProblem(f"{texts.name(row)}: {error}; change or remove that record") from error
     return {number: len(labels) for number, _, labels in windows(ids, mask, seq_len)}
 
 

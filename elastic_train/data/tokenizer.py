@@ -129,6 +129,12 @@ def cleaned(file: Path) -> str:
     return json.dumps({**content, "truncation": None, "padding": None})
 
 
+def write_template(folder: Path, template: str) -> None:
+    """Make a chat template the one that a copy of a tokenizer has."""
+    if template != stored_template(folder):
+        (folder / _TEMPLATE).write_text(template, encoding="utf-8")
+
+
 def stored_template(folder: Path) -> str:
     """Return the chat template that transformers uses for a folder; empty if there is none."""
     if (folder / _TEMPLATE).is_file():

@@ -17,12 +17,12 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.parallelism import lacking
 from elastic_train.data.corpus import tokenizer_folder
-from elastic_train.data.input_checks import check_inputs
+from elastic_train.data.input_checks import check_inputs, check_tokens
 from elastic_train.data.preparation import mended_notes, prepare
 from elastic_train.data.resumed_data import continued
 from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
-from elastic_train.data.tokenizer import copy_tokenizer
+from elastic_train.data.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, LineFile, Record
 from elastic_train.futures import within
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
@@ -104,7 +104,7 @@ def _check_and_run(
     view: View,
     job: JobRecord | None,
 ) -> RunResult:
-    notes = (*notes, *check_inputs(config))
+    notes = (*notes, *check_inputs(config, resumes=resume is not None))
     _check_accelerators(config)
     check_scheduler(config)
     _check_tls(config)
@@ -149,6 +149,8 @@ def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folde
         job.write(folder.path)
     (folder.path / DATA_FILE).write_text(to_json(data), encoding="utf-8")
     copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
+    if data.chat_template:
+        write_template(folder.path / TOKENIZER, data.chat_template)
 
 
 @contextmanager
@@ -187,6 +189,7 @@ def _ready_data(
     data, notes = settle(config), list[str]()
     if checkpoint is not None:
         data, notes = continued(config, data, checkpoint.path, checkpoint.facts.origin)
+        notes += [note for source in data.sources for note in check_tokens(config, source)]
     notes = [*remarks(data), *notes]
     if config.scheduler.kind in _ON_THIS_MACHINE:
         prepare(data, progress)

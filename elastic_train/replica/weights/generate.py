@@ -53,7 +53,9 @@ def generate(
     if chat:
         inputs, stops = _as_chat(tokenizer, template, prompt, model.generation_config.eos_token_id)
     else:
-        inputs, stops = tokenizer(prompt, return_tensors="pt"), {}
+        # Without a begin token, an empty prompt has no token at all.
+        text = prompt if tokenizer(prompt)["input_ids"] else tokenizer.eos_token
+        inputs, stops = tokenizer(text, return_tensors="pt"), {}
     model.generate(
         **inputs.to(model.device),
         max_new_tokens=max_new_tokens,

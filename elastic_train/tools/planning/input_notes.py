@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.mixture import source_names, training_sources
@@ -20,30 +21,35 @@ from elastic_train.data.input_checks import (
     trial_texts,
     validation_warnings,
 )
-from elastic_train.data.run_data import extent
+from elastic_train.data.run_data import RunData, extent
 from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import (
     Source,
     check_source,
     source_of,
-    training_sources_found,
 )
 
 
-def input_notes(config: RunConfig, step: int = 0, read: Mapping[str, int] | None = None) -> list[str]:
-    """Return notes about data and tokenizer. A missing path is only a note: a plan often precedes the download.
+class Resumed(NamedTuple):
+    """What a resumed run begins with."""
 
-    Args:
-        step: the inner step that the run resumes from.
-        read: the tokens that it has read by then, by the section of each source.
+    data: RunData
+    step: int
+    tokens: Mapping[str, int]
+    """Read by then, by the section of each source."""
+
+
+def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
+    """Return notes about data and tokenizer. A missing path is only a note: a plan often precedes the download.
 
     Raises:
         EnvironmentProblem: data or a tokenizer is there, and cannot be used.
     """
     notes, found = list[str](), dict[str, Source]()
+    kept = {source.selection.section: source for source in resumed.data.sources} if resumed else {}
     for section, settings in sections_read(config).items():
         try:
-            source = source_of(settings, section)
+            source = kept.get(section) or source_of(settings, section)
         except EnvironmentProblem as problem:
             notes.append(_unless_present(settings.dataset, problem))
             continue
@@ -63,17 +69,26 @@ def input_notes(config: RunConfig, step: int = 0, read: Mapping[str, int] | None
         notes.append(_unless_present(config.model.hf_assets_path, problem))
         return notes
     notes += [note for source in found.values() for note in check_tokens(config, source)]
-    return notes + (_epochs_notes(config, step, read or {}) if len(training) == len(training_sources(config)) else [])
+    return notes + (_epochs_notes(config, training, resumed) if len(training) == len(training_sources(config)) else [])
 
 
-def _epochs_notes(config: RunConfig, step: int, read: Mapping[str, int]) -> list[str]:
+def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resumed | None) -> list[str]:
     # The imports take a quarter of a second.
     from elastic_train.data.size_estimate import estimated_tokens
 
-    sources = [replace(source, holdout=config.validation.holdout) for source in training_sources_found(config)]
+    sources = [
+        replace(source, holdout=config.validation.holdout, weights=settings.weights)
+        for source, settings in zip(training, training_sources(config).values(), strict=True)
+    ]
+    try:
+        folder = tokenizer_folder(config.model.hf_assets_path)
+    except EnvironmentProblem as problem:
+        # The hosts may have a cache of their own.
+        return [f"the epochs cannot be told: {problem}"]
+    chats = [source for source in sources if source.is_chat]
+    encoder = Encoder.load(folder, (chats[0].chat_template or chat_template_of(folder)) if chats else "")
+    step, read = (resumed.step, resumed.tokens) if resumed else (0, {})
     notes = list[str]()
-    folder = tokenizer_folder(config.model.hf_assets_path)
-    encoder = Encoder.load(folder, chat_template_of(folder) if any(source.is_chat for source in sources) else "")
     for source, name, tokens in zip(sources, source_names(config), tokens_to_come(config, sources, step), strict=True):
         size = estimated_tokens(source, encoder, config.training.seq_len)
         notes.append(epochs_note(name, tokens, size, read.get(source.selection.section, 0)))

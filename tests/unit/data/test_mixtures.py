@@ -10,13 +10,16 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from elastic_train.config import ConfigError, DataLoaderConfig, SourceConfig
+from elastic_train.config import ConfigError, DataLoaderConfig, SourceConfig, load_config
+from elastic_train.data import read_monitor
 from elastic_train.data.epochs import names_of
+from elastic_train.data.input_checks import check_inputs, check_tokens
 from elastic_train.data.mixing import choose_source, steps_by_source
 from elastic_train.data.resumed_data import continued
 from elastic_train.data.run_data import DATA_FILE, settle, to_json
 from elastic_train.data.sample_log import sample_hash
 from elastic_train.data.sources import Source
+from elastic_train.data.tokenizer import stored_template, write_template
 from elastic_train.tools.planning.input_notes import input_notes
 from tests.support.loaders import END, commit, config_of, inputs_of, loaders_of, take, word_tokenizer, write_records
 from tests.support.token_files import WRITERS
@@ -348,3 +351,50 @@ def test_a_resume_keeps_a_file_that_an_earlier_release_chose_by_other_rules(plac
     data, _ = resumed(config, replace(now, training=(replace(whole, selection=now.training[0].selection),)), checkpoint)
 
     assert (data.training[0].files, data.training[0].left_out) == (whole.files, "")
+
+
+def test_a_resume_keeps_the_chat_template_for_old_and_new_sources(place, tmp_path):
+    before = settle(mixture(place, chat=1.0))
+    tokenizer = shutil.copytree(place / "tokenizer", tmp_path / "tokenizer")
+    (tokenizer / "chat_template.jinja").unlink()
+    more = write_records(tmp_path / "more.jsonl", [conversation(5, 1, 1)], "messages")
+    config = config_of(
+        tokenizer, sources=tuple(SourceConfig(dataset=str(path)) for path in (place / "chat.jsonl", more))
+    )
+
+    data, notes = resumed(config, before, tmp_path)
+
+    assert check_inputs(config, resumes=True) == check_tokens(config, data.training[1]) == []
+    assert [source.chat_template for source in data.training] == [TEMPLATE] * 2
+    assert any("another chat template" in note for note in notes)
+    write_template(tokenizer, data.chat_template)
+    assert stored_template(tokenizer) == TEMPLATE
+
+
+def test_a_skipped_conversation_makes_no_other_count_twice(place, monkeypatch):
+    def answers():
+        (loader,) = loaders_of(mixture(place, chat=1.0), ahead=0)
+        batches = take(loader, loader.progress()[0].epoch_tokens // 32)
+        return Counter(label for _, labels in batches for label in labels[labels > 0].tolist())
+
+    whole = answers()
+    monkeypatch.setattr(read_monitor.current(), "skipped", {f"{place / 'chat.jsonl'}, record 2"})
+
+    assert (answers() - whole, len(whole - answers())) == (Counter(), 1 + (3 * SPAN + 25) % 17)
+
+
+def test_a_role_that_does_not_count_is_a_note(place, tmp_path):
+    chats = [[*conversation(5, 1, 1), {"role": "bot", "content": "w9"}]]
+
+    (note,) = check_inputs(
+        config_of(place / "tokenizer", dataset=str(write_records(tmp_path / "a.jsonl", chats, "messages")))
+    )
+
+    assert note.endswith("and not those of bot")
+
+
+def test_a_relative_prefix_of_megatron_holds_in_any_folder(place, tmp_path, monkeypatch):
+    monkeypatch.chdir(place)
+    (tmp_path / "run.toml").write_text('[training]\ndataset = "code"')
+
+    assert load_config(tmp_path / "run.toml", {}, {}).config.training.dataset == str(place / "code")

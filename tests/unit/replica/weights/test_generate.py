@@ -66,3 +66,11 @@ def test_without_a_template_that_works(tmp_path: Path, template: str | None, com
 
     with pytest.raises(EnvironmentProblem, match=complaint):
         ask(tmp_path)
+
+
+def test_an_empty_prompt_works_without_a_begin_token(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    save_model(tmp_path, None)
+
+    generate.main([str(tmp_path), "--temperature", "0", "--max_new_tokens", "4"], standalone_mode=False)
+
+    assert capsys.readouterr().out.strip()
