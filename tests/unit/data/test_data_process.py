@@ -44,9 +44,11 @@ def test_it_ends_when_it_is_not_waited_for_any_more(data: RunData) -> None:
     lock = home.with_name(f"{home.name}.lock")
 
     async def play() -> psutil.Process:
+        # Earlier tests may have left multiprocessing's fork server.
+        others = set(psutil.Process().children())
         preparing = asyncio.ensure_future(prepare_in_subprocess(data, print))
         # The second thread waits for the end of its input.
-        while not (found := [child for child in psutil.Process().children() if child.num_threads() > 1]):
+        while not (found := [child for child in {*psutil.Process().children()} - others if child.num_threads() > 1]):
             assert not preparing.done()
             await asyncio.sleep(0.01)
         preparing.cancel()

@@ -5,14 +5,17 @@ import os
 import shlex
 import shutil
 import tomllib
+import warnings
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch.distributed.checkpoint as dcp
 import yaml
 
 from elastic_train import cli
 from elastic_train.config import ConfigError, EnvironmentProblem, load_config, to_toml
+from elastic_train.data.position import PositionTable
 from elastic_train.orchestrator.checkpoint_history import leading_to, listed, resumed_run
 from elastic_train.orchestrator.restore import last_checkpoint
 from elastic_train.orchestrator.resume import find_checkpoint, resumption, with_own_checkpoints
@@ -72,6 +75,8 @@ def ran(tmp_path, config):
             staging = run / config.checkpoint.folder / "staging"
             staging.mkdir(parents=True)
             (staging / "tensors").write_bytes(bytes(10**6))
+            with warnings.catch_warnings(action="ignore"):
+                dcp.save({"dataloader": PositionTable.start(64).tensors()}, checkpoint_id=staging, no_dist=True)
             shutil.copy(run / "config.toml", staging)
             origin = training_identity(config)
             finish(
