@@ -74,9 +74,9 @@ def ran(tmp_path, config):
         for step in steps:
             staging = run / config.checkpoint.folder / "staging"
             staging.mkdir(parents=True)
-            (staging / "tensors").write_bytes(bytes(10**6))
             with warnings.catch_warnings(action="ignore"):
                 dcp.save({"dataloader": PositionTable.start(64).tensors()}, checkpoint_id=staging, no_dist=True)
+            (staging / "tensors").write_bytes(bytes(10**6 - sum(file.stat().st_size for file in staging.iterdir())))
             shutil.copy(run / "config.toml", staging)
             origin = training_identity(config)
             finish(
