@@ -76,7 +76,7 @@ def ran(tmp_path, config):
             staging.mkdir(parents=True)
             with warnings.catch_warnings(action="ignore"):
                 dcp.save({"dataloader": PositionTable.start(64).tensors()}, checkpoint_id=staging, no_dist=True)
-            (staging / "tensors").write_bytes(bytes(10**6 - sum(file.stat().st_size for file in staging.iterdir())))
+            (staging / "tensors").write_bytes(bytes(10**6))
             shutil.copy(run / "config.toml", staging)
             origin = training_identity(config)
             finish(
@@ -216,8 +216,8 @@ def test_notes_name_what_stays_but_not_what_the_job_prunes(ran, config):
 
     assert notes[0] == f"the run goes on from {at(second, 30)} (step 30 of 100)"
     assert [note.partition(":")[0] for note in notes[1:]] == [
-        f"{second / 'checkpoint'} keeps its checkpoints (step 30; 1.01 MB)",
-        f"{first / 'checkpoint'} keeps its checkpoints (step 10, 20, 30; 3.02 MB)",
+        f"{second / 'checkpoint'} keeps its checkpoints (step 30; 1.02 MB)",
+        f"{first / 'checkpoint'} keeps its checkpoints (step 10, 20, 30; 3.05 MB)",
     ]
     assert resumption(config, second, [second / "checkpoint"])[2] == [notes[0], notes[2]]
 
