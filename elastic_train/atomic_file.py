@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from pathlib import Path
 
@@ -17,3 +18,12 @@ def write_atomically(path: Path, content: bytes, *, mode: int = 0o666) -> None:
         raise OSError(error.errno, error.strerror, str(path)) from error
     finally:
         staging.unlink(missing_ok=True)
+
+
+def flush(path: Path) -> None:
+    """Flush a file, or a folder's new and renamed entries, so that they survive a power loss."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

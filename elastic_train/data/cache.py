@@ -88,12 +88,3 @@ def cache_problems(folder: Path) -> Iterator[None]:
         raise EnvironmentProblem(
             f"the cache {folder} cannot be written ({reason}): set {CACHE_VARIABLE} to {remedy}"
         ) from error
-
-
-def flush(path: Path) -> None:
-    """Fsync a file, so that a power loss after the rename cannot leave it empty."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

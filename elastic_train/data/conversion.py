@@ -17,8 +17,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from elastic_train.atomic_file import flush
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.cache import flush
 from elastic_train.data.conversation_files import conversations_in, read_conversations
 from elastic_train.data.file_formats import TABLES
 from elastic_train.data.selection import TEXT_COLUMN, Selection

@@ -19,9 +19,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from elastic_train.atomic_file import write_atomically
+from elastic_train.atomic_file import flush, write_atomically
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.cache import Progress, cache_folder, cache_problems, flush, locked
+from elastic_train.data.cache import Progress, cache_folder, cache_problems, locked
 from elastic_train.data.file_formats import is_plain
 from elastic_train.data.folder_listing import sampled, size_text
 from elastic_train.data.run_data import settled

@@ -20,9 +20,10 @@ from pathlib import Path
 
 import filelock
 
+from elastic_train.atomic_file import flush
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.flavors import EMBEDDED_VOCABULARY
-from elastic_train.data.cache import CACHE_VARIABLE, cache_folder, flush
+from elastic_train.data.cache import CACHE_VARIABLE, cache_folder
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.text_files import cut
 

@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import xxhash
 
+from elastic_train.atomic_file import flush
 from elastic_train.config import EnvironmentProblem
-from elastic_train.data.cache import cache_folder, flush
+from elastic_train.data.cache import cache_folder
 from elastic_train.data.corpus import write_documents
 from elastic_train.data.holdout import STORED_BUDGET, Holdout, choose, sample
 from elastic_train.data.selection import TEXT_COLUMN

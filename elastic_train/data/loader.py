@@ -166,7 +166,7 @@ class ElasticDataLoader(BaseDataLoader):
         self._ranks = dp_world_size
         self._reader = config.replica * dp_world_size + dp_rank
         self._retired: frozenset[int] = frozenset()
-        self._shares = shares_at(self.sources, 1) if len(self.sources) > 1 else (1.0,)
+        self._shares = shares_at(self.sources, 1)
         self._ahead = (
             ReadAhead[_Ready](-(-config.ahead // local_batch_size)) if config.ahead and config.infinite else None
         )

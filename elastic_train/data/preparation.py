@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import xxhash
 
+from elastic_train.atomic_file import flush
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import holdout_files
-from elastic_train.data.cache import Progress, cache_folder, flush, made_once
+from elastic_train.data.cache import Progress, cache_folder, made_once
 from elastic_train.data.converted import ThrottledProgress, check_files, ensure_prepared, with_its_files
 from elastic_train.data.corpus import ensure_corpus, tokenizer_folder
 from elastic_train.data.encoding import Encoder
@@ -135,10 +136,11 @@ def ensure_token_list(source: Source, progress: Progress) -> list[TokenFile]:
     """Return the layout of each file of a settled dataset of tokens. Raises as ``prepare`` does."""
 
     def write(folder: Path) -> None:
-        files = with_its_files(source).files
-        found = describe([Path(file.place(source.path)) for file in files])
+        whole = with_its_files(source)
         # By their names, since the data may move.
-        listed = [layout._replace(path=file.name) for layout, file in zip(found, files, strict=True)]
+        listed = [
+            layout._replace(path=file.name) for layout, file in zip(describe(whole.paths), whole.files, strict=True)
+        ]
         folder.mkdir()
         (folder / _FILES).write_text(json.dumps(listed), encoding="utf-8")
         flush(folder / _FILES)

@@ -83,10 +83,12 @@ def _rows(path: Path, kind: str) -> int:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
+    from elastic_train.data.table_files import ARROW_FILE
+
     if kind == "parquet":
         return int(pq.read_metadata(path).num_rows)
     with pa.memory_map(str(path)) as file:
-        is_stream = file.read_at(6, 0) != b"ARROW1"
+        is_stream = file.read_at(len(ARROW_FILE), 0) != ARROW_FILE
         return len((pa.ipc.open_stream if is_stream else pa.ipc.open_file)(file).read_all())
 
 

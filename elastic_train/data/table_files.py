@@ -15,7 +15,7 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import refuse_pointer
 from elastic_train.data.selection import Selection
 
-_ARROW_FILE = b"ARROW1"
+ARROW_FILE = b"ARROW1"
 """Begins Arrow's file format. ``datasets`` writes the stream format, which has no such mark."""
 _STRINGS = ("string", "large_string", "string_view", "binary", "large_binary", "binary_view", "null")
 """Older Parquet writers store strings as binary."""
@@ -82,7 +82,7 @@ def _parquet(path: Path, selection: Selection, rows: int) -> Iterator[pa.Array]:
 
 def _arrow(path: Path, selection: Selection, head: bytes) -> Iterator[pa.Array]:
     with pa.memory_map(str(path)) as file:
-        if head.startswith(_ARROW_FILE):
+        if head.startswith(ARROW_FILE):
             reader = pa.ipc.open_file(file)
             batches = map(reader.get_batch, range(reader.num_record_batches))
         else:

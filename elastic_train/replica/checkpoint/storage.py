@@ -23,7 +23,7 @@ from typing import Any
 
 import xxhash
 
-from elastic_train.atomic_file import write_atomically
+from elastic_train.atomic_file import flush, write_atomically
 from elastic_train.config import RunConfig
 from elastic_train.config.keys import value_of
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
@@ -131,7 +131,7 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int, earlier: Sequence
         json.dump({**content, "checksum": _checksum_of(content)}, file, indent=1)
         file.flush()
         os.fsync(file.fileno())
-    _sync(staging)
+    flush(staging)
     target = checkpoint_path(staging.parent, facts.step)
     try:
         staging.rename(target)
@@ -144,7 +144,7 @@ def finish(staging: Path, facts: CheckpointInfo, *, keep: int, earlier: Sequence
             damaged = target.rename(staging.with_name(f"{staging.name}.damaged"))
             staging.rename(target)
             shutil.rmtree(damaged)
-    _sync(target.parent)
+    flush(target.parent)
     if keep:
         _prune(target.parent, earlier, keep)
     return Checkpoint(path=target, facts=facts)
@@ -333,8 +333,8 @@ def _prune(folder: Path, earlier: Sequence[Path], keep: int) -> None:
 
 def _write_spared(folder: Path, losses: Mapping[str, float]) -> None:
     write_atomically(folder / _SPARED, json.dumps(losses, indent=1).encode())
-    _sync(folder / _SPARED)
-    _sync(folder)
+    flush(folder / _SPARED)
+    flush(folder)
 
 
 def _spared(folders: Sequence[Path]) -> dict[str, float]:
@@ -430,12 +430,3 @@ def _measure(path: Path) -> dict[str, Any]:
 
 def _checksum_of(content: Any) -> str:
     return xxhash.xxh3_64(json.dumps(content, sort_keys=True).encode()).hexdigest()
-
-
-def _sync(path: Path) -> None:
-    """Flush a file, or a folder's new and renamed entries, so that they survive a power loss."""
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
