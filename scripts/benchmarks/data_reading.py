@@ -109,14 +109,15 @@ def measure(kind: str, folder: Path, copies: int, tokenizer: Path, steps: int) -
         "local_batch_size": _BATCH,
     }
     before = _own_memory()
-    loaders = {"ours": iter(training_loader(config, data, slot=0).build(**settings))}
+    ours = training_loader(config, data, slot=0).build(**settings)
+    loaders = {"ours": iter(ours)}
     _tokens_per_s(loaders["ours"], _ROUNDS * steps)
     memory = {"memory_bytes": _own_memory(), "loader_bytes": _own_memory() - before}
     if kind.endswith("documents"):
         theirs = HuggingFaceTextDataLoader.Config(dataset="c4_test", dataset_path=str(place))
         loaders["torchtitan"] = iter(theirs.build(**settings, snapshot_every_n_steps=None))
     rounds = [{name: _tokens_per_s(batches, steps) for name, batches in loaders.items()} for _ in range(_ROUNDS)]
-    return {
+    figures = {
         "bytes": sum(file.size for file in data.training[0].files),
         **memory,
         **{
@@ -127,6 +128,9 @@ def measure(kind: str, folder: Path, copies: int, tokenizer: Path, steps: int) -
             for name, batches in loaders.items()
         },
     }
+    # A thread that still reads ahead would abort the interpreter's end.
+    ours.close()
+    return figures
 
 
 def _tokens_per_s(batches: Iterator[Any], steps: int) -> float:
