@@ -14,6 +14,7 @@
 - ``tools``: doctor, dry run, simulation and sweep
 - ``event_types``: the events with their fields, and the causes of failures
 - ``events``: writing and reading the event log
+- ``line_file``: appending lines to a file whose disk may be full or stalled
 - ``lifecycle``: the state machine of a replica
 - ``run_state``: the state of a run, computed from its log
 - ``run_records``: the parts of that state: replicas, syncs, quorums, waits
@@ -27,6 +28,7 @@
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
 - ``atomic_file``: atomic file writes
 - ``process_setup``: output redirection and the DNS timeout
+- ``machine_limits``: the cores and memory that this process may use
 - ``number_flags``: float flags that must be finite
 """
 

@@ -13,7 +13,7 @@ import click
 from elastic_train import lineage
 from elastic_train.clock import SystemClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.events import plain
+from elastic_train.line_file import plain
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.observe.messages import seconds
 from elastic_train.observe.status import lasts_until, read_controller, read_run_state

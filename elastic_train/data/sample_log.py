@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 
 if TYPE_CHECKING:
     from elastic_train.data.stream import Sample

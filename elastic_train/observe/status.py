@@ -16,7 +16,7 @@ from rich.text import Text
 from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.events import plain
+from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages, places, table, vocabulary
 from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.summary import INCIDENTS_SHOWN, recovery_lines, summary_lines

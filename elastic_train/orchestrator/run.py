@@ -23,8 +23,10 @@ from elastic_train.data.resumed_data import continued
 from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_json
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenizer import copy_tokenizer, write_template
-from elastic_train.events import EventLog, LineFile, Record
+from elastic_train.events import EventLog, Record
 from elastic_train.futures import within
+from elastic_train.line_file import LineFile
+from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
@@ -39,7 +41,7 @@ from elastic_train.orchestrator.resume import (
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
-from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to, usable_cores
+from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.rank_proxy import server_socket

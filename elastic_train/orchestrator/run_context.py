@@ -11,8 +11,9 @@ from pathlib import Path
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
-from elastic_train.events import EventLog, LineFile, Record
+from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.line_file import LineFile
 from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import (
     Failure,

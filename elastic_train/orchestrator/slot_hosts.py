@@ -8,13 +8,13 @@ import os
 from collections.abc import Callable
 
 from elastic_train.events import Record
+from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator.actor_group import EmitEvent, ReplicaActorGroup
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.orchestrator.monarch_env import trainer_environment
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.visible_devices import find
-from elastic_train.process_setup import usable_cores
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, end_all, is_alive

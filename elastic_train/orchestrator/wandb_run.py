@@ -21,9 +21,10 @@ from subprocess import PIPE
 from typing import Any
 
 from elastic_train.atomic_file import write_atomically
-from elastic_train.events import Record, plain
+from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.learning import LossPoint
+from elastic_train.line_file import plain
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import WANDB_FILE

@@ -20,7 +20,7 @@ import torch
 import xxhash
 from torch.distributed.tensor import DTensor
 
-from elastic_train.process_setup import usable_cores
+from elastic_train.machine_limits import usable_cores
 
 Tensors = dict[str, torch.Tensor]
 

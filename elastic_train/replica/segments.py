@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.clock import SystemClock
-from elastic_train.events import EventWriter, LineFile, Record, read_records
+from elastic_train.events import EventWriter, Record, read_records
+from elastic_train.line_file import LineFile
 from elastic_train.replica.incarnation_spec import SegmentPaths
 
 Offsets = tuple[int, ...]

@@ -27,7 +27,8 @@ from elastic_train.data.sample_log import SampleLog
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
-from elastic_train.events import EventWriter, LineFile
+from elastic_train.events import EventWriter
+from elastic_train.line_file import LineFile
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room

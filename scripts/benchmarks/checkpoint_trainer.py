@@ -25,7 +25,7 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import RunConfig
 from elastic_train.data.loader import ElasticDataLoader
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 from elastic_train.replica.titan.translate import translate
 from scripts.benchmarks.checkpoint_progress import RESUMED, SAVED, TRAINED, progress_path
 from scripts.faults.faulted_run import make_target

@@ -148,7 +148,8 @@ class _Stage:
 
         from elastic_train import titan_fixes
         from elastic_train.clock import SystemClock
-        from elastic_train.events import EventWriter, LineFile
+        from elastic_train.events import EventWriter
+        from elastic_train.line_file import LineFile
         from elastic_train.replica.drain_request import DrainRequest
         from elastic_train.replica.engines import make_torchft_engine
         from elastic_train.replica.fault_injection import FaultPlan

@@ -21,9 +21,10 @@ from elastic_train.diloco.engine import Trained
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.peers import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.events import EventWriter, LineFile
+from elastic_train.events import EventWriter
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store
+from elastic_train.line_file import LineFile
 from elastic_train.peer_ckpt.shards import load_optimizer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot

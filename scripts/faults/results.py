@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from elastic_train.events import LineFile, Record, read_all
+from elastic_train.events import Record, read_all
+from elastic_train.line_file import LineFile
 from scripts.benchmarks.recovery_figures import by_kind
 from scripts.faults.check_run import Strike
 from scripts.faults.faulted_run import Outcome

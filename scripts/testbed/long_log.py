@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from elastic_train.events import LineFile, Record
+from elastic_train.events import Record
+from elastic_train.line_file import LineFile
 
 STEP_S = 0.5
 SYNC_EVERY = 20

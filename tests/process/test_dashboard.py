@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 from elastic_train.observe.dashboard.beside_run import WithDashboard
 from elastic_train.observe.palette import INKS
 from elastic_train.observe.vocabulary import ACTIVITIES

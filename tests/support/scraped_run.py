@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from elastic_train.clock import ManualClock
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.observe.dashboard.prometheus import registry_of
 from tests.support import walkthrough

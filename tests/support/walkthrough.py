@@ -8,7 +8,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from elastic_train.events import LineFile, Record
+from elastic_train.events import Record
+from elastic_train.line_file import LineFile
 
 START = 1000.0
 

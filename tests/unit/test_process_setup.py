@@ -5,7 +5,8 @@ import urllib.request
 
 import pytest
 
-from elastic_train.process_setup import bypass_proxy, cpu_quotas, settle_temporary_folder, usable_cores
+from elastic_train.machine_limits import cpu_quotas, usable_cores
+from elastic_train.process_setup import bypass_proxy, settle_temporary_folder
 
 
 @pytest.mark.parametrize(

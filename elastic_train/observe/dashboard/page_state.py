@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from elastic_train import lineage
 from elastic_train.clock import Clock
-from elastic_train.events import plain
+from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages
 from elastic_train.observe.dashboard.next_quorum import next_quorum
 from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, LaneNews, Lanes, Rows, Series

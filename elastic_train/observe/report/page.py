@@ -18,7 +18,7 @@ from elastic_train import __version__
 from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.events import plain
+from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages, palette, places, vocabulary
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.figures import Figures, Spread

@@ -22,6 +22,7 @@ from pathlib import Path
 import psutil
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator.addresses import family_of
 from elastic_train.orchestrator.certificates import HostKey, adopt
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
@@ -36,7 +37,7 @@ from elastic_train.orchestrator.scheduler.controller_link import (
 )
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
-from elastic_train.process_setup import settle_temporary_folder, usable_cores
+from elastic_train.process_setup import settle_temporary_folder
 from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
 

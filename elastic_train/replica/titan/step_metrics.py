@@ -26,7 +26,7 @@ from torchtitan.distributed import ParallelDims
 from elastic_train.clock import SystemClock
 from elastic_train.config.parallelism import SCHEDULES
 from elastic_train.device import detect
-from elastic_train.events import plain
+from elastic_train.line_file import plain
 from elastic_train.replica.resource_use import ResourceMeter
 
 logger = logging.getLogger(__name__)

@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.machine_limits import usable_cores
 from elastic_train.observe import messages
 from elastic_train.orchestrator.addresses import address_of, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
-from elastic_train.process_setup import has_proxy, settle_temporary_folder, usable_cores
+from elastic_train.process_setup import has_proxy, settle_temporary_folder
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 

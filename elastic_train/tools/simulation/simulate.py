@@ -12,7 +12,7 @@ import click
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.config import ConfigError, RunConfig
-from elastic_train.events import plain
+from elastic_train.line_file import plain
 from elastic_train.observe import messages
 from elastic_train.tools.simulation.comparison import Comparison, Scenario, compare, sized
 from elastic_train.tools.simulation.failure_rates import FailureRates

@@ -15,8 +15,8 @@ from rich.text import Text
 
 from elastic_train.config import RunConfig
 from elastic_train.config.mixture import training_sources
+from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator import visible_devices
-from elastic_train.process_setup import usable_cores
 from elastic_train.tools.sweep import plot
 from elastic_train.tools.sweep import recommendation as report
 from elastic_train.tools.sweep.grid import Grid

@@ -15,7 +15,7 @@ from elastic_train.diloco.publisher import INNER
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.replica.fault_injection import GARBAGE, FaultPlan

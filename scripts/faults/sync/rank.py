@@ -21,9 +21,9 @@ from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.diloco.peers import EngineSettings, Transfers
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.replica_group import ReplicaGroup
-from elastic_train.events import LineFile
 from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.torchft_manager import ended_among
 from scripts.faults.sync.board import Board, Stage

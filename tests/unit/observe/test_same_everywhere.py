@@ -15,7 +15,8 @@ from rich.console import Console
 
 from elastic_train import observe
 from elastic_train.clock import ManualClock
-from elastic_train.events import LineFile, Record
+from elastic_train.events import Record
+from elastic_train.line_file import LineFile
 from elastic_train.observe import messages, palette, status, vocabulary
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.app import make_app

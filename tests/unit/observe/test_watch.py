@@ -10,7 +10,7 @@ from pathlib import Path
 from rich.console import Console
 
 from elastic_train.clock import ManualClock
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 from elastic_train.observe.live import watch
 from tests.support import walkthrough
 from tests.support.consoles import written_to

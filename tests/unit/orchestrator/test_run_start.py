@@ -21,8 +21,9 @@ from elastic_train.config import (
     to_toml,
 )
 from elastic_train.config.derived import tokens_of_step
-from elastic_train.events import LineFile, read_all
+from elastic_train.events import read_all
 from elastic_train.learning import CURVE_CELLS
+from elastic_train.line_file import LineFile
 from elastic_train.observe import headline, messages
 from elastic_train.observe.status import read_run_state
 from elastic_train.orchestrator.resume import with_own_checkpoints

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.event_types import CAUSES
-from elastic_train.events import LineFile
+from elastic_train.line_file import LineFile
 from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app

@@ -11,7 +11,8 @@ from matplotlib.image import imread
 
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
-from elastic_train.events import LineFile, Record
+from elastic_train.events import Record
+from elastic_train.line_file import LineFile
 from elastic_train.observe.palette import INKS
 from elastic_train.observe.report import pictures
 from elastic_train.observe.report.page import Written, as_dict, report, write
