@@ -25,6 +25,7 @@ from elastic_train.config import RunConfig
 from elastic_train.orchestrator import monarch_env
 from elastic_train.orchestrator.addresses import address_of
 from elastic_train.peer_ckpt.tls import Tls, set_host_tls
+from elastic_train.system_calls import memfd_create
 
 # A run has no longest duration, and hosts' clocks may be wrong. The certificates end with the run, as all keys do.
 _NOT_BEFORE = datetime(2000, 1, 1, tzinfo=UTC)
@@ -189,7 +190,7 @@ def _pem(certificate: bytes) -> bytes:
 
 def _in_memory(content: bytes) -> Path:
     """Return the path of a file that lasts as long as this process, and that no cleaner of /tmp removes."""
-    descriptor = os.memfd_create("elastic_train-tls")
+    descriptor = memfd_create("elastic_train-tls")
     os.fchmod(descriptor, 0o400)
     os.write(descriptor, content)
     return Path(f"/proc/{os.getpid()}/fd/{descriptor}")

@@ -29,6 +29,7 @@ from typing import Any, NoReturn
 
 from elastic_train.replica.rank_process import run_here
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, end_with, exit_file
+from elastic_train.system_calls import pidfd_open
 
 logger = logging.getLogger(__name__)
 
@@ -183,7 +184,7 @@ def _reset_libraries() -> None:
 
 def _be_parent(rank: int, connection: socket.socket) -> NoReturn:
     """Report the rank's exit status. Kill the rank if its proxy exits first."""
-    ended = os.pidfd_open(rank)
+    ended = pidfd_open(rank)
     _reply(connection, pid=rank)
     waiting = select.poll()
     waiting.register(ended, select.POLLIN)

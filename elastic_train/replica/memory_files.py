@@ -11,6 +11,7 @@ import mmap
 import os
 
 from elastic_train.config import RunConfig
+from elastic_train.system_calls import memfd_create
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +31,7 @@ class MemoryFiles:
         """Return the paths by rank, creating the files on the first call. Empty if that fails."""
         try:
             for rank in range(len(self._files), ranks):
-                self._files.append(os.memfd_create(f"elastic_train rank {rank}", os.MFD_CLOEXEC))
+                self._files.append(memfd_create(f"elastic_train rank {rank}"))
         except OSError as error:
             logger.warning("no shared memory for the ranks of this replica: %s", error)
             self.close()

@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any, BinaryIO, NoReturn
 
 from elastic_train.process_setup import current_folder
+from elastic_train.system_calls import pidfd_open, pidfd_send_signal
 
 SERVER_VARIABLE = "ELASTIC_TRAIN_FORK_SERVER"
 """Holds the path of the fork server's socket, in all processes that may start ranks."""
@@ -83,7 +84,7 @@ def run_forked(server: Path) -> NoReturn:
             _end_by(end["status"])
     # The rank's parent was killed, and the rank with it.
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(rank, signal.SIGKILL)
+        pidfd_send_signal(rank, signal.SIGKILL)
     select.select([rank], [], [])
     _end_by(signal.SIGKILL)
 
@@ -133,7 +134,7 @@ def _request(connection: socket.socket, answers: BinaryIO, blocked: Collection[i
         answer = _answer(answers)
         connection.settimeout(None)
         if "pid" in answer:
-            return os.pidfd_open(answer["pid"])
+            return pidfd_open(answer["pid"])
     except TimeoutError as error:
         # A stuck server would block the next rank too. Its supervisor restarts it.
         _kill_listener(connection)
@@ -179,7 +180,7 @@ def _kill_listener(connection: socket.socket) -> None:
 def _pass_signals_on(process: int) -> None:
     def pass_on(number: int, frame: FrameType | None) -> None:
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(process, number)
+            pidfd_send_signal(process, number)
 
     for number in _FORWARDED:
         signal.signal(number, pass_on)

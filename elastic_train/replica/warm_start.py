@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 import psutil
 
 from elastic_train.replica.rank_proxy import end_with
+from elastic_train.system_calls import pidfd_open, pidfd_send_signal
 
 VARIABLE = "ELASTIC_TRAIN_WARM_START"
 """Holds the server's folder, in all processes of a host that has one."""
@@ -76,7 +77,7 @@ def serving_if_slow() -> Iterator[None]:
         yield
         return
     _read_monarch()
-    folder, ended = Path(tempfile.mkdtemp(prefix="elastic_train-")), os.pidfd_open(os.getpid())
+    folder, ended = Path(tempfile.mkdtemp(prefix="elastic_train-")), pidfd_open(os.getpid())
     for name in ("requests", "never"):
         os.mkfifo(folder / name, 0o600)
     if (pid := os.fork()) == 0:
@@ -142,7 +143,7 @@ def _read_monarch() -> None:
 def _start(stand_in: int, module: str, ended: int) -> None:
     """Run the module as the stand-in would have, and end each with the other, and both with the owner."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    waiting, parent = os.pidfd_open(stand_in), os.getpid()
+    waiting, parent = pidfd_open(stand_in), os.getpid()
     if (child := os.fork()) == 0:
         end_with(parent)
         inherited = psutil.Process(stand_in).environ()
@@ -151,8 +152,8 @@ def _start(stand_in: int, module: str, ended: int) -> None:
         sys.orig_argv[1:], sys.argv[:] = ["-P", "-m", module], [module]
         runpy.run_module(module, run_name="__main__", alter_sys=True)
         return
-    if {waiting, ended} & set(select.select([waiting, ended, os.pidfd_open(child)], [], [])[0]):
+    if {waiting, ended} & set(select.select([waiting, ended, pidfd_open(child)], [], [])[0]):
         os.kill(child, signal.SIGKILL)
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(waiting, signal.SIGKILL if code < 0 else signal.SIGUSR2 if code else signal.SIGUSR1)
+        pidfd_send_signal(waiting, signal.SIGKILL if code < 0 else signal.SIGUSR2 if code else signal.SIGUSR1)

@@ -40,6 +40,7 @@ from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder
 from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
+from elastic_train.system_calls import pidfd_open, refused_call
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +70,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     configure()
     if note := settle_temporary_folder():
         logger.warning("%s", note)
+    if refusal := refused_call():
+        logger.error("%s", refusal)
+        return 1
     with serving_if_slow():
         return _serve(given)
 
@@ -155,7 +159,7 @@ def _work(address: str, link: ControllerLink) -> None:
 
 def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
     """Wait until the link closes or times out (True), or the worker ends (False)."""
-    ended = os.pidfd_open(worker)
+    ended = pidfd_open(worker)
     waiting = select.poll()
     waiting.register(link, select.POLLIN)
     waiting.register(ended, select.POLLIN)

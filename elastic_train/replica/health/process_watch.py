@@ -22,6 +22,7 @@ from pathlib import Path
 import psutil
 
 from elastic_train.clock import Clock
+from elastic_train.system_calls import pidfd_open
 
 # linux/pidfd.h: struct pidfd_info (first published size), PIDFD_GET_INFO and PIDFD_INFO_EXIT.
 _INFO_BYTES = 64
@@ -88,7 +89,7 @@ class ProcessWatch:
             with suppress(OSError):
                 exit_file.write_bytes(b"")
         try:
-            self.descriptor = os.pidfd_open(process[0])
+            self.descriptor = pidfd_open(process[0])
         except ProcessLookupError:
             self.descriptor = -1
 

@@ -5,7 +5,7 @@
 - ``probe``: imports the libraries in a subprocess
 - ``versions``: Python and library versions
 - ``hardware``: accelerators, RDMA and memory
-- ``machine``: resource limits, /dev/shm, clock, addresses and ports
+- ``machine``: system calls, resource limits, /dev/shm, clock, addresses and ports
 - ``batch_system``: the scheduler and its hosts
 - ``paths``: data, tokenizer, weights, certificates and the run folder
 """

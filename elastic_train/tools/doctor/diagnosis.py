@@ -84,6 +84,7 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Chec
         ("device memory", lambda: hardware.judge_device(config, probing.result_or_empty())),
         ("host memory", lambda: hardware.judge_host(config, probing.result_or_empty(), hardware.host_memory())),
         ("shared memory", lambda: machine.judge_shared_memory(machine.shared_memory_bytes(), config)),
+        ("system calls", machine.judge_system_calls),
         ("limits", lambda: machine.judge_limits(machine.limits(), has_rdma=bool(hardware.rdma_ports()))),
         ("clock", lambda: machine.judge_clock(machine.is_clock_synced(), config)),
         ("addresses", lambda: machine.judge_addresses(config)),

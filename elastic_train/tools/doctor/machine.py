@@ -1,4 +1,4 @@
-"""Check resource limits, /dev/shm, clock synchronization, the environment, and this machine's addresses and ports."""
+"""Check system calls, resource limits, /dev/shm, the clock, the environment, and this machine's addresses and ports."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from elastic_train.observe import messages
 from elastic_train.orchestrator.addresses import address_of, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import has_proxy, settle_temporary_folder
+from elastic_train.system_calls import refused_call
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 
@@ -73,6 +74,12 @@ def is_clock_synced() -> bool | None:
         return None
     status = ctypes.c_int.from_buffer(state, _TIMEX_STATUS).value
     return code != _TIME_ERROR and not status & _STA_UNSYNC
+
+
+def judge_system_calls() -> Iterator[Finding]:
+    """Try the calls that an old kernel or a container's seccomp profile may refuse."""
+    refusal = refused_call()
+    yield error(refusal) if refusal else ok(f"Linux {os.uname().release} allows pidfds and files in memory")
 
 
 def judge_limits(has: Limits, *, has_rdma: bool) -> Iterator[Finding]:

@@ -23,6 +23,7 @@ from elastic_train.peer_ckpt.layout import Layout
 from elastic_train.peer_ckpt.shards import combine, hash_tensors, load_tensors, tensor_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.system_calls import memfd_create
 from tests.support.replica_groups import Alone, each, together
 from tests.support.reports import ROW
 
@@ -617,7 +618,7 @@ class Left:
     """What the ranks of an earlier incarnation left in memory, a donor's state on each."""
 
     def __init__(self, ranks: int) -> None:
-        self.files = [os.memfd_create("rank", os.MFD_CLOEXEC) for _ in range(ranks)]
+        self.files = [memfd_create("rank") for _ in range(ranks)]
         self.memories = [SharedMemory(self.path(rank), room=64 << 20) for rank in range(ranks)]
         self.donors = [donor_at(LAST - 2, first=100.0 * (rank + 1)) for rank in range(ranks)]
         self.parts = [self._moved(rank, snapshot) for rank, (_, snapshot) in enumerate(self.donors)]

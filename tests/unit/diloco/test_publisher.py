@@ -16,6 +16,7 @@ from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory, read_index
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.system_calls import memfd_create
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
@@ -268,7 +269,7 @@ class Estate:
     """The shared memory of a rank, as it would be found if the rank died now."""
 
     def __init__(self) -> None:
-        self._file = os.memfd_create("rank", os.MFD_CLOEXEC)
+        self._file = memfd_create("rank")
         self.memory = SharedMemory(f"/proc/self/fd/{self._file}", room=64 << 20)
 
     @property

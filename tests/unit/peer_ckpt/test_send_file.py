@@ -21,6 +21,7 @@ from elastic_train.peer_ckpt.layout import CHECKSUM_BYTES
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.system_calls import memfd_create
 from tests.support.waiting import wait_until
 from tests.unit.peer_ckpt.test_tls import make_authority, make_member
 
@@ -36,7 +37,7 @@ OTHER_HOST = "127.0.0.2"
 
 @pytest.fixture
 def file() -> Iterator[int]:
-    made = os.memfd_create("test", os.MFD_CLOEXEC)
+    made = memfd_create("test")
     yield made
     os.close(made)
 
@@ -234,7 +235,7 @@ def read_head(connection: socket.socket) -> bytes:
 
 
 def test_a_part_that_was_written_meanwhile_comes_from_another_donor() -> None:
-    first, second = (os.memfd_create("test", os.MFD_CLOEXEC) for _ in range(2))
+    first, second = (memfd_create("test") for _ in range(2))
     memories = [SharedMemory(f"/proc/self/fd/{file}", room=ROOM) for file in (first, second)]
     snapshots = [state(memory) for memory in memories]
     servers = [serve(snapshot, memory) for snapshot, memory in zip(snapshots, memories, strict=True)]

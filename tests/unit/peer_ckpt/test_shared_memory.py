@@ -31,6 +31,7 @@ from elastic_train.peer_ckpt.shared_memory import (
     write_index,
 )
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.system_calls import memfd_create
 
 ROOM = 64 << 20
 HEADER = {"outer_step": 3, "state_hash": -7, "rank_hash": 5, "extra": {"lr": [0.1]}}
@@ -39,7 +40,7 @@ HEADER = {"outer_step": 3, "state_hash": -7, "rank_hash": 5, "extra": {"lr": [0.
 @pytest.fixture
 def file() -> Iterator[int]:
     """A file as a ReplicaActor makes one."""
-    made = os.memfd_create("test", os.MFD_CLOEXEC)
+    made = memfd_create("test")
     yield made
     os.close(made)
 

@@ -19,6 +19,7 @@ from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.replica.fork_server import driver_files
 from elastic_train.replica.health import process_watch
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, exit_file, is_importing
+from elastic_train.system_calls import pidfd_open
 from tests.support.waiting import wait_until
 
 GONE_S = 20
@@ -119,7 +120,7 @@ def begun(process: subprocess.Popen[str]) -> psutil.Process:
 
 def exits(*processes: psutil.Process) -> Callable[[], bool]:
     """Whether all of them have ended, after a while; zombies have."""
-    waiting = [os.pidfd_open(process.pid) for process in processes]
+    waiting = [pidfd_open(process.pid) for process in processes]
     return lambda: all(select.select([descriptor], [], [], GONE_S)[0] for descriptor in waiting)
 
 

@@ -1,0 +1,85 @@
+"""Linux's pidfds and files in memory, on every build of Python.
+
+A Python that was built against old headers, as conda-forge's is, lacks these functions whatever the kernel can do. They
+then go by their numbers, since glibc wraps pidfds only from 2.36 on, and musl not at all. A rank's proxy imports this
+module, so it imports almost nothing.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import signal
+from collections.abc import Callable
+
+# These two have one number on all architectures.
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
+_MEMFD_CREATE = {"x86_64": 319, "aarch64": 279}
+_MFD_CLOEXEC = 1
+
+# Loaded now: a fork or a signal handler should not enter the dynamic linker.
+_syscall = ctypes.CDLL(None, use_errno=True).syscall
+_syscall.restype = ctypes.c_long
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor of a process, which is readable once the process has ended. No program inherits it.
+
+    Raises:
+        ProcessLookupError: there is no such process.
+    """
+    own: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
+    return own(pid) if own else _call(_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process of a descriptor, and never to a later one with the same pid.
+
+    Raises:
+        ProcessLookupError: the process is gone.
+    """
+    if own := getattr(signal, "pidfd_send_signal", None):
+        own(pidfd, number)
+    else:
+        _call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new, anonymous file in memory. No program inherits it."""
+    own: Callable[[str, int], int] | None = getattr(os, "memfd_create", None)
+    if own:
+        return own(name, _MFD_CLOEXEC)
+    if (machine := os.uname().machine) not in _MEMFD_CREATE:
+        raise OSError(errno.ENOSYS, f"this Python lacks it, and its number on {machine} is unknown")
+    return _call(_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
+
+
+def refused_call() -> str:
+    """Try the calls. Return a message that names the first one that this machine refuses; "" if all work."""
+    name = "pidfd_open"
+    try:
+        process = pidfd_open(os.getpid())
+        try:
+            name = "pidfd_send_signal"
+            pidfd_send_signal(process, 0)
+        finally:
+            os.close(process)
+        name = "memfd_create"
+        os.close(memfd_create("trial"))
+    except OSError as error:
+        return (
+            f"the system call {name} fails on this machine ({error.strerror}; Linux {os.uname().release}): a run needs "
+            "Linux 5.3 or later, and in a container a seccomp profile that allows the call"
+        )
+    return ""
+
+
+def _call(*arguments: int | bytes) -> int:
+    # syscall(2) reads each argument as a long, and ctypes would pass an int.
+    result: int = _syscall(*(each if isinstance(each, bytes) else ctypes.c_long(each) for each in arguments))
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result

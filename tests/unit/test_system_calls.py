@@ -1,0 +1,111 @@
+import errno
+import os
+import select
+import signal
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from elastic_train.system_calls import memfd_create, pidfd_open, pidfd_send_signal, refused_call
+
+# A real seccomp filter, as a container's runtime installs it: one call fails with an errno, and all others pass.
+FILTERED = """
+import ctypes, os, signal, struct, sys
+number, code, lacking = map(int, sys.argv[1:4])
+if lacking:
+    for module, name in ((os, "pidfd_open"), (os, "memfd_create"), (signal, "pidfd_send_signal")):
+        vars(module).pop(name, None)
+rules = [(0x20, 0, 0, 0), (0x15, 0, 1, number), (0x06, 0, 0, 0x50000 | code), (0x06, 0, 0, 0x7FFF0000)]
+program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+prctl = ctypes.CDLL(None).prctl
+assert prctl(38, 1, 0, 0, 0) == 0
+assert prctl(22, 2, struct.pack("HP", len(rules), ctypes.addressof(program)), 0, 0) == 0
+"""
+NUMBERS = {"pidfd_open": 434, "pidfd_send_signal": 424, "memfd_create": 319 if os.uname().machine == "x86_64" else 279}
+
+
+def filtered(call, code, program, *, lacking=False):
+    command = [sys.executable, "-c", FILTERED + program, *map(str, (NUMBERS[call], code, int(lacking)))]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+
+@pytest.fixture(params=["as built", "lacking"])
+def python(request, monkeypatch):
+    if request.param == "lacking":
+        for name in ("os.pidfd_open", "os.memfd_create", "os.MFD_CLOEXEC", "signal.pidfd_send_signal"):
+            monkeypatch.delattr(name, raising=False)
+
+
+def test_a_pidfd_signals_its_process_and_shows_its_end(python):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        pidfd = pidfd_open(process.pid)
+        assert not os.get_inheritable(pidfd)
+        assert not select.select([pidfd], [], [], 0)[0]
+
+        pidfd_send_signal(pidfd, signal.SIGUSR2)
+
+        assert select.select([pidfd], [], [], 60)[0]
+        assert process.wait() == -signal.SIGUSR2
+    with pytest.raises(ProcessLookupError):
+        pidfd_send_signal(pidfd, 0)
+    with pytest.raises(ProcessLookupError):
+        pidfd_open(process.pid)
+    os.close(pidfd)
+
+
+def test_a_file_in_memory_opens_by_its_path(python):
+    with open(memfd_create("rank 0"), "wb", buffering=0) as file:
+        file.write(b"state")
+        path = f"/proc/self/fd/{file.fileno()}"
+
+        assert os.readlink(path).startswith("/memfd:rank 0")
+        assert not os.get_inheritable(file.fileno())
+        with open(path, "rb") as other:
+            assert other.read() == b"state"
+
+
+def test_the_trial_passes_and_leaves_no_descriptor(python):
+    before = os.listdir("/proc/self/fd")
+
+    assert refused_call() == ""
+    assert set(os.listdir("/proc/self/fd")) <= set(before)
+
+
+def test_no_number_is_guessed_on_another_architecture(monkeypatch):
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    monkeypatch.setattr("os.uname", lambda: SimpleNamespace(machine="s390x", release="6.1"))
+
+    assert "memfd_create fails on this machine (this Python lacks it, and its number on s390x" in refused_call()
+
+
+@pytest.mark.parametrize(("code", "lacking"), [(errno.EPERM, False), (errno.ENOSYS, True)])
+@pytest.mark.parametrize("call", NUMBERS)
+def test_a_refused_call_is_named(call, code, lacking):
+    program = "from elastic_train.system_calls import refused_call; print(refused_call())"
+
+    said = filtered(call, code, program, lacking=lacking).stdout
+
+    assert said.startswith(f"the system call {call} fails on this machine ({os.strerror(code)}; Linux")
+
+
+def test_the_doctor_reports_a_refused_call():
+    program = """
+from elastic_train.tools.doctor.diagnosis import checks_of, lines, run_checks
+print(*lines(run_checks([check for check in checks_of(None) if check.name == "system calls"])))
+"""
+    assert filtered("pidfd_open", errno.EPERM, program).stdout.startswith(
+        "error    system calls  the system call"
+    )
+
+
+def test_a_host_with_a_refused_call_does_not_serve():
+    program = """
+from elastic_train.orchestrator.scheduler.host_worker import main
+sys.exit(main(["--address", "127.0.0.1", "--isolation", "0"]))
+"""
+    done = filtered("memfd_create", errno.EPERM, program)
+
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "the system call memfd_create fails" in done.stderr
