@@ -29,6 +29,7 @@
 - ``atomic_file``: atomic file writes
 - ``process_setup``: output redirection and the DNS timeout
 - ``machine_limits``: the cores and memory that this process may use
+- ``system_calls``: pidfds and files in memory, on every build of Python
 - ``number_flags``: float flags that must be finite
 """
 

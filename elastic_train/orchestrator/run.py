@@ -47,6 +47,7 @@ from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
+from elastic_train.system_calls import refused_call
 
 logger = logging.getLogger(__name__)
 
@@ -92,6 +93,8 @@ def run(
         ConfigError: the config does not match that run's checkpoint.
         EnvironmentProblem: this machine cannot run this config, or that run left no valid checkpoint.
     """
+    if refusal := refused_call():
+        raise EnvironmentProblem(refusal)
     notes = (*notes, *filter(None, [settle_temporary_folder()]))
     with serving_if_slow():
         return _check_and_run(config, notes, name, run_dir, resume, view, job)
