@@ -5,15 +5,27 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import ipaddress
+import queue
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
+from elastic_train.clock import Clock
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.remote_shell import RemoteShell
 
-_CONNECT_S = 2.0
+_ANSWER_S = 5.0
+"""For one look at an external Lighthouse, with the lookup of its name."""
+_RETRY_S = 1.0
+_PATIENCE_S = 10.0
+"""A script may have started the Lighthouse just before the run."""
+_JOB_PATIENCE_S = 1800.0
+"""A controller's job starts unattended, also in mid-training, and is not queued again once it has failed."""
+_PAGE_BYTES = 4096
 _LOOKUPS = 16
 """Hosts that are resolved at the same time."""
 _ANY_PORT = 9
@@ -76,7 +88,7 @@ def try_addresses(config: RunConfig) -> tuple[list[str], list[str]]:
                     f"{port_key} = {port} cannot be used on {host} ({_why(error)}): choose another port, or 0 for any"
                 )
     notes = [problems.pop(key) for key in list(problems) if key.startswith("dashboard.")]
-    return list(problems.values()), [*notes, *filter(None, [_lighthouse_note(config)])]
+    return list(problems.values()), notes
 
 
 def _listeners(config: RunConfig) -> Iterator[tuple[str, str, str, int]]:
@@ -100,19 +112,69 @@ def _listeners(config: RunConfig) -> Iterator[tuple[str, str, str, int]]:
         yield "dashboard.host", config.dashboard.host, "dashboard.port", config.dashboard.port
 
 
-def _lighthouse_note(config: RunConfig) -> str:
-    """Return a note if the external Lighthouse does not answer, else "". It may be started after the run."""
-    if not config.lighthouse.address:
-        return ""
-    place = urlsplit(config.lighthouse.address)
+def await_lighthouse(
+    address: str,
+    progress: Callable[[str], None],
+    clock: Clock,
+    *,
+    is_job: bool,
+    sleep: Callable[[float], None] = time.sleep,  # noqa: TID251
+) -> None:
+    """Return once the external Lighthouse answers. The first failure is reported at once.
+
+    Args:
+        address: "": there is none.
+        is_job: whether the controller is a scheduler's job, which waits much longer.
+
+    Raises:
+        EnvironmentProblem: it has not answered in time.
+    """
+    patience_s = _JOB_PATIENCE_S if is_job else _PATIENCE_S
+    deadline, reported = clock.monotonic() + patience_s, ""
+    while address and (problem := lighthouse_problem(address)):
+        if clock.monotonic() + _RETRY_S >= deadline:
+            raise EnvironmentProblem(problem)
+        if not reported:
+            progress(reported := f"waiting up to {patience_s:g} s, because {problem}")
+        sleep(_RETRY_S)
+
+
+def lighthouse_problem(address: str) -> str:
+    """Look at an external Lighthouse once. Return a sentence that says why it cannot be used; "" if it answers."""
+    found: queue.SimpleQueue[str] = queue.SimpleQueue()
+    # No timeout of a socket bounds the resolver, or a server that answers byte by byte.
+    threading.Thread(target=lambda: found.put(_ask_lighthouse(address)), name="lighthouse", daemon=True).start()
     try:
-        socket.create_connection((place.hostname, place.port or 80), _CONNECT_S).close()
-    except (OSError, ValueError) as error:
-        return (
-            f'lighthouse.address = "{config.lighthouse.address}" does not answer ({_why(error)}): start that '
-            "Lighthouse, or remove the key"
-        )
-    return ""
+        why = found.get(timeout=_ANSWER_S)
+    except queue.Empty:
+        why = _no_answer()
+    return why and f'lighthouse.address (or TORCHFT_LIGHTHOUSE) = "{address}" {why}, or unset it for the run\'s own'
+
+
+def _ask_lighthouse(address: str) -> str:
+    """Read its status page, past any proxy. A request for a quorum or a heartbeat would count as a replica."""
+    place = urlsplit(address)
+    other = "is not a Lighthouse, something else listens there ({}): correct the port"
+    try:
+        with contextlib.closing(HTTPConnection(place.hostname or "", place.port, timeout=_ANSWER_S)) as connection:
+            connection.request("GET", "/status")
+            with connection.getresponse() as answer:
+                is_lighthouse = b"quorum_id" in answer.read(_PAGE_BYTES)
+                return "" if is_lighthouse else other.format(f"HTTP {answer.status} without a quorum's status")
+    except (socket.gaierror, UnicodeError) as error:
+        return f"has an unknown name ({_why(error)}): correct the name"
+    except ConnectionRefusedError:
+        return "refuses connections: start that Lighthouse"
+    except TimeoutError:
+        return _no_answer()
+    except (HTTPException, ConnectionResetError, BrokenPipeError, ValueError):
+        return other.format("no answer in HTTP")
+    except OSError as error:
+        return f"cannot be reached ({_why(error)}): give an address that this machine reaches"
+
+
+def _no_answer() -> str:
+    return f"gives no answer within {_ANSWER_S:g} s: check that Lighthouse, its name and any firewall"
 
 
 def own_hosts(config: RunConfig) -> list[str]:

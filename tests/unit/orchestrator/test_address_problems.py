@@ -45,13 +45,3 @@ def test_two_keys_with_one_port(config):
     with closing(ReservedPort("127.0.0.1", 0)) as free:
         (problem,) = address_problems(config(dict.fromkeys(["lighthouse.port", "dashboard.port"], str(free.number))))
     assert problem.startswith("dashboard.port")
-
-
-def test_an_external_lighthouse_that_is_down_is_a_note(config):
-    with closing(ReservedPort("127.0.0.1", 0)) as port:
-        external = config({"lighthouse.address": f'"http://127.0.0.1:{port.number}"'})
-        problems, (note,) = try_addresses(external)
-        assert problems == []
-        assert "does not answer (Connection refused)" in note
-        port.listen()
-        assert try_addresses(external) == ([], [])
