@@ -16,6 +16,8 @@ from typing import Any, Literal
 
 import torch
 
+from elastic_train.machine_limits import usable_memory
+
 Kind = Literal["cpu", "cuda", "rocm"]
 
 _CACHED_NUMEL = 1 << 19
@@ -183,7 +185,7 @@ class _CpuModule(ModuleType):
         return "CPU"
 
     def get_device_properties(self, device: object = None) -> SimpleNamespace:
-        return SimpleNamespace(name="CPU", total_memory=host_memory())
+        return SimpleNamespace(name="CPU", total_memory=usable_memory().total)
 
     def memory_stats(self, device: object = None) -> dict[str, Any]:
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
@@ -196,5 +198,5 @@ class _CpuModule(ModuleType):
 
 
 def host_memory() -> int:
-    """Return this machine's memory in bytes."""
+    """Return the whole machine's memory in bytes. Unlike a container's limit, it cannot be raised during a run."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

@@ -14,6 +14,7 @@ from typing import Any
 import click
 from rich.table import Table
 
+from elastic_train.machine_limits import usable_cores
 from scripts.benchmarks.overhead_replica import ELASTIC, PLAIN, STOCK, Places, replicas
 from scripts.faults.faulted_run import make_target
 from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main, show_table
@@ -70,7 +71,7 @@ def bench_overhead(config: str, sync_every: int, batch: int, rounds: int, as_jso
 
     With --json the last line has these figures and the rounds. Exit code 0: measured; 1: a replica failed.
     """
-    if len(os.sched_getaffinity(0)) < _REPLICAS:
+    if usable_cores() < _REPLICAS:
         raise click.UsageError(f"{_REPLICAS} replicas need {_REPLICAS} cores")
     target = make_target(
         config,
@@ -136,7 +137,7 @@ def summarize(rounds: Sequence[Round], sync_every: int) -> dict[str, Any]:
         "stock_sync_pct": round(statistics.median(100 * r.stock_sync / r.plain for r in rounds), 3),
         "sync_every": sync_every,
         "rounds": [{arm: round(getattr(r, arm), 4) for arm in ARMS} for r in rounds],
-        "note": f"{_REPLICAS} replicas, each on one of {os.cpu_count()} cores",
+        "note": f"{_REPLICAS} replicas, each on one of {usable_cores()} cores",
     }
 
 

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-import psutil
 
 from elastic_train.config import DilocoConfig
 from elastic_train.events import Record, read_all
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.machine_limits import usable_memory
 from elastic_train.replica.memory_files import MemoryFiles
 from scripts.benchmarks.scale_replica import LOG, Scale, run_replica
 from scripts.faults.sync.lighthouse import Lighthouse
@@ -65,7 +65,7 @@ def bench_scale(state_gb: float, step_s: float, overlap_steps: int, rounds: int,
     Exit code 0: measured; 1: a replica failed; 2: wrong use; 130: interrupted.
     """
     numel = round(state_gb * 1e9 / _STATE_BYTES)
-    if 2 * _HELD_BYTES * numel > psutil.virtual_memory().available:
+    if 2 * _HELD_BYTES * numel > usable_memory().available:
         raise click.UsageError(f"it takes {2 * _HELD_BYTES * numel / 1e9:.0f} GB of free memory: lower --state_gb")
     plain_new_s, plain_s = map(
         statistics.median, zip(*(_plain(_STATE_BYTES * numel) for _ in range(rounds)), strict=True)

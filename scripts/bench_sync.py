@@ -10,9 +10,9 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
-import psutil
 from rich.table import Table
 
+from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.tools.planning.traffic import Rates, sent_bytes, sync_seconds
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
@@ -108,7 +108,7 @@ def bench_sync(
         "long": None,
         "rounds": rounds,
         "bucket_mb": bucket_mb,
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": usable_cores(),
         "load": round(os.getloadavg()[0], 2),
         "failed": [],
     }
@@ -275,7 +275,7 @@ def grown(name: str, growth_mib: float, bucket_bytes: int) -> list[str]:
 def _replicas(count: int, numel: int, bucket_bytes: int) -> Replicas:
     from scripts.benchmarks.sync_replica import Replicas, needed_bytes
 
-    needed, free = needed_bytes(numel, count, bucket_bytes), psutil.virtual_memory().available
+    needed, free = needed_bytes(numel, count, bucket_bytes), usable_memory().available
     if needed + _MARGIN_BYTES > free:
         raise MemoryError(f"not measured: it takes {needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free")
     return Replicas(count, numel, bucket_bytes)

@@ -10,9 +10,9 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
-import psutil
 from rich.table import Table
 
+from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.observe.report.figures import spread
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
@@ -104,7 +104,7 @@ def bench_transfer(mib: int, rounds: int, streams: int, link_mib: int, link_mbit
         "streams": streams,
         "link_mib": link_mib,
         "link_mbit": link_mbit,
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": usable_cores(),
         "load": round(os.getloadavg()[0], 2),
         "failed": [],
     }
@@ -244,7 +244,7 @@ def _add_donors(figures: dict[str, Any], rounds: int, streams: int) -> None:
 def _need(size: int, donors: int) -> None:
     from scripts.benchmarks.transfer_peers import needed_bytes
 
-    needed, free = needed_bytes(size, donors), psutil.virtual_memory().available
+    needed, free = needed_bytes(size, donors), usable_memory().available
     if needed + _MARGIN_BYTES > free:
         raise MemoryError(f"not measured: it takes {needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free")
 

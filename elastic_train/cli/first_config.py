@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import psutil
-
 from elastic_train.cli.first_data import (
     SELECTING,
     absolute,
@@ -32,6 +30,7 @@ from elastic_train.data.input_checks import check_inputs, preview_holdout, sourc
 from elastic_train.data.run_data import extent
 from elastic_train.data.sources import STDLIB, Source, source_of
 from elastic_train.data.tokenizer import Tokenizer
+from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.planning.memory import memory_of
@@ -328,12 +327,13 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
         yield str(problem)
     if found.ids:
         return
-    memory, total = memory_of(config, accelerated=False), psutil.virtual_memory().total
+    memory, has = memory_of(config, accelerated=False), usable_memory()
     needed = (memory.on_host + memory.on_device) * replicas * config.orchestrator.procs_per_replica
-    if needed > total or shape_of(config.model).dim >= _LARGE_DIM:
+    if needed > has.total or shape_of(config.model).dim >= _LARGE_DIM:
+        example = "fewer --replicas" if config.model.flavor in ("tiny", "20M") else "--size 20M"
         yield (
-            f"{config.model.flavor} is too large for this machine, which has no accelerator: it needs about "
-            f"{size_text(needed)} of its {size_text(total)} of memory. Choose a smaller one, such as --size 20M"
+            f"{config.model.flavor} is too large for {has.owner}, which has no accelerator: it needs about "
+            f"{size_text(needed)} of its {size_text(has.total)} of memory. Choose a smaller run, such as {example}"
         )
 
 

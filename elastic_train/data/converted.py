@@ -27,6 +27,7 @@ from elastic_train.data.folder_listing import sampled, size_text
 from elastic_train.data.run_data import settled
 from elastic_train.data.sources import Source, find_source, name_bad_encodings
 from elastic_train.data.text_files import spans_lines
+from elastic_train.machine_limits import usable_cores
 
 if TYPE_CHECKING:
     from elastic_train.data.conversion import ConversionPart
@@ -255,7 +256,7 @@ def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple
     """
     from elastic_train.data.conversion import convert
 
-    count = min(len(parts), len(os.sched_getaffinity(0)))
+    count = min(len(parts), usable_cores())
     if count <= 1:
         for number, (part, target) in parts.items():
             yield number, asdict(convert(part, target))

@@ -7,20 +7,16 @@ import queue
 import shutil
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
-
 from elastic_train.clock import Clock
+from elastic_train.machine_limits import tightest_memory
 
 EVERY_S = 10.0
 _WAIT_S = 0.02
 """How long a step waits for a measurement. A slower one goes with a later step."""
-
-_CGROUP_V2 = ("memory.current", "memory.max", ("active_file", "inactive_file"))
-_CGROUP_V1 = ("memory.usage_in_bytes", "memory.limit_in_bytes", ("total_active_file", "total_inactive_file"))
 
 Figures = dict[str, float | str]
 
@@ -62,6 +58,7 @@ class ResourceMeter:
         with suppress(OSError, ValueError, LookupError):
             figures["host_memory_used_bytes"], figures["host_memory_limit_bytes"] = tightest_memory()
         with suppress(OSError):
+            # Also in a container the load is that of the whole host, so all its cores count.
             figures["host_load_ratio"] = round(os.getloadavg()[0] / (os.cpu_count() or 1), 3)
         with suppress(OSError):
             disk = shutil.disk_usage(self._run_dir)
@@ -69,29 +66,3 @@ class ResourceMeter:
             if disk.total:
                 figures |= {"disk_free_bytes": disk.free, "disk_size_bytes": disk.total}
         self._measured.put(figures)
-
-
-def tightest_memory(root: Path = Path("/")) -> tuple[int, int]:
-    """Return the used bytes and the limit of whichever has the least room: the host, or a cgroup of this process."""
-    host = psutil.virtual_memory()
-    limited = [(used, limit) for used, limit in _cgroup_memory(root) if 0 < limit < host.total]
-    return min([(host.total - host.available, host.total), *limited], key=lambda each: each[1] - each[0])
-
-
-def _cgroup_memory(root: Path) -> Iterator[tuple[int, int]]:
-    """Yield the used bytes and the limit of each cgroup above this process. Cached files do not count as used."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
-    except OSError:
-        return
-    for _, controllers, name in (line.split(":", 2) for line in lines):
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        used_file, limit_file, caches = _CGROUP_V1 if controllers else _CGROUP_V2
-        group = Path(name.lstrip("/"))
-        for folder in (root / "sys/fs/cgroup" / controllers / each for each in (group, *group.parents)):
-            # Without a limit the file says "max".
-            with suppress(OSError, ValueError):
-                limit, used = (int((folder / file).read_bytes()) for file in (limit_file, used_file))
-                stat = dict(line.split() for line in (folder / "memory.stat").read_text(encoding="utf-8").splitlines())
-                yield max(0, used - sum(int(stat.get(cache, 0)) for cache in caches)), limit

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import signal
 import sys
@@ -16,6 +15,7 @@ from pathlib import Path
 import psutil
 
 from elastic_train.events import read_all
+from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator.monarch_env import trainer_environment
 from scripts.benchmarks.checkpoint_progress import RESUMED, TRAINED, progress_path, tokens_contained
 from scripts.benchmarks.goodput import goodput
@@ -178,7 +178,7 @@ def started(name: str, target: Target, run_dir: Path, *, max_restarts: int) -> I
             *("--checkpoints", str(checkpoints), "--interval", str(CHECKPOINT_STEPS), "--", *target.flags),
         ]
         environment = trainer_environment(
-            replicas=target.replicas, procs=target.ranks, cores=os.cpu_count() or 1, interface="lo"
+            replicas=target.replicas, procs=target.ranks, cores=usable_cores(), interface="lo"
         )
         # The agent's own store keeps the addresses of dead ranks, at which a restart then fails and is repeated.
         environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"

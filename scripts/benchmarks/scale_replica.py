@@ -25,6 +25,7 @@ from elastic_train.events import EventWriter
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.line_file import LineFile
+from elastic_train.machine_limits import usable_cores
 from elastic_train.peer_ckpt.shards import load_optimizer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -113,7 +114,7 @@ def run_replica(scale: Scale, place: Place, memory_path: str) -> None:
         engine.open_membership()
         engine.enter()
     # Both replicas work at once from here on.
-    torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // 2))
+    torch.set_num_threads(max(1, usable_cores() // 2))
     step_s = scale.spec.step_s[0]
     while True:
         while not engine.due:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.events import read_all
+from elastic_train.machine_limits import usable_cores
 from scripts.faults.check_run import Strike, judge
 from scripts.faults.fault_plan import FaultPlan
 from scripts.testbed.launched_run import WITHOUT_HOLDOUT, LaunchedRun, config_path
@@ -47,7 +48,7 @@ class Target:
     @property
     def note(self) -> str:
         """The conditions to print beside every measured figure."""
-        shape = f"{self.replicas} replicas x {self.ranks} processes on {os.cpu_count()} cores"
+        shape = f"{self.replicas} replicas x {self.ranks} processes on {usable_cores()} cores"
         pause_s = self.resolved.debug.min_step_s
         return f"{shape}; debug.min_step_s = {pause_s:g} stands for an accelerator" if pause_s else shape
 

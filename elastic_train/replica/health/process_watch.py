@@ -22,6 +22,7 @@ from pathlib import Path
 import psutil
 
 from elastic_train.clock import Clock
+from elastic_train.machine_limits import cgroups
 from elastic_train.system_calls import pidfd_open
 
 # linux/pidfd.h: struct pidfd_info (first published size), PIDFD_GET_INFO and PIDFD_INFO_EXIT.
@@ -161,17 +162,9 @@ class OomWatch:
 
 def _counters(root: Path) -> Iterator[Path]:
     """Yield files that may have the count, the narrowest first."""
-    mount = root / "sys/fs/cgroup"
-    with suppress(OSError):
-        for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
-            _, controllers, name = line.split(":", 2)
-            group = Path(name.lstrip("/"))
-            # A container may see its own cgroup at the top, and memory may be accounted only further up.
-            for folder in (group, *group.parents):
-                if not controllers:
-                    yield mount / folder / "memory.events"
-                elif "memory" in controllers.split(","):
-                    yield mount / "memory" / folder / "memory.oom_control"
+    # Memory may be accounted only further up.
+    for folder, version in cgroups("memory", root):
+        yield folder / ("memory.oom_control" if version == 1 else "memory.events")
     yield root / "proc/vmstat"
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import RunConfig
+from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.doctor import batch_system, hardware, machine, paths, versions
 from elastic_train.tools.doctor.finding import Finding, Level, error
@@ -82,12 +83,13 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Chec
         ),
         ("rdma", lambda: hardware.judge_rdma(hardware.rdma_ports(), probing.result_or_empty(), config)),
         ("device memory", lambda: hardware.judge_device(config, probing.result_or_empty())),
-        ("host memory", lambda: hardware.judge_host(config, probing.result_or_empty(), hardware.host_memory())),
+        ("host memory", lambda: hardware.judge_host(config, probing.result_or_empty(), usable_memory())),
         ("shared memory", lambda: machine.judge_shared_memory(machine.shared_memory_bytes(), config)),
         ("system calls", machine.judge_system_calls),
         ("limits", lambda: machine.judge_limits(machine.limits(), has_rdma=bool(hardware.rdma_ports()))),
         ("clock", lambda: machine.judge_clock(machine.is_clock_synced(), config)),
         ("addresses", lambda: machine.judge_addresses(config)),
+        ("lighthouse", lambda: machine.judge_lighthouse(config)),
         ("ports", machine.judge_ports),
         ("environment", machine.judge_environment),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),

@@ -7,14 +7,13 @@ from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 
-import psutil
-
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.machine_limits import HostMemory
 from elastic_train.observe import messages
 from elastic_train.orchestrator.visible_devices import Accelerators
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.probe import Accelerator, Probe
-from elastic_train.tools.planning.memory import memory_of
+from elastic_train.tools.planning.memory import memory_of, needed_on_host
 
 _CARDS = Path("/sys/class/infiniband")
 ON_THIS_MACHINE = ("local", "process")
@@ -127,19 +126,6 @@ def _read(file: Path) -> str:
         return ""
 
 
-@dataclass(frozen=True, kw_only=True)
-class HostMemory:
-    """Bytes."""
-
-    total: int
-    available: int
-
-
-def host_memory() -> HostMemory:
-    found = psutil.virtual_memory()
-    return HostMemory(total=found.total, available=found.available)
-
-
 def judge_device(config: RunConfig | None, probe: Probe) -> Iterator[Finding]:
     """Check that a rank fits into an accelerator's memory."""
     if config is None:
@@ -169,19 +155,15 @@ def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Itera
     if config is None:
         return
     here = config.scheduler.kind in ON_THIS_MACHINE
-    memory = memory_of(config, accelerated=bool(probe.accelerators) or not here)
-    orchestrator = config.orchestrator
-    ranks = orchestrator.procs_per_replica // orchestrator.hosts_per_replica
-    on_host = memory.on_host + (memory.on_device if here and not probe.accelerators else 0)
-    needed = ranks * (config.replicas_per_host * on_host + memory.spare)
+    needed = needed_on_host(config, accelerated=bool(probe.accelerators) or not here)
     remedy = (
         "lower peer_ckpt.snapshots to 1, set recovery.standby = false, use more "
         "hosts for a replica, or fewer replicas on a host"
     )
     if not here:
-        yield ok(f"a host needs about {messages.size(needed)}; this machine has {messages.size(has.total)}")
+        yield ok(f"a host needs about {messages.size(needed)}; {has.owner} has {messages.size(has.total)}")
     elif needed > has.total:
-        yield error(f"{messages.size(needed)} are needed, and this machine has {messages.size(has.total)}", remedy)
+        yield error(f"{messages.size(needed)} are needed, and {has.owner} has {messages.size(has.total)}", remedy)
     elif needed > has.available:
         yield warning(
             f"{messages.size(needed)} are needed, and {messages.size(has.available)} of "
@@ -189,4 +171,4 @@ def judge_host(config: RunConfig | None, probe: Probe, has: HostMemory) -> Itera
             remedy,
         )
     else:
-        yield ok(f"about {messages.size(needed)} of {messages.size(has.total)}")
+        yield ok(f"about {messages.size(needed)} of {messages.size(has.total)}" + (f" in {has.owner}" * has.is_limited))

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.machine_limits import usable_cores
+from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.observe import messages
-from elastic_train.orchestrator.addresses import address_of, try_addresses, with_addresses
+from elastic_train.orchestrator.addresses import address_of, lighthouse_problem, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import has_proxy, settle_temporary_folder
 from elastic_train.system_calls import refused_call
@@ -58,12 +58,12 @@ def limits() -> Limits:
 
 
 def shared_memory_bytes(place: Path = Path("/dev/shm")) -> int | None:
-    """Return the size of the shared memory file system, or None if it is missing."""
+    """Return what the shared memory file system can hold, or None if it is missing. Its files count as memory."""
     try:
         found = os.statvfs(place)
     except OSError:
         return None
-    return found.f_blocks * found.f_frsize
+    return min(found.f_blocks * found.f_frsize, usable_memory().total)
 
 
 def is_clock_synced() -> bool | None:
@@ -174,6 +174,18 @@ def judge_addresses(config: RunConfig | None) -> Iterator[Finding]:
     address = address_of(config.orchestrator.advertise_host)
     yield ok(f"hosts reach this machine at {address} ({interface_of(address) or 'no interface of its own'})")
     yield from map(warning, notes)
+
+
+def judge_lighthouse(config: RunConfig | None) -> Iterator[Finding]:
+    """Check that the external Lighthouse answers, if there is one."""
+    if config is None or not (address := config.lighthouse.address):
+        return
+    if not (found := lighthouse_problem(address)):
+        yield ok(f"{address} answers")
+    elif config.scheduler.kind == "kubernetes":
+        yield warning(found, "a controller in a pod may still reach it: run the doctor there")
+    else:
+        yield error(found)
 
 
 def judge_ports(ports: Path = _RANGE) -> Iterator[Finding]:

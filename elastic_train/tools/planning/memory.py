@@ -278,3 +278,11 @@ def _spare(config: RunConfig, share: Share) -> int:
     """Return the extra bytes for a slow peer. An anchor on the accelerator needs none: it is published as a copy."""
     keeps = config.diloco.engine == "elastic" and config.peer_ckpt.snapshots > 1
     return 2 * _OUTER_BYTES * share.numel if keeps and config.diloco.anchor_device == "host" else 0
+
+
+def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:
+    """Return the bytes for all ranks on a host, with one replica serving a slow peer."""
+    memory = memory_of(config, accelerated=accelerated)
+    ranks = config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
+    on_host = memory.on_host + (0 if accelerated else memory.on_device)
+    return ranks * (config.replicas_per_host * on_host + memory.spare)

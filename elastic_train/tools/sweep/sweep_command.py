@@ -9,13 +9,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
-import psutil
 from rich.console import Console
 from rich.text import Text
 
 from elastic_train.config import RunConfig
 from elastic_train.config.mixture import training_sources
-from elastic_train.machine_limits import usable_cores
+from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.orchestrator import visible_devices
 from elastic_train.tools.sweep import plot
 from elastic_train.tools.sweep import recommendation as report
@@ -137,7 +136,7 @@ def _folder_of(grid: Grid) -> Path:
 
 def _places(grid: Grid, jobs: int | None) -> list[dict[str, str]]:
     configs, found = [point.config for point in grid.points], visible_devices.find(os.environ)
-    cores, memory = usable_cores(), psutil.virtual_memory().available
+    cores, memory = usable_cores(), usable_memory().available
     wanted = jobs or runs_that_fit(configs, found, cores=cores, memory=memory)
     return places(configs, found, min(wanted, len(configs)))
 

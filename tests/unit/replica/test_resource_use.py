@@ -6,13 +6,12 @@ from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 
-import psutil
 import pytest
 
 from elastic_train.clock import ManualClock
 from elastic_train.events import FIELD_CHECKS
 from elastic_train.replica import resource_use
-from elastic_train.replica.resource_use import EVERY_S, ResourceMeter, tightest_memory
+from elastic_train.replica.resource_use import EVERY_S, ResourceMeter
 from elastic_train.run_records import ResourceUse
 
 
@@ -55,34 +54,3 @@ def test_a_disk_that_hangs_holds_up_one_thread_and_no_step(tmp_path: Path, monke
     answers.set()
     thread.join()
     assert meter.take()["disk_free_bytes"] == 1
-
-
-V1 = ("4:memory:/job/step", "memory/job", "memory.usage_in_bytes", "memory.limit_in_bytes", "total_")
-V2 = ("0::/job/step", "job", "memory.current", "memory.max", "")
-
-
-@pytest.mark.parametrize(
-    ("layout", "limit", "expected"),
-    [
-        (V1, "500", (400, 500)),
-        (V2, "500", (400, 500)),
-        (V2, "950", (700, 1000)),
-        (V2, "max", (700, 1000)),
-        (V1, "9223372036854771712", (700, 1000)),
-    ],
-)
-def test_the_limit_with_the_least_room_counts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: tuple[str, ...], limit: str, expected: tuple[int, int]
-) -> None:
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=1000, available=300))
-    membership, group, used_file, limit_file, prefix = layout
-    files = {
-        "proc/self/cgroup": f"3:cpu:/other\n{membership}\n",
-        f"sys/fs/cgroup/{group}/{used_file}": "490\n",
-        f"sys/fs/cgroup/{group}/{limit_file}": f"{limit}\n",
-        f"sys/fs/cgroup/{group}/memory.stat": f"shmem 7\n{prefix}active_file 60\n{prefix}inactive_file 30\n",
-    }
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text, encoding="utf-8")
-    assert tightest_memory(tmp_path) == expected

@@ -22,6 +22,8 @@ def test_only_a_recent_kill_in_the_own_cgroup_counts(tmp_path, cgroup, counter):
         (tmp_path / name).write_text(text)
 
     write("proc/self/cgroup", cgroup)
+    mounts = ("/sys/fs/cgroup rw - cgroup2 none rw", "/sys/fs/cgroup/memory rw - cgroup none rw,memory")
+    write("proc/self/mountinfo", "".join(f"2 1 0:1 / {mount}\n" for mount in mounts))
     write("proc/vmstat", "oom_kill 7\n")
     write(counter, "oom_kill_disable 0\noom_kill 2\n")
     clock = ManualClock()

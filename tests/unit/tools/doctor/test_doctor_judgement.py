@@ -10,12 +10,13 @@ import pytest
 from packaging.requirements import Requirement
 
 from elastic_train.config import RunConfig, load_config
+from elastic_train.machine_limits import HostMemory
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.visible_devices import Accelerators
 from elastic_train.tools.doctor import batch_system, hardware, machine, paths, versions
 from elastic_train.tools.doctor.batch_system import SchedulerReply
 from elastic_train.tools.doctor.finding import Finding, Level
-from elastic_train.tools.doctor.hardware import HostMemory, RdmaPort
+from elastic_train.tools.doctor.hardware import RdmaPort
 from elastic_train.tools.doctor.machine import UNLIMITED, Limits
 from elastic_train.tools.doctor.paths import FolderFacts
 from elastic_train.tools.doctor.probe import Accelerator, Probe, parsed

@@ -1,0 +1,114 @@
+"""An external Lighthouse that cannot be used is named before anything starts."""
+
+import socket
+import threading
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from elastic_train.clock import ManualClock
+from elastic_train.config import EnvironmentProblem, load_config
+from elastic_train.lighthouse.actor import load_native
+from elastic_train.orchestrator import addresses
+from elastic_train.orchestrator.addresses import ReservedPort, await_lighthouse, lighthouse_problem
+from elastic_train.tools.doctor.diagnosis import checks_of
+
+TINY = Path(__file__).parents[3] / "configs" / "llama3_tiny.toml"
+
+
+@pytest.fixture
+def port():
+    with closing(ReservedPort("127.0.0.1", 0)) as reserved:
+        yield reserved
+
+
+@pytest.fixture
+def address(port):
+    return f"http://127.0.0.1:{port.number}"
+
+
+@pytest.fixture
+def start_lighthouse(port, request):
+    def start():
+        server = load_native().LighthouseServer(bind=f"127.0.0.1:{port.number}", min_replicas=1)
+        request.addfinalizer(server.shutdown)
+
+    return start
+
+
+def test_the_doctor_tells_a_lighthouse_from_a_closed_port(address, start_lighthouse):
+    config = load_config(TINY, {}, {"TORCHFT_LIGHTHOUSE": address}).config
+    check = next(check for check in checks_of(config) if check.name == "lighthouse")
+
+    (closed,) = check.examine()
+    start_lighthouse()
+    (answering,) = check.examine()
+
+    assert (closed.level, answering.level) == ("error", "ok")
+    assert f'"{address}" refuses connections' in closed.text
+
+
+def test_a_port_that_gives_no_answer(port, address, monkeypatch):
+    monkeypatch.setattr(addresses, "_ANSWER_S", 0.1)
+    port.listen()
+
+    assert "gives no answer" in lighthouse_problem(address)
+
+
+def test_an_unknown_name(monkeypatch):
+    def unknown(*_):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+
+    assert "has an unknown name (Name or service not known)" in lighthouse_problem("http://head.invalid:29510")
+
+
+def test_a_resolver_that_hangs(monkeypatch, request):
+    released = threading.Event()
+    request.addfinalizer(released.set)
+    monkeypatch.setattr(addresses, "_ANSWER_S", 0.1)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: released.wait() and [])
+
+    assert "gives no answer" in lighthouse_problem("http://head.invalid:29510")
+
+
+@pytest.mark.parametrize("reply", [b"", b"SSH-2.0-x\r\n", b"HTTP/1.0 404 No\r\n\r\n", b"HTTP/1.0 200 OK\r\n\r\nhello"])
+def test_another_server(reply):
+    def answer():
+        with server.accept()[0] as connection:
+            connection.recv(4096)
+            connection.sendall(reply)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=answer, daemon=True).start()
+
+        assert "something else listens there" in lighthouse_problem(f"http://127.0.0.1:{server.getsockname()[1]}")
+
+
+@pytest.mark.parametrize(("is_job", "patience_s"), [(False, 10), (True, 1800)])
+def test_it_is_named_at_once_and_given_up_in_the_end(address, is_job, patience_s):
+    clock, said = ManualClock(), []
+
+    def progress(text):
+        said.append((clock.monotonic(), "refuses connections" in text))
+
+    with pytest.raises(EnvironmentProblem, match="refuses connections"):
+        await_lighthouse(address, progress, clock, is_job=is_job, sleep=clock.advance)
+
+    assert said == [(0, True)]
+    assert clock.monotonic() == pytest.approx(patience_s, abs=1)
+
+
+def test_a_job_outlasts_an_outage(address, start_lighthouse):
+    clock = ManualClock()
+
+    def sleep(seconds):
+        clock.advance(seconds)
+        if clock.monotonic() == 300:
+            start_lighthouse()
+
+    await_lighthouse(address, lambda _: None, clock, is_job=True, sleep=sleep)
+
+    assert clock.monotonic() == 300
