@@ -330,7 +330,7 @@ def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     memory, has = memory_of(config, accelerated=False), usable_memory()
     needed = (memory.on_host + memory.on_device) * replicas * config.orchestrator.procs_per_replica
     if needed > has.total or shape_of(config.model).dim >= _LARGE_DIM:
-        example = "fewer --replicas" if config.model.flavor in ("tiny", "20M") else "--size 20M"
+        example = "fewer --replicas" if config.model.flavor in ("tiny", "debugmodel", "20M") else "--size 20M"
         yield (
             f"{config.model.flavor} is too large for {has.owner}, which has no accelerator: it needs about "
             f"{size_text(needed)} of its {size_text(has.total)} of memory. Choose a smaller run, such as {example}"

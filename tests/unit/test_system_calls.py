@@ -95,9 +95,7 @@ def test_the_doctor_reports_a_refused_call():
 from elastic_train.tools.doctor.diagnosis import checks_of, lines, run_checks
 print(*lines(run_checks([check for check in checks_of(None) if check.name == "system calls"])))
 """
-    assert filtered("pidfd_open", errno.EPERM, program).stdout.startswith(
-        "error    system calls  the system call"
-    )
+    assert filtered("pidfd_open", errno.EPERM, program).stdout.startswith("error    system calls  the system call")
 
 
 def test_a_host_with_a_refused_call_does_not_serve():
@@ -109,3 +107,16 @@ sys.exit(main(["--address", "127.0.0.1", "--isolation", "0"]))
 
     assert (done.returncode, done.stdout) == (1, "")
     assert "the system call memfd_create fails" in done.stderr
+
+
+def test_a_run_with_a_refused_call_starts_nothing(tmp_path):
+    program = f"""
+from elastic_train.cli import main
+sys.argv[1:] = ["run", "llama3_tiny", "--run_dir", "{tmp_path}/run"]
+sys.exit(main())
+"""
+    done = filtered("pidfd_send_signal", errno.EPERM, program)
+
+    assert done.returncode == 2
+    assert "the system call pidfd_send_signal fails" in done.stderr
+    assert not (tmp_path / "run").exists()
