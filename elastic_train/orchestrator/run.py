@@ -28,7 +28,7 @@ from elastic_train.futures import within
 from elastic_train.line_file import LineFile
 from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
-from elastic_train.orchestrator.addresses import own_hosts, try_addresses, with_addresses
+from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.checkpoint_history import leading_to
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
@@ -119,6 +119,7 @@ def _check_and_run(
     problems, address_notes = try_addresses(addressed)
     if problems:
         raise EnvironmentProblem("\n".join(problems))
+    await_lighthouse(config.lighthouse.address, view.progress, SystemClock(), is_job=job is not None)
     if resume is None:
         refuse_step_without_run(config)
         checkpoint = None

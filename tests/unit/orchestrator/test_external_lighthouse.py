@@ -2,7 +2,7 @@
 
 import socket
 import threading
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -10,7 +10,8 @@ import pytest
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem, load_config
 from elastic_train.lighthouse.actor import load_native
-from elastic_train.orchestrator import addresses
+from elastic_train.observe.live import LiveView
+from elastic_train.orchestrator import addresses, run
 from elastic_train.orchestrator.addresses import ReservedPort, await_lighthouse, lighthouse_problem
 from elastic_train.tools.doctor.diagnosis import checks_of
 
@@ -112,3 +113,15 @@ def test_a_job_outlasts_an_outage(address, start_lighthouse):
     await_lighthouse(address, lambda _: None, clock, is_job=True, sleep=sleep)
 
     assert clock.monotonic() == 300
+
+
+def test_a_run_starts_nothing(address, tmp_path, monkeypatch):
+    monkeypatch.setattr(addresses, "_PATIENCE_S", 0.0)
+    monkeypatch.setattr(run, "serving_if_slow", nullcontext)
+    monkeypatch.setattr(run, "settle_temporary_folder", str)
+    config = load_config(TINY, {}, {"TORCHFT_LIGHTHOUSE": address}).config
+
+    with pytest.raises(EnvironmentProblem, match="refuses connections"):
+        run.run(config, (), name="tiny", run_dir=tmp_path / "run", resume=None, view=LiveView())
+
+    assert not (tmp_path / "run").exists()
