@@ -17,7 +17,8 @@
 - ``commit``: the two-phase commit, its guard, and the committed state
 - ``in_doubt``: how a survivor decides when a peer dies during the vote
 - ``publisher``: publishes a snapshot after each outer step
-- ``peers``: requests to and from peers outside a quorum
+- ``peer_endpoint``: what a rank shows to its peers and reports to the registry
+- ``peers``: requests to peers outside a quorum
 - ``healing``: loads a peer's state, to heal or to catch up
 - ``torchft_engine``: the other engine, torchft's own DiLoCo
 """

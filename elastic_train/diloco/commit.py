@@ -354,7 +354,7 @@ class MemberGuard:
 
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
-        slots = " ".join(map(str, self.still_training(())))
+        slots = " ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))
         if not slots:
             return "a replica or the Lighthouse does not answer, or fewer than lighthouse.min_replicas have asked"
         return f"{f'replicas {slots} have' if ' ' in slots else f'replica {slots} has'} not reached the sync"

@@ -38,7 +38,8 @@ from elastic_train.diloco.engine import (
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peers import DonorOffer, EngineSettings, PeerEndpoint, Peers, PeerState
+from elastic_train.diloco.peer_endpoint import PeerEndpoint
+from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import FAST_POLL_S, SLOW_POLL_S, QuorumRequest, QuorumWaiter
 from elastic_train.diloco.recent_syncs import RecentSyncs
@@ -79,6 +80,7 @@ class ElasticEngine(OuterSync):
         sync_events: SyncListener,
         memory: SharedMemory | None = None,
         recent: RecentSyncs | None = None,
+        registry: RegistryClient | None = None,
     ) -> None:
         """
         Args:
@@ -87,6 +89,7 @@ class ElasticEngine(OuterSync):
             make_quorum_request: creates the manager. From then on the replica sends heartbeats, and peers wait for it.
             memory: holds ``fragments`` and the snapshots for the next incarnation. None: use ordinary memory.
             recent: the syncs before the checkpoint that it starts from.
+            registry: this rank's client of ``identity.registry``; None: make one.
         """
         self._identity = identity
         self._config = config
@@ -98,7 +101,8 @@ class ElasticEngine(OuterSync):
         self._committed_state = CommittedState(fragments, control, quorums_before=identity.quorums_before)
         if recent is not None:
             self._committed_state.recent = recent
-        registry, attempt_log = RegistryClient(identity.registry, identity.token, tls=identity.tls), AttemptLog()
+        registry = registry or RegistryClient(identity.registry, identity.token, tls=identity.tls)
+        attempt_log = AttemptLog()
         self._peers = Peers(
             identity.slot,
             control.rank,
@@ -405,7 +409,7 @@ class ElasticEngine(OuterSync):
                 "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
             )
         self._phases.repeated = self.outer_step
-        self._peer_endpoint.at_sync = False
+        self._peer_endpoint.set_at_sync(False)
         self.rewind()
         return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
 

@@ -1,34 +1,32 @@
 """Requests between peers outside a quorum: for their outer step, the outcome of an attempt, or their state.
 
-``Peers`` sends the requests, and ``PeerEndpoint`` serves them.
+``Peers`` sends the requests, and ``PeerEndpoint`` serves them. A search asks only a few peers, those that the
+registry's reports suggest. Their own answers decide, so a stale report can delay a search but not mislead it.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+import random
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from itertools import islice
 
 import torch
 
-from elastic_train.diloco.engine import SyncListener
-from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
-from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.in_doubt import AttemptReply
 from elastic_train.diloco.votes_and_weights import IntRecord
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.members import Member, PeerEntry, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
-from elastic_train.peer_ckpt.server import PeerServer
-from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.tls import Tls
 
 logger = logging.getLogger(__name__)
 
 MAX_DONORS = 8
 _STATUS_TIMEOUT_S = 5.0
+_ASKED = 4
+"""Peers that one search asks, however many there are. Callers repeat a search until it succeeds."""
 
 Progress = Callable[[int, int, Mapping[int, int]], None]
 """Called with the bytes that this rank has received, the total to receive, and the bytes from each slot."""
@@ -155,7 +153,7 @@ class Peers:
 
         The next slot after this one wins a tie, which spreads concurrent joiners over the peers.
         """
-        found = self._newest_peers(at_least, among)
+        found = self._newest_peers(at_least, among, (), 1)
         return found[0] if found else None
 
     def offer(
@@ -181,8 +179,7 @@ class Peers:
             None if it is behind, has left at exactly ``at_least``, or does not answer. The timeout is long, so that a
             slow peer does not count as dead.
         """
-        entry = self._registry.peers().get(slot)
-        if entry is None or entry.incarnation != incarnation:
+        if (entry := self._entry(slot, incarnation)) is None:
             return None
         status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
         if status is None or status["incarnation"] != incarnation:
@@ -194,14 +191,26 @@ class Peers:
         """Return the registered replicas, including this one."""
         return [(slot, entry.incarnation) for slot, entry in self._registry.peers().items()]
 
-    def still_training(self, members: Collection[Member]) -> list[int]:
-        """Return the slots of those members that answer and have not reached their next sync."""
-        known, slots = self._registry.peers(), []
-        for slot, incarnation in members:
-            status = self._client.replica_status(known[slot].addresses[0]) if slot in known else None
-            if status and status["incarnation"] == incarnation and not (status["at_sync"] or status["left"]):
+    def still_training(self, members: Collection[Member], *, confirm: bool = True) -> list[int]:
+        """Return slots of those members that have not reached their next sync; at least one, if there are any.
+
+        Args:
+            confirm: return only members that answer. Otherwise a report to the registry is enough.
+        """
+        reports, known = self._reports(), self._registry.known.peers
+        living = [slot for slot, incarnation in members if slot in known and known[slot].incarnation == incarnation]
+        training = [slot for slot in living if slot in reports and not (reports[slot].at_sync or reports[slot].left)]
+        unreported = [slot for slot in living if slot not in reports]
+        slots, doubtful = ([], training + unreported) if confirm else (training, unreported)
+        for slot in _some(doubtful, _ASKED):
+            status = self._client.replica_status(known[slot].addresses[0])
+            if (
+                status
+                and status["incarnation"] == known[slot].incarnation
+                and not (status["at_sync"] or status["left"])
+            ):
                 slots.append(slot)
-        return slots
+        return sorted(slots)
 
     def confirms(self, offer: DonorOffer) -> Member | None:
         """Return a donor that confirms the offer as its current state, or None."""
@@ -219,8 +228,7 @@ class Peers:
 
     def ask(self, slot: int, incarnation: int, attempt: str, dead: frozenset[int]) -> AttemptReply | None:
         """Query that incarnation about an attempt. Return None if it does not answer."""
-        entry = self._registry.peers().get(slot)
-        if entry is None:
+        if (entry := self._entry(slot, incarnation)) is None:
             return None
         status = self._client.replica_status(entry.addresses[0], attempt, dead)
         if status is None or status["incarnation"] != incarnation:
@@ -237,8 +245,8 @@ class Peers:
         return self._registry.known.retired
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
-        """Return whether all processes of that incarnation have certainly ended."""
-        return self._registry.is_dead(slot, incarnation)
+        """Return whether all processes of that incarnation have certainly ended, by what was pushed so far."""
+        return self._registry.known.is_dead(slot, incarnation)
 
     def fetch(
         self,
@@ -298,6 +306,17 @@ class Peers:
         if self._rank == 0:
             self._registry.taken(self._slot, self._incarnation)
 
+    def _entry(self, slot: int, incarnation: int) -> PeerEntry | None:
+        """Return the registration of that incarnation. The local copy may lack it, so then ask the registry."""
+        entry = self._registry.known.peers.get(slot)
+        if entry is None or entry.incarnation != incarnation:
+            entry = self._registry.peers().get(slot)
+        return entry if entry is not None and entry.incarnation == incarnation else None
+
+    def _reports(self) -> Mapping[int, ReplicaProgress]:
+        """Return the progress that the replicas have reported; none if the registry does not answer."""
+        return self._registry.bulletin.progress if self._registry.refresh() else {}
+
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
         known = self._registry.peers()
@@ -333,7 +352,7 @@ class Peers:
         self, at_least: int, among: Collection[int] | None, avoid: Collection[Member], count: int
     ) -> DonorOffer | None:
         """Find donors by querying the peers."""
-        states = [state for state in self._newest_peers(at_least, among) if state.member not in avoid]
+        states = self._newest_peers(at_least, among, avoid, count)
         if not states:
             return None
         first = states[0]
@@ -344,25 +363,51 @@ class Peers:
             donors=tuple(state.member for state in same[:count]),
         )
 
-    def _newest_peers(self, at_least: int, among: Collection[int] | None) -> list[PeerState]:
-        """Return the peers at the newest outer step from ``at_least`` on, starting with the slot after this one."""
-        found: list[PeerState] = []
-        for slot, entry in self._registry.peers().items():
-            if slot == self._slot or (among is not None and slot not in among):
-                continue
-            status = self._client.replica_status(entry.addresses[0])
-            if status is not None and status["outer_step"] >= at_least:
-                found.append(
-                    PeerState(
-                        slot=slot,
-                        incarnation=status["incarnation"],
-                        outer_step=status["outer_step"],
-                        state_hash=status["state_hash"],
-                    )
-                )
+    def _newest_peers(
+        self, at_least: int, among: Collection[int] | None, avoid: Collection[Member], count: int
+    ) -> list[PeerState]:
+        """Return peers at the newest outer step found from ``at_least`` on, starting with the slot after this one.
+
+        Args:
+            count: how many are enough.
+        """
+        reports, known = self._reports(), self._registry.known.peers
+        slots = [
+            slot
+            for slot, entry in known.items()
+            if slot != self._slot and (among is None or slot in among) and (slot, entry.incarnation) not in avoid
+        ]
+        steps = {slot: reports[slot].outer_step for slot in slots if slot in reports}
+        ahead = sorted(
+            (slot for slot, step in steps.items() if step >= at_least),
+            key=lambda slot: (-steps[slot], slot < self._slot, slot),
+        )
+        found = list(islice(self._states(known, ahead[: _ASKED + count], at_least), count))
+        others = _some([slot for slot in slots if slot not in steps], _ASKED)
+        if not found:
+            # A peer that is cut off from the registry may be further than its last report.
+            others += _some([slot for slot, step in steps.items() if step < at_least], 1)
+        found += self._states(known, others, at_least)
         best = max((state.outer_step for state in found), default=0)
         newest = [state for state in found if state.outer_step == best]
         return sorted(newest, key=lambda state: (state.slot <= self._slot, state.slot))
+
+    def _states(self, known: Mapping[int, PeerEntry], slots: Sequence[int], at_least: int) -> Iterator[PeerState]:
+        """Ask these peers one by one, and yield the states from outer step ``at_least`` on."""
+        for slot in slots:
+            status = self._client.replica_status(known[slot].addresses[0])
+            if status is not None and status["outer_step"] >= at_least:
+                yield PeerState(
+                    slot=slot,
+                    incarnation=status["incarnation"],
+                    outer_step=status["outer_step"],
+                    state_hash=status["state_hash"],
+                )
+
+
+def _some(slots: Sequence[int], most: int) -> list[int]:
+    """Choose at random, without the global generator, which belongs to the training."""
+    return random.SystemRandom().sample(slots, min(most, len(slots)))
 
 
 def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
@@ -371,122 +416,3 @@ def by_slot(given: Mapping[Donor, int]) -> dict[int, int]:
     for donor, size in given.items():
         slots[donor.slot] = slots.get(donor.slot, 0) + size
     return slots
-
-
-def status_of(
-    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: AttemptReply
-) -> Mapping[str, Any]:
-    """Return the status response that ``Peers`` reads.
-
-    A negative outer step means no state. A replica that has left still serves its state, but commits nothing.
-    """
-    return {
-        "slot": slot,
-        "incarnation": incarnation,
-        "outer_step": outer_step,
-        "state_hash": state_hash,
-        "left": left,
-        "at_sync": at_sync,
-        **answer.as_mapping(),
-    }
-
-
-class PeerEndpoint:
-    """One rank's server. Rank 0 serves the replica's status, and each rank serves its shard of the state."""
-
-    def __init__(
-        self,
-        identity: EngineSettings,
-        control: ReplicaGroup,
-        registry: RegistryClient,
-        attempt_log: AttemptLog,
-        sync_events: SyncListener,
-        memory: SharedMemory | None = None,
-    ) -> None:
-        """
-        Args:
-            memory: shared memory that may hold the served tensors.
-        """
-        self._identity = identity
-        self._control = control
-        self._registry = registry
-        self._attempt_log = attempt_log
-        self._sync_events = sync_events
-        self._reported = (-1, 0)
-        self._left = False
-        self.at_sync = False
-        """Whether the replica has requested a quorum since its last commit."""
-        self._notifying = threading.Lock()
-        self.server = PeerServer(
-            identity.host,
-            identity.token,
-            self._status,
-            self._served,
-            keep=identity.snapshots,
-            memory=memory,
-            channels=None if identity.channel_device is None else Channels(identity.host, identity.channel_device),
-            tls=identity.tls,
-        )
-
-    def register(self) -> bool:
-        """Register the addresses of all ranks under the slot. Every rank must call this.
-
-        Returns:
-            False if the registry does not answer.
-
-        Raises:
-            RegistrationRefused: on rank 0, this incarnation is known to have ended.
-        """
-        # Ranks may be on several hosts.
-        addresses = self._control.gather_texts(self.server.address)
-        registered = False
-        if self._control.rank == 0:
-            registered = self._registry.register(self._identity.slot, self._identity.incarnation, addresses)
-        return bool(self._control.broadcast([int(registered)]).wait()[0])
-
-    def show(self, outer_step: int, state_hash: int) -> None:
-        """Set the state that status responses report. Before the first call they report none."""
-        self._reported = (outer_step, state_hash)
-
-    def holds(self, header: Mapping[str, Any]) -> None:
-        """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
-
-        Skip the notification while the previous one is unanswered.
-        """
-        if self._control.rank != 0 or not self._notifying.acquire(blocking=False):
-            return
-        try:
-            self._registry.held(
-                self._identity.slot,
-                self._identity.incarnation,
-                outer_step=header["outer_step"],
-                state_hash=header["state_hash"],
-                host=self._identity.host,
-                load=self.server.load,
-            )
-        finally:
-            self._notifying.release()
-
-    def leave(self) -> None:
-        """Mark this replica as left. Peers stop waiting for it, but can still fetch its state."""
-        self._left = True
-
-    def close(self) -> None:
-        self.server.close()
-
-    def _status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
-        """Called in a thread of the server."""
-        outer_step, state_hash = self._reported
-        return status_of(
-            slot=self._identity.slot,
-            incarnation=self._identity.incarnation,
-            outer_step=outer_step,
-            state_hash=state_hash,
-            left=self._left,
-            at_sync=self.at_sync,
-            answer=self._attempt_log.answer(attempt, dead),
-        )
-
-    def _served(self, header: Mapping[str, Any], joiner: str) -> None:
-        """Called in a thread of the server."""
-        self._sync_events.served(header["outer_step"], header["whole_hash"])

@@ -1,8 +1,8 @@
 """Requests a quorum from the Lighthouse, and waits for it.
 
 torchft's Manager sends the request and configures the group. This module adds a request that can be polled, the
-quorum's members, and ids that stay unique across Lighthouse restarts. While it waits, a replica polls its peers: one
-that got ahead will never join this quorum.
+quorum's members, and ids that stay unique across Lighthouse restarts. While it waits, a replica looks for a peer that
+got ahead, which will never join this quorum.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import concurrent.futures
 import hashlib
 import logging
+import re
 import secrets
 import socket
 import threading
@@ -40,7 +41,13 @@ _WAIT, _GO, _CATCH_UP, _GIVE_UP = range(4)
 
 
 _FIRST_PAUSE_S = 0.002
-_LONGEST_PAUSE_S = 0.05
+_LONG_PAUSE_S = 0.05
+_PAUSE_PER_MEMBER_S = 0.001
+"""All members poll one store, which so gets at most a thousand requests a second."""
+
+_GROUP_KEY = re.compile(r"(?:present|torchft)/([0-9]+)/")
+"""The start of a key that ``await_members`` or a library has set for one group."""
+_LAST_GROUP = "last_group"
 
 _NAMED_IDS = 4
 _ID_CHARACTERS = 80
@@ -260,7 +267,7 @@ class QuorumWaiter:
         self._poller: PeerPoller | None = None
 
     def start(self, period_s: float) -> None:
-        """Start polling the peers every ``period_s``, and discard earlier results."""
+        """Look for a peer that is ahead every ``period_s``, and discard earlier results."""
         self.stop()
         if self._control.rank == 0:
             self._poller = PeerPoller(self._find_ahead, period_s)
@@ -336,6 +343,7 @@ def await_members(
     ended: Callable[[Sequence[str]], Sequence[str]],
     timeout_s: float,
     run: str = "",
+    own_store: TCPStore | None = None,
 ) -> None:
     """Wait until the same rank of every member has called, before the group is set up.
 
@@ -345,6 +353,8 @@ def await_members(
         store_address: ``host:port`` of the store in which the group will be set up. A member hosts it.
         rank: of the caller, within its replica.
         ended: returns those of some replica ids whose processes are known to have ended.
+        timeout_s: the longest time in which no further member calls. So a wait that makes progress never fails.
+        own_store: the replica's store. Rank 0 clears it of the keys of earlier groups.
         run: the end of every member's id; empty: any, as with torchft's own ids.
 
     Raises:
@@ -353,20 +363,33 @@ def await_members(
     """
     if strangers := [member for member in formed.replica_ids if run and member.partition(":")[2] != run]:
         raise StrangerInQuorum(*strangers)
-    deadline = time.monotonic() + timeout_s
+    if own_store is not None and rank == 0:
+        _forget_groups(own_store, formed.key)
     host, _, port = store_address.rpartition(":")
     # torch would retry a refused connection until the timeout.
     socket.create_connection((host, int(port)), timeout_s).close()
     store = TCPStore(host, int(port), is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout_s))
-    keys = {member: f"present/{formed.key}/{rank}/{member}" for member in formed.replica_ids}
-    store.set(keys[formed.replica_ids[formed.rank]], "")
+    counter, count = f"present/{formed.key}/{rank}", len(formed.replica_ids)
+    store.set(f"{counter}/{formed.replica_ids[formed.rank]}", "")
     pause, pause_s = threading.Event(), _FIRST_PAUSE_S
-    while not store.check(list(keys.values())):
-        # Members usually arrive within milliseconds, so query the registry only after that.
-        if pause_s == _LONGEST_PAUSE_S and (dead := ended(formed.replica_ids)):
+    present, deadline = store.add(counter, 1), time.monotonic() + timeout_s
+    while present < count:
+        # Members usually arrive within milliseconds, so look for deaths only after that.
+        if pause_s >= _LONG_PAUSE_S and (dead := ended(formed.replica_ids)):
             raise QuorumFailed(f"{', '.join(dead)} ended before the group was set up")
         if time.monotonic() > deadline:
-            missing = [member for member, key in keys.items() if not store.check([key])]
+            missing = [member for member in formed.replica_ids if not store.check([f"{counter}/{member}"])]
             raise QuorumFailed(f"{', '.join(missing)} did not come within diloco.connect_timeout_s = {timeout_s:g}")
         pause.wait(pause_s)
-        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        pause_s = min(2 * pause_s, max(_LONG_PAUSE_S, count * _PAUSE_PER_MEMBER_S))
+        if (now_present := store.add(counter, 0)) > present:
+            present, deadline = now_present, time.monotonic() + timeout_s
+
+
+def _forget_groups(store: TCPStore, key: int) -> None:
+    """Delete the keys of all groups but this quorum's and the last, in which a peer may still be."""
+    kept = {str(key), store.get(_LAST_GROUP).decode() if store.check([_LAST_GROUP]) else ""}
+    store.set(_LAST_GROUP, str(key))
+    for name in store.list_keys():
+        if (group := _GROUP_KEY.match(name)) is not None and group[1] not in kept:
+            store.delete_key(name)

@@ -36,7 +36,8 @@ from elastic_train.diloco.engine import (
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
-from elastic_train.diloco.peers import EngineSettings, PeerEndpoint, Peers
+from elastic_train.diloco.peer_endpoint import PeerEndpoint
+from elastic_train.diloco.peers import EngineSettings, Peers
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
 from elastic_train.diloco.recent_syncs import LossSpike
@@ -214,7 +215,7 @@ class SyncPhases:
 
     def request_quorum(self) -> None:
         self.request.announce(self._interval.outer_step)
-        self._peer_endpoint.at_sync = True
+        self._peer_endpoint.set_at_sync(True)
 
     def start_in_background(self) -> None:
         """Start a background attempt, unless the interval has no inner steps left."""
@@ -264,7 +265,7 @@ class SyncPhases:
         mine, interval = self._contribution, self._interval
         assert mine is not None
         self.discard()
-        self._peer_endpoint.at_sync = False
+        self._peer_endpoint.set_at_sync(False)
         counted = attempted.counted
         outer_step = self._interval.outer_step + 1
         self._committed_state.commit(

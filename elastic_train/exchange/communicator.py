@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
+from itertools import cycle, islice
 from typing import Any, Protocol
 
 import torch
@@ -20,6 +21,7 @@ _UNUSED_TAG = 1 << 20
 """No message has this tag or a higher one."""
 _INSTANT = timedelta(milliseconds=1)
 _LARGE_BYTES = 1 << 16
+_CHECKED = 3
 
 
 class ExchangeError(RuntimeError):
@@ -123,6 +125,7 @@ class GlooCommunicator:
     def connect(self, setup: Setup) -> None:
         self._setup = setup
         self._peers = [(setup.rank + step) % setup.world for step in range(1, setup.world)]
+        self._to_check = cycle(self._peers)
         store = setup.store("gloo", setup.connect_s)
         self._backend = dist.ProcessGroupGloo(store, setup.rank, setup.world, timedelta(seconds=setup.connect_s))
 
@@ -141,9 +144,12 @@ class GlooCommunicator:
             work.wait(timeout)
 
     def closed_peer(self) -> int | None:
-        """Return a member that has died or aborted. gloo refuses a receive from it at once."""
+        """Return a member that has died or aborted, of the next few. gloo refuses a receive from it at once.
+
+        Each check is a message to the peer. A member that finds one aborts, so the news spreads from one to all.
+        """
         backend = self._backend
-        for peer in self._peers if backend is not None else ():
+        for peer in islice(self._to_check, min(_CHECKED, len(self._peers))) if backend is not None else ():
             try:
                 backend.recv([torch.empty(1)], peer, _UNUSED_TAG)
             except RuntimeError:

@@ -1,6 +1,7 @@
 """The group of one rank with the same rank of other replicas. With every library it guarantees:
 
-1. A set-up ends within ``connect_s``.
+1. A set-up ends within ``connect_s``. After a slow one the next gets longer, up to ``timeout_s``, so that overload
+   does not fail them all.
 2. An operation completes on this rank or raises :class:`ExchangeError` within ``timeout_s`` of its start.
 3. A member that has died or aborted ends the operation at once, and so does a death that ``ended`` reports.
 4. After a failure every operation raises, until the next set-up. The abandoned connections share nothing with the next
@@ -37,6 +38,15 @@ _HOST = torch.device("cpu")
 _POLL_S = 0.1
 _DEATH_POLL_S = 0.5
 """Seconds before each call of ``ended``. Most operations finish before the first."""
+_PATIENCE = 4
+"""A set-up may take this many times as long as the one before."""
+
+Ended = Callable[[Collection[int]], Collection[int]]
+"""Returns those of some slots whose replicas are known to be dead. It may block."""
+
+
+def none_ended(slots: Collection[int]) -> Collection[int]:
+    return ()
 
 
 class Group:
@@ -52,16 +62,18 @@ class Group:
         timeout_s: float,
         library: Library | None = None,
         device: torch.device = _HOST,
-        ended: Callable[[], Collection[int]] = tuple,
+        ended: Ended = none_ended,
     ) -> None:
         """
         Args:
             library: carries the data, and connects within the first operation's timeout. None: use gloo.
             device: holds the operations' tensors.
-            ended: returns the slots of replicas that are known to be dead. It may block.
+            ended: names the members that have died.
         """
         self.device = device
-        self._make_setup = partial(Setup, connect_s=connect_s, timeout_s=timeout_s)
+        self._connect_s = connect_s
+        self._timeout_s = timeout_s
+        self._last_setup_s = 0.0
         self._library = library
         self._ended = ended
         self._session: _Session | None = None
@@ -84,9 +96,17 @@ class Group:
         """
         self.abort()
         slots = {number // group_world_size for number in global_ranks}
-        setup = self._make_setup(address=store_addr, rank=rank, world=world_size)
-        self._session = _Session(setup, self._library, self.device, lambda: slots.intersection(self._ended()))
-        self._session.connect().wait()
+        connect_s = max(self._connect_s, min(_PATIENCE * self._last_setup_s, self._timeout_s))
+        setup = Setup(address=store_addr, rank=rank, world=world_size, connect_s=connect_s, timeout_s=self._timeout_s)
+        self._session = _Session(setup, self._library, self.device, partial(self._ended, slots))
+        began = time.monotonic()
+        try:
+            self._session.connect().wait()
+        except ExchangeError:
+            # The member that timed out first ends the set-up for all, so an early failure says nothing of the load.
+            self._last_setup_s = max(self._last_setup_s, time.monotonic() - began)
+            raise
+        self._last_setup_s = time.monotonic() - began
 
     def start(self, operation: Operation, *, metadata: bool = False) -> Pending:
         """Start an operation on tensors of ``device``. Metadata lies on the host, and always travels over gloo."""

@@ -6,6 +6,7 @@ import asyncio
 import importlib.util
 import logging
 import os
+import resource
 import sys
 import threading
 from collections.abc import Callable, Iterable
@@ -22,6 +23,7 @@ from monarch.actor import Actor, concurrent_endpoint
 from elastic_train.config import RunConfig
 from elastic_train.lighthouse.forwarding import LOOPBACK
 from elastic_train.lighthouse.gate import Gate, gate_tls
+from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.tls import Tls
@@ -31,7 +33,6 @@ logger = logging.getLogger(__name__)
 
 _NAME = "torchft._torchft"
 
-_PERIOD_S = 0.05
 _CALL = timedelta(seconds=5)
 
 
@@ -69,6 +70,9 @@ class LighthouseActor(Actor):
             page_token: required to end a replica from the Lighthouse's page, if there is a gate.
         """
         redirect_output(log)
+        # Each replica takes up to four descriptors, and the usual soft limit is 1024.
+        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         self._config = config.lighthouse
         self._timeout_ms = config.known_death_ms
         self._relay: HeartbeatRelay | None = None
@@ -80,6 +84,11 @@ class LighthouseActor(Actor):
         self._strangers: asyncio.Queue[str] = asyncio.Queue()
         self._server: Any = None
         self._registry: RegistryServer | None = None
+
+    @concurrent_endpoint
+    async def process(self) -> tuple[int, float]:
+        """Return ``Listening.process``, by which a process whose start fails can be killed."""
+        return _this_process()
 
     @concurrent_endpoint
     async def start(self, ports: Ports, roll: Membership) -> Listening:
@@ -111,9 +120,8 @@ class LighthouseActor(Actor):
             )
             lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
         if self._timeout_ms < config.heartbeat_timeout_ms:
-            self._relay = HeartbeatRelay(direct, self._registry.alive)
-        process = (os.getpid(), psutil.Process().create_time())
-        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=process)
+            self._relay = HeartbeatRelay(direct, self._registry.alive, self._timeout_ms)
+        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=_this_process())
 
     @concurrent_endpoint
     async def serve(self) -> None:
@@ -150,6 +158,10 @@ class LighthouseActor(Actor):
         return int(self._server.address().rpartition(":")[2])
 
 
+def _this_process() -> tuple[int, float]:
+    return os.getpid(), psutil.Process().create_time()
+
+
 def _url(host: str, port: int) -> str:
     return f"http://{host}:{port}"
 
@@ -158,17 +170,20 @@ class HeartbeatRelay:
     """A thread that sends the Lighthouse heartbeats for each replica that the registry counts as alive.
 
     The Lighthouse detects a death only by missing heartbeats, so it runs with a short timeout. It then drops a replica
-    as soon as its end is known, and otherwise after ``heartbeat_timeout_ms``.
+    as soon as its end is known, and otherwise after ``heartbeat_timeout_ms``. That short timeout grows with the
+    replicas (``RunConfig.known_death_ms``), so the relay's work does not.
     """
 
-    def __init__(self, lighthouse: str, alive: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, lighthouse: str, alive: Callable[[], Iterable[str]], timeout_ms: int) -> None:
         """
         Args:
             lighthouse: its address, ``http://host:port``.
             alive: returns torchft's ids of the replicas that count as alive now.
+            timeout_ms: the Lighthouse's.
         """
         self._client = load_native().LighthouseClient(lighthouse, connect_timeout=_CALL)
         self._alive = alive
+        self._period_s = timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._send, name="heartbeat relay", daemon=True)
         self._thread.start()
@@ -179,7 +194,7 @@ class HeartbeatRelay:
         self._thread.join()
 
     def _send(self) -> None:
-        while not self._closed.wait(_PERIOD_S):
+        while not self._closed.wait(self._period_s):
             try:
                 for replica_id in self._alive():
                     self._client.heartbeat(replica_id, _CALL)

@@ -1,9 +1,12 @@
-"""Liveness probe of a Lighthouse, over HTTP and never through a proxy."""
+"""The rate of heartbeats, and the liveness probe of a Lighthouse: over HTTP and never through a proxy."""
 
 from __future__ import annotations
 
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
+
+HEARTBEATS_PER_TIMEOUT = 5
+"""Heartbeats that are sent within the time after which their receiver gives the sender up."""
 
 _PAGE_BYTES = 1 << 20
 """Read of the page at most, whatever length it claims."""

@@ -1,12 +1,12 @@
-"""The registry's data: the membership of the run, and the donor list of a joiner."""
+"""The registry's data: the membership of the run, its replicas' progress, and the donor list of a joiner."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from functools import cache
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 from pydantic import Field, TypeAdapter, ValidationError
 
@@ -14,7 +14,7 @@ from elastic_train.event_types import REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
 
-_Message = TypeVar("_Message", "Membership", "DonorList")
+_Message = TypeVar("_Message", "Membership", "Changes", "DonorList")
 
 Member = tuple[int, int]
 """Slot and incarnation."""
@@ -58,22 +58,6 @@ class Membership:
         newer = entry is not None and entry.incarnation > incarnation
         return newer or self.ended.get(slot, -1) >= incarnation
 
-    def with_peer(self, slot: int, entry: PeerEntry) -> Membership:
-        """Return a copy with ``entry`` in its slot, unless its incarnation is dead."""
-        if self.is_dead(slot, entry.incarnation):
-            return self
-        return replace(self, peers={**self.peers, slot: entry})
-
-    def with_end(self, slot: int, incarnation: int) -> Membership:
-        """Return a copy in which that incarnation and all earlier ones have ended."""
-        ended = {**self.ended, slot: max(incarnation, self.ended.get(slot, incarnation))}
-        peers = {other: entry for other, entry in self.peers.items() if entry.incarnation > ended.get(other, -1)}
-        return replace(self, peers=peers, ended=ended)
-
-    def with_retired(self, slot: int) -> Membership:
-        """Return a copy with that slot retired."""
-        return self if slot in self.retired else replace(self, retired=(*self.retired, slot))
-
     def merged(self, other: Membership) -> Membership:
         """Merge with ``other``, which wins where they differ. An incarnation that is dead in either stays dead.
 
@@ -81,9 +65,10 @@ class Membership:
         """
         ended = {**self.ended, **{slot: max(last, self.ended.get(slot, last)) for slot, last in other.ended.items()}}
         news = {slot: entry for slot, entry in other.peers.items() if not self.is_dead(slot, entry.incarnation)}
-        peers = {
-            slot: entry for slot, entry in {**self.peers, **news}.items() if entry.incarnation > ended.get(slot, -1)
-        }
+        peers = {**self.peers, **news}
+        for slot in other.ended:
+            if slot in peers and peers[slot].incarnation <= ended[slot]:
+                del peers[slot]
         return Membership(peers=peers, ended=ended, retired=self._longer(other.retired))
 
     def _longer(self, retired: tuple[int, ...]) -> tuple[int, ...]:
@@ -100,6 +85,34 @@ class Membership:
     def from_json(value: Any) -> Membership:
         """Parse the output of ``to_json``. Raises ValueError."""
         return _parse(Membership, value)
+
+
+class ReplicaProgress(NamedTuple):
+    """How far a replica is, by its own last report. A tuple, because every replica receives every report."""
+
+    incarnation: _Count
+    outer_step: Annotated[int, Field(ge=-1, lt=INT64)]
+    """Of its state; -1 if it has none."""
+    at_sync: bool
+    """Whether it has requested a quorum since its last commit."""
+    left: bool
+    """Whether it commits nothing more."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Changes:
+    """A part of what the registry knows."""
+
+    membership: Membership = field(default_factory=Membership)
+    progress: Mapping[_Slot, ReplicaProgress] = field(default_factory=dict)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"membership": self.membership.to_json(), "progress": self.progress}
+
+    @staticmethod
+    def from_json(value: Any) -> Changes:
+        """Parse the output of ``to_json``. Raises ValueError."""
+        return _parse(Changes, value)
 
 
 @dataclass(frozen=True, kw_only=True)

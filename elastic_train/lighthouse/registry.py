@@ -8,19 +8,35 @@ registry gets the controller's copy, and clients resend the rest.
 from __future__ import annotations
 
 import threading
+from concurrent.futures import Future
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, TypeGuard
 
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.event_types import REPLICA_LIMIT
+from elastic_train.lighthouse.bulletin import Bulletin
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
-from elastic_train.lighthouse.members import INT64, TEXT_LIMIT, DonorList, ListedDonor, Member, Membership, PeerEntry
+from elastic_train.lighthouse.link import LINK_ROUTE
+from elastic_train.lighthouse.link_server import LinkServer
+from elastic_train.lighthouse.members import (
+    INT64,
+    TEXT_LIMIT,
+    Changes,
+    DonorList,
+    ListedDonor,
+    Member,
+    Membership,
+    PeerEntry,
+    ReplicaProgress,
+)
+from elastic_train.peer_ckpt.http_client import RequestRefused
 from elastic_train.peer_ckpt.http_server import BadRequest, HttpRequest, TokenServer
 from elastic_train.peer_ckpt.tls import Tls
 
 _HELD = 2
 """Outer steps that a replica serves at once."""
+_POSTS = ("/register", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/donors")
 
 
 class IncarnationEnded(ValueError):
@@ -37,7 +53,7 @@ class Registry:
             roll: the initial membership; None: empty.
         """
         self._clock = clock or SystemClock()
-        self._membership = roll or Membership()
+        self.bulletin = Bulletin(roll)
         self._holders: dict[int, Holder] = {}
         self._leases = Leases()
         self._heartbeats: dict[int, tuple[int, str, float]] = {}
@@ -46,7 +62,7 @@ class Registry:
 
     @property
     def roll(self) -> Membership:
-        return self._membership
+        return self.bulletin.membership
 
     def register(self, slot: int, entry: PeerEntry) -> None:
         """Put a replica into its slot, in the place of an older incarnation.
@@ -56,17 +72,17 @@ class Registry:
         """
         with self._guard:
             self._check_not_ended(slot, entry.incarnation)
-            self._membership = self._membership.with_peer(slot, entry)
+            self._add(Membership(peers={slot: entry}))
 
     def ended(self, slot: int, incarnation: int) -> None:
         """Note that no process of an incarnation is left, nor of one before it."""
         with self._guard:
-            self._membership = self._membership.with_end(slot, incarnation)
+            self._add(Membership(ended={slot: incarnation}))
 
     def heartbeat(self, slot: int, incarnation: int, replica_id: str, valid_ms: int) -> None:
         """Count a replica as alive for ``valid_ms`` from now, unless its end is reported."""
         with self._guard:
-            if not self._membership.is_dead(slot, incarnation):
+            if not self.roll.is_dead(slot, incarnation):
                 self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
 
     def alive(self) -> list[str]:
@@ -76,13 +92,18 @@ class Registry:
             return [
                 replica_id
                 for slot, (incarnation, replica_id, until) in self._heartbeats.items()
-                if now < until and not self._membership.is_dead(slot, incarnation)
+                if now < until and not self.roll.is_dead(slot, incarnation)
             ]
 
     def retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""
         with self._guard:
-            self._membership = self._membership.with_retired(slot)
+            if slot not in self.roll.retired:
+                self._add(Membership(retired=(*self.roll.retired, slot)))
+
+    def progress(self, slot: int, report: ReplicaProgress) -> None:
+        """Note how far a replica is, unless it has ended."""
+        self.bulletin.apply(Changes(progress={slot: report}))
 
     def held(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
         """Note that a replica serves a state, as the newest of its last two.
@@ -128,7 +149,7 @@ class Registry:
                     ListedDonor(
                         slot=donor.slot,
                         incarnation=donor.incarnation,
-                        addresses=self._membership.peers[donor.slot].addresses,
+                        addresses=self.roll.peers[donor.slot].addresses,
                     )
                     for donor in choice.donors
                 ),
@@ -139,26 +160,29 @@ class Registry:
         with self._guard:
             self._leases.end((slot, incarnation))
 
+    def _add(self, news: Membership) -> None:
+        self.bulletin.apply(Changes(membership=news))
+
     def _check_not_ended(self, slot: int, incarnation: int) -> None:
-        if self._membership.is_dead(slot, incarnation):
+        if self.roll.is_dead(slot, incarnation):
             raise IncarnationEnded(f"incarnation {incarnation} of replica {slot} has ended")
 
     def _living(self) -> list[Holder]:
         """Return the registered holders, with leases included in their load."""
-        leases = self._leases.load(self._membership.is_dead, self._clock.monotonic())
+        leases = self._leases.load(self.roll.is_dead, self._clock.monotonic())
         return [
             # A running transfer appears in both counts.
             replace(holder, load=max(holder.load, leases.get(holder.member, 0)))
             for slot, holder in self._holders.items()
-            if slot in self._membership.peers and self._membership.peers[slot].incarnation == holder.incarnation
+            if slot in self.roll.peers and self.roll.peers[slot].incarnation == holder.incarnation
         ]
 
 
 class RegistryServer:
-    """Serves a registry over HTTP.
+    """Serves a registry over HTTP, and over the links that ``GET /link`` opens (``link``).
 
     ``GET /roll`` and ``POST /register``, ``/ended``, ``/retired``, ``/held`` and ``/taken`` return the membership.
-    ``POST /donors`` returns the chosen donors. ``POST /heartbeat`` returns an empty object.
+    ``POST /donors`` returns the chosen donors. ``POST /heartbeat`` and ``/progress`` return an empty object.
     """
 
     def __init__(
@@ -182,7 +206,12 @@ class RegistryServer:
             ValueError: the token is empty.
         """
         self._registry = Registry(clock, roll)
-        self._server = TokenServer(host, port, token, self._respond, tls=tls)
+        self._links = LinkServer(self._registry.bulletin, self._answer)
+        try:
+            self._server = TokenServer(host, port, token, self._respond, tls=tls)
+        except (OSError, ValueError):
+            self._links.close()
+            raise
 
     @property
     def url(self) -> str:
@@ -196,37 +225,59 @@ class RegistryServer:
     def close(self) -> None:
         """Stop listening. Idempotent."""
         self._server.close()
+        self._links.close()
 
     def _respond(self, request: HttpRequest) -> None:
+        match request.command, request.place:
+            case "GET", place if place == LINK_ROUTE:
+                self._links.adopt(request.upgrade())
+            case "GET", "/roll":
+                request.answer(self._registry.roll.to_json())
+            case "POST", place if place in _POSTS:
+                try:
+                    answer = self._carry_out(place, request.read_json())
+                except IncarnationEnded as error:
+                    request.refuse(HTTPStatus.CONFLICT, str(error))
+                else:
+                    request.answer(self._registry.roll.to_json() if answer is None else answer)
+            case method, place:
+                request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {place}")
+
+    def _answer(self, target: str, body: Any) -> Future[Any]:
+        """Answer a link's call. It has the membership already."""
+        future: Future[Any] = Future()
         try:
-            match request.command, request.place:
-                case "GET", "/roll":
-                    pass
-                case "POST", "/register":
-                    self._register(_body(request))
-                case "POST", "/ended":
-                    self._registry.ended(*_member(_body(request)))
-                case "POST", "/retired":
-                    self._registry.retired(_slot(_body(request)))
-                case "POST", "/held":
-                    self._held(_body(request))
-                case "POST", "/taken":
-                    self._registry.taken(*_member(_body(request)))
-                case "POST", "/heartbeat":
-                    body = _body(request)
-                    self._registry.heartbeat(*_member(body), _text(body, "id"), _number(body, "valid_ms"))
-                    request.answer({})
-                    return
-                case "POST", "/donors":
-                    request.answer(self._registry.donors(_donor_request(_body(request))).to_json())
-                    return
-                case method, place:
-                    request.refuse(HTTPStatus.NOT_FOUND, f"there is no {method} {place}")
-                    return
-        except IncarnationEnded as error:
-            request.refuse(HTTPStatus.CONFLICT, str(error))
-            return
-        request.answer(self._registry.roll.to_json())
+            future.set_result(None if target == "/roll" else self._carry_out(target, body))
+        except (IncarnationEnded, BadRequest) as error:
+            status = HTTPStatus.BAD_REQUEST if isinstance(error, BadRequest) else HTTPStatus.CONFLICT
+            future.set_exception(RequestRefused(f"{status.value} {error}"))
+        return future
+
+    def _carry_out(self, target: str, value: Any) -> dict[str, Any] | None:
+        """Return the answer; None: it is the membership. Raises BadRequest and IncarnationEnded."""
+        body = _object(value)
+        match target:
+            case "/register":
+                self._register(body)
+            case "/ended":
+                self._registry.ended(*_member(body))
+            case "/retired":
+                self._registry.retired(_slot(body))
+            case "/held":
+                self._held(body)
+            case "/taken":
+                self._registry.taken(*_member(body))
+            case "/heartbeat":
+                self._registry.heartbeat(*_member(body), _text(body, "id"), _number(body, "valid_ms"))
+                return {}
+            case "/progress":
+                self._registry.progress(_slot(body), _progress(body))
+                return {}
+            case "/donors":
+                return self._registry.donors(_donor_request(body)).to_json()
+            case _:
+                raise BadRequest(f"there is no {target!a:.80}")
+        return None
 
     def _register(self, body: dict[str, Any]) -> None:
         slot, incarnation = _member(body)
@@ -243,12 +294,18 @@ class RegistryServer:
         self._registry.held(*_member(body), state, host=_text(body, "host"), load=_number(body, "load"))
 
 
-def _body(request: HttpRequest) -> dict[str, Any]:
-    """Return the request's JSON object. This and the parsers below raise BadRequest."""
-    body = request.read_json()
+def _object(body: Any) -> dict[str, Any]:
+    """Return a request's JSON object. This and the parsers below raise BadRequest."""
     if not isinstance(body, dict):
         raise BadRequest("the body must be a JSON object")
     return body
+
+
+def _progress(body: dict[str, Any]) -> ReplicaProgress:
+    at_sync, left = body.get("at_sync"), body.get("left")
+    if not isinstance(at_sync, bool) or not isinstance(left, bool):
+        raise BadRequest("at_sync and left must be true or false")
+    return ReplicaProgress(_number(body, "incarnation"), _number(body, "outer_step", least=-1), at_sync, left)
 
 
 def _donor_request(body: dict[str, Any]) -> DonorRequest:

@@ -1,4 +1,4 @@
-"""The registry's client, with a local copy of the membership.
+"""The registry's client, with a local copy of the membership that the registry keeps current over one link.
 
 Training must not depend on the registry. During an outage the local copy stays valid: dead incarnations stay dead, and
 a stale address is just an unreachable peer. The client resends what a restarted registry lacks.
@@ -7,18 +7,20 @@ a stale address is just an unreachable peer. The client resends what a restarted
 from __future__ import annotations
 
 import logging
-import threading
+import weakref
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
-from elastic_train.clock import Clock, SystemClock
-from elastic_train.lighthouse.members import DonorList, Membership, PeerEntry
-from elastic_train.peer_ckpt.http_client import RequestFailed, RequestRefused, request_json
+from elastic_train.lighthouse.bulletin import Bulletin
+from elastic_train.lighthouse.link import Call, Link
+from elastic_train.lighthouse.members import Changes, DonorList, Membership, PeerEntry, ReplicaProgress
+from elastic_train.lighthouse.outage import OutageLogger
+from elastic_train.peer_ckpt.http_client import RequestFailed, RequestRefused
 from elastic_train.peer_ckpt.tls import Tls
 
 logger = logging.getLogger(__name__)
-
-_REMINDER_S = 60.0
 
 _POLL_TIMEOUT_S = 1.0
 """Timeout of requests that delay training."""
@@ -26,6 +28,9 @@ _DONORS_TIMEOUT_S = 5.0
 """Timeout of a request for donors. The fallback, polling the peers, is slower."""
 _REPORT_TIMEOUT_S = 10.0
 """Timeout of reports."""
+
+_STANDING = ("/register", "/progress")
+"""The last of each of these reports is sent again on every new connection."""
 
 
 class RegistryUnreachable(RuntimeError):
@@ -45,13 +50,25 @@ class RegistryClient:
             url: the registry's, ``http://host:port``; with ``tls``: ``https://host:port``.
         """
         self._url = url
-        self._token = token
-        self._tls = tls
-        self._known = Membership()
-        self._registered: dict[str, Any] | None = None
-        """This replica's registration, kept for resending."""
+        self.bulletin = Bulletin()
+        """The local copy."""
+        self._standing: dict[str, Any] = {}
         self._outage = OutageLogger("the registry of the replicas", logger)
-        self._guard = threading.Lock()
+        # The link's thread must not keep this object alive.
+        self._link = Link(
+            url, token, tls, on_changes=partial(_take_changes, self.bulletin, self._standing), outage=self._outage
+        )
+        weakref.finalize(self, self._link.close).atexit = False
+
+    def close(self) -> None:
+        """End the link. Later requests fail. Idempotent."""
+        self._link.close()
+
+    def send(self, target: str, body: Any = None) -> Future[Any]:
+        """Send a request without waiting, as ``Link.call``."""
+        if target in _STANDING:
+            self._standing[target] = body
+        return self._link.call(target, body)
 
     def register(self, slot: int, incarnation: int, addresses: Sequence[str]) -> bool:
         """Register the addresses of a replica's ranks, in rank order.
@@ -64,23 +81,21 @@ class RegistryClient:
         """
         body = {"slot": slot, "incarnation": incarnation, "addresses": list(addresses)}
         try:
-            self._report("/register", body)
+            self._request("/register", body, timeout_s=_REPORT_TIMEOUT_S)
         except RequestRefused as error:
             raise RegistrationRefused(f"replica {slot} could not be registered: {error}") from error
         except RequestFailed:
             return False
-        self._registered = body
         return True
 
     def ended(self, slot: int, incarnation: int) -> bool:
         """Report that an incarnation and all earlier ones have ended. Return False if the request failed.
 
-        The end is recorded locally in any case, and ``refresh`` resends it.
+        The end is recorded locally in any case, and is resent on the next connection.
         """
-        with self._guard:
-            self._known = self._known.with_end(slot, incarnation)
+        self.bulletin.apply(Changes(membership=Membership(ended={slot: incarnation})))
         try:
-            self._report("/ended", {"slot": slot, "incarnation": incarnation})
+            self._request("/ended", {"slot": slot, "incarnation": incarnation}, timeout_s=_REPORT_TIMEOUT_S)
         except RequestFailed as error:
             logger.debug("cannot report the end of replica %d's incarnation %d: %s", slot, incarnation, error)
             return False
@@ -94,16 +109,30 @@ class RegistryClient:
         except RequestFailed as error:
             logger.debug("replica %d's heartbeat did not reach the registry: %s", slot, error)
 
-    def vacant(self) -> set[int]:
-        """Return the slots whose replica has ended and has no successor yet; none if the registry does not answer."""
-        return set(self._known.ended) - set(self._known.peers) if self.refresh() else set()
+    def report_progress(self, slot: int, progress: ReplicaProgress) -> None:
+        """Report how far a replica is, without waiting."""
+        self.send("/progress", {"slot": slot, **progress._asdict()})
+
+    def vacant(self, among: Collection[int]) -> set[int]:
+        """Return those slots whose replica has ended and has no successor yet; none if the registry does not answer.
+
+        It sends a request only to confirm one, since the local copy may lack the successor.
+        """
+
+        def locally() -> set[int]:
+            known = self.known
+            return {slot for slot in among if slot in known.ended and slot not in known.peers}
+
+        return locally() if locally() and self.refresh() else set()
 
     def retired(self, slot: int) -> bool:
-        """Report that a replica is permanently retired. Return False if the request failed.
-
-        Earlier retirements are sent first, so that a restarted registry gets the same order.
-        """
-        return self._report_retired((*self._known.retired, slot))
+        """Report that a replica is permanently retired. Return False if the request failed."""
+        try:
+            self._request("/retired", {"slot": slot}, timeout_s=_REPORT_TIMEOUT_S)
+        except RequestFailed as error:
+            logger.debug("cannot report that replica %d is retired: %s", slot, error)
+            return False
+        return True
 
     def held(self, slot: int, incarnation: int, *, outer_step: int, state_hash: int, host: str, load: int = 0) -> None:
         """Report the newest of the two states that a replica serves. A failed report is not retried.
@@ -122,11 +151,9 @@ class RegistryClient:
             "load": load,
         }
         try:
-            remote = self._report("/held", body, timeout_s=_POLL_TIMEOUT_S)
+            self._request("/held", body, timeout_s=_POLL_TIMEOUT_S)
         except RequestFailed as error:
             logger.debug("cannot report that replica %d holds outer step %d: %s", slot, outer_step, error)
-            return
-        self._resend_missing(remote)
 
     def donors(
         self,
@@ -174,31 +201,28 @@ class RegistryClient:
     def taken(self, slot: int, incarnation: int) -> None:
         """Release this joiner's donors. If the request fails, they count as busy a while longer."""
         try:
-            self._report("/taken", {"slot": slot, "incarnation": incarnation}, timeout_s=_POLL_TIMEOUT_S)
+            self._request("/taken", {"slot": slot, "incarnation": incarnation}, timeout_s=_POLL_TIMEOUT_S)
         except RequestFailed as error:
             logger.debug("cannot report that replica %d has its state: %s", slot, error)
 
-    def refresh(self) -> bool:
-        """Update the membership, and resend what the registry lacks. Return False if it does not answer."""
+    def refresh(self, timeout_s: float = _POLL_TIMEOUT_S) -> bool:
+        """Wait for the changes that are not pushed yet. Return False if the registry does not answer."""
         try:
-            self._resend_missing(self._merge(self._request("/roll", timeout_s=_POLL_TIMEOUT_S)))
+            self._request("/roll", timeout_s=timeout_s)
         except RequestFailed as error:
             logger.debug("cannot update the membership: %s", error)
             return False
         return True
 
     def roll(self) -> Membership:
-        """Fetch the membership. Return the local copy if the registry does not answer."""
-        try:
-            self._merge(self._request("/roll", timeout_s=_POLL_TIMEOUT_S))
-        except RequestFailed as error:
-            logger.debug("cannot update the membership: %s", error)
-        return self._known
+        """Return the current membership, or the local copy if the registry does not answer."""
+        self.refresh()
+        return self.known
 
     @property
     def known(self) -> Membership:
         """The local copy of the membership; sends no request."""
-        return self._known
+        return self.bulletin.membership
 
     def peers(self) -> Mapping[int, PeerEntry]:
         """Fetch the registered replicas by slot, including this one."""
@@ -206,93 +230,35 @@ class RegistryClient:
 
     def is_dead(self, slot: int, incarnation: int) -> bool:
         """Whether certainly no process of that incarnation is left."""
-        return self._known.is_dead(slot, incarnation) or self.roll().is_dead(slot, incarnation)
-
-    def _report(self, target: str, body: Mapping[str, Any], *, timeout_s: float = _REPORT_TIMEOUT_S) -> Membership:
-        """Send a report and return the registry's membership. Raises RequestFailed."""
-        return self._merge(self._request(target, body, timeout_s=timeout_s))
+        return self.known.is_dead(slot, incarnation) or self.roll().is_dead(slot, incarnation)
 
     def _request(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
         try:
-            answer = request_json(self._url, target, self._token, timeout_s=timeout_s, body=body, tls=self._tls)
+            answer = self.send(target, body).result(timeout_s)
         except RequestRefused as error:
-            self._outage.is_over()
             logger.warning("%s", error)
             raise
-        except RequestFailed as error:
-            self._outage.goes_on(error)
-            raise
+        except (RequestFailed, TimeoutError) as error:
+            failure = RequestFailed(str(error) or f"{self._url}{target}: timed out")
+            self._outage.goes_on(failure)
+            raise failure from error
         self._outage.is_over()
         return answer
 
-    def _report_retired(self, slots: Sequence[int]) -> bool:
-        for slot in slots:
-            try:
-                self._report("/retired", {"slot": slot})
-            except RequestFailed as error:
-                logger.debug("cannot report that replica %d is retired: %s", slot, error)
-                return False
-        return True
 
-    def _resend_missing(self, remote: Membership) -> None:
-        """Resend what the registry lacks: ended incarnations, this registration and retired slots."""
-        known = self._known
-        for slot, incarnation in known.ended.items():
-            if remote.ended.get(slot, -1) < incarnation:
-                self.ended(slot, incarnation)
-        mine, retired = self._registered, known.retired
-        if (
-            mine is not None
-            and mine["slot"] not in remote.peers
-            and not known.is_dead(mine["slot"], mine["incarnation"])
-        ):
-            try:
-                self.register(mine["slot"], mine["incarnation"], mine["addresses"])
-            except RegistrationRefused as error:
-                logger.warning("%s", error)
-        if retired[: len(remote.retired)] == remote.retired:
-            self._report_retired(retired[len(remote.retired) :])
-
-    def _merge(self, answer: object) -> Membership:
-        """Merge a response into the local copy, and return the response's membership. Raises RequestFailed."""
-        try:
-            remote = Membership.from_json(answer)
-        except ValueError as error:
-            raise RequestFailed(f"{self._url}: {error}") from error
-        with self._guard:
-            # Responses may arrive out of order, and a restarted registry has less.
-            self._known = self._known.merged(remote)
-        return remote
-
-
-class OutageLogger:
-    """Logs the start and the end of a server's outage, with occasional reminders; thread-safe.
-
-    Several threads retry at least once a second, so a line per failure would flood the log.
-    """
-
-    def __init__(self, name: str, logger: logging.Logger, clock: Clock | None = None) -> None:
-        self._name = name
-        self._logger = logger
-        self._clock = clock or SystemClock()
-        self._since: float | None = None
-        self._logged_at = 0.0
-        self._guard = threading.Lock()
-
-    def goes_on(self, error: object) -> None:
-        """Record a failed request."""
-        with self._guard:
-            now = self._clock.monotonic()
-            if self._since is None:
-                self._since = self._logged_at = now
-                self._logger.warning("%s does not answer; retrying: %s", self._name, error)
-            elif now - self._logged_at >= _REMINDER_S:
-                self._logged_at = now
-                self._logger.warning("%s has not answered for %.0f s: %s", self._name, now - self._since, error)
-
-    def is_over(self) -> None:
-        """Record an answered request."""
-        with self._guard:
-            if self._since is not None:
-                since, self._since = self._since, None
-                self._logger.info("%s answers again, after %.1f s", self._name, self._clock.monotonic() - since)
+def _take_changes(bulletin: Bulletin, standing: Mapping[str, Any], value: Any, is_first: bool) -> list[Call]:
+    """Apply changes to the local copy. On a new connection, return the reports that the registry lacks."""
+    changes = Changes.from_json(value)
+    bulletin.apply(changes)
+    if not is_first:
+        return []
+    known, remote = bulletin.membership, changes.membership
+    calls: list[Call] = [
+        ("/ended", {"slot": slot, "incarnation": incarnation})
+        for slot, incarnation in known.ended.items()
+        if remote.ended.get(slot, -1) < incarnation
+    ]
+    calls += [(target, standing[target]) for target in _STANDING if target in standing]
+    if known.retired[: len(remote.retired)] == remote.retired:
+        calls += [("/retired", {"slot": slot}) for slot in known.retired[len(remote.retired) :]]
+    return calls

@@ -8,7 +8,7 @@ import socket
 from urllib.parse import urlsplit
 
 from elastic_train.lighthouse.forwarding import LOOPBACK, LoopListener, Streams, closed_after, pipe, streams_of
-from elastic_train.lighthouse.registry_client import OutageLogger
+from elastic_train.lighthouse.outage import OutageLogger
 from elastic_train.peer_ckpt.tls import Tls
 
 logger = logging.getLogger(__name__)

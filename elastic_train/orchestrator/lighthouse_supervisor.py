@@ -11,6 +11,7 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import urlsplit
 
@@ -34,12 +35,15 @@ from elastic_train.replica.health.process_watch import ProcessWatch, kill_proces
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.1
+_PORT_POLL_S = 0.01
 _STOP_S = 10.0
 
 _PROBE_S = 1.0
-"""Interval and timeout of the liveness probe."""
+"""Interval of the liveness probe, and its shortest timeout."""
 _PROBES = 3
 """Minimum number of failed probes. A controller that was suspended itself sees only one fail."""
+_MOST_TIMEOUTS = 12
+"""Silence, in timeouts, after which even a process that is starved of processor time counts as hung."""
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
 _TOKEN_BYTES = 32
@@ -83,12 +87,15 @@ class LighthouseProcess:
         """
         settings = self._run.config.lighthouse
         try:
-            listening: Listening = await asyncio.wait_for(
-                result(self._actor.start.call_one(ports, membership)), self._run.config.orchestrator.start_timeout_s
-            )
-        except TimeoutError as error:
-            raise EnvironmentProblem("the Lighthouse's process does not start: see logs/ in the run folder") from error
+            async with asyncio.timeout(self._run.config.orchestrator.start_timeout_s):
+                # First, so that a process which fails later is killed, and keeps no port.
+                self._watch = ProcessWatch(await result(self._actor.process.call_one()))
+                listening: Listening = await result(self._actor.start.call_one(ports, membership))
         except Exception as error:
+            if isinstance(error, TimeoutError) or self._watch is None or self.is_gone:
+                raise EnvironmentProblem(
+                    "the Lighthouse's process does not start: see logs/ in the run folder"
+                ) from error
             if settings.address:
                 raise EnvironmentProblem(
                     f"the registry of the replicas cannot listen on {settings.host}: "
@@ -98,7 +105,6 @@ class LighthouseProcess:
                 f"the Lighthouse cannot listen on {settings.host}:{ports.lighthouse}: "
                 "set lighthouse.port to a free port, or to 0 for any"
             ) from error
-        self._watch = ProcessWatch(listening.process)
         if gate_tls(settings) is not None:
             self._reporting = asyncio.ensure_future(self._report_strangers())
         return listening
@@ -133,6 +139,17 @@ class LighthouseProcess:
         """Whether the process has ended. ``ended`` may still wait for its exit status."""
         return self._watch is not None and self._watch.ended
 
+    @property
+    def starved_s(self) -> float:
+        """Seconds that its threads have waited for a processor, in all; 0 if the kernel does not tell."""
+        nanoseconds = 0
+        if self._watch is not None:
+            with contextlib.suppress(OSError):
+                for thread in Path(f"/proc/{self._watch.process[0]}/task").iterdir():
+                    with contextlib.suppress(OSError, IndexError, ValueError):
+                        nanoseconds += int((thread / "schedstat").read_bytes().split()[1])
+        return nanoseconds / 1e9
+
     def kill(self) -> None:
         """Kill the process."""
         if self._watch is not None:
@@ -159,6 +176,9 @@ class ServiceProcess(Protocol):
 
     @property
     def is_gone(self) -> bool: ...
+
+    @property
+    def starved_s(self) -> float: ...
 
     def kill(self) -> None: ...
 
@@ -234,6 +254,7 @@ class LighthouseSupervisor:
                 if self._spent > settings.restarts:
                     return self._given_up(lost)
                 await asyncio.sleep(_pause(self._spent, recovery.backoff_initial_s, recovery.backoff_max_s))
+                await self._until_ports_are_free()
                 try:
                     # Pass on the last known membership, so that no end and no order is forgotten.
                     await self._start(self._run.registry_client.known)
@@ -267,7 +288,7 @@ class LighthouseSupervisor:
         """Wait until the process is gone. Kill it if it stops responding."""
         process = self._process
         assert process is not None, "start comes first"
-        ended, silent = asyncio.ensure_future(process.ended()), asyncio.ensure_future(self._silence())
+        ended, silent = asyncio.ensure_future(process.ended()), asyncio.ensure_future(self._silence(process))
         try:
             await asyncio.wait({ended, silent}, return_when=asyncio.FIRST_COMPLETED)
             if ended.done() or process.is_gone:
@@ -279,25 +300,37 @@ class LighthouseSupervisor:
             ended.cancel()
             silent.cancel()
 
-    async def _silence(self) -> float:
-        """Wait until the silence exceeds its timeout, and return its length in seconds."""
-        clock, since, failed_probes = self._run.clock, 0.0, 0
+    async def _silence(self, process: ServiceProcess) -> float:
+        """Wait until the silence exceeds its timeout, and return its length in seconds.
+
+        Time in which the process waited for a processor does not count: a restart would only add to the load.
+        """
+        clock, timeout_s = self._run.clock, self._run.config.lighthouse.silence_timeout_s
+        since, starved_before_s, failed_probes = 0.0, 0.0, 0
         while True:
-            asked = clock.monotonic()
-            if await asyncio.to_thread(self._answers):
+            if not failed_probes:
+                since, starved_before_s = clock.monotonic(), process.starved_s
+            if await asyncio.to_thread(self._answers, max(_PROBE_S, timeout_s / _PROBES - _PROBE_S)):
                 failed_probes = 0
             else:
-                since = since if failed_probes else asked
                 failed_probes += 1
                 silent_s = clock.monotonic() - since
-                if failed_probes >= _PROBES and silent_s >= self._run.config.lighthouse.silence_timeout_s:
+                excused_s = min(max(0.0, process.starved_s - starved_before_s), (_MOST_TIMEOUTS - 1) * timeout_s)
+                if failed_probes >= _PROBES and silent_s - excused_s >= timeout_s:
                     return silent_s
             await asyncio.sleep(_PROBE_S)
 
-    def _answers(self) -> bool:
-        """Return whether both servers respond. Keep the registry's membership for a restart."""
-        heard = self._run.registry_client.refresh()
-        return heard and (bool(self._run.config.lighthouse.address) or is_responding(self._run.lighthouse, _PROBE_S))
+    def _answers(self, timeout_s: float) -> bool:
+        """Return whether both servers respond."""
+        heard = self._run.registry_client.refresh(timeout_s)
+        return heard and (bool(self._run.config.lighthouse.address) or is_responding(self._run.lighthouse, timeout_s))
+
+    async def _until_ports_are_free(self) -> None:
+        """Wait until the last process has let its ports go. It counts as dead before its last thread has ended."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._run.config.orchestrator.start_timeout_s):
+                while not all(_is_free(self._run.config.lighthouse.host, port.number) for port in self._held):
+                    await asyncio.sleep(_PORT_POLL_S)
 
     def _discard(self) -> asyncio.Task[None]:
         """Kill the process, and return the task that cleans up. The cleanup may take long."""
@@ -336,6 +369,15 @@ class LighthouseSupervisor:
 def _pause(spent: int, initial_s: float, max_s: float) -> float:
     """Return the backoff in seconds: none for a first loss, then doubling up to ``max_s``."""
     return 0.0 if spent <= 1 else min(max_s, initial_s * 2.0 ** min(spent - 2, _LARGEST_EXPONENT))
+
+
+def _is_free(host: str, port: int) -> bool:
+    """Return whether no server listens there."""
+    try:
+        ReservedPort(host, port).close()
+    except OSError:
+        return False
+    return True
 
 
 def _port_of(address: str) -> int:

@@ -151,6 +151,14 @@ class Connection:
                     self._wire.close()
                     self._wire = None
 
+    def upgrade(self, target: str, *, deadline: float) -> socket.socket:
+        """Request ``target``, and take the connection over for another protocol. Errors as for ``request``."""
+        with self.request(target, deadline=deadline) as response:
+            response.read(min(response.length, _REASON_LIMIT))
+            response.end_connection()
+            assert self._wire is not None, "it is kept during a request"
+            return self._wire.detach()
+
     def _message(self, target: str, body: object) -> bytes:
         place = urlsplit(self._address).netloc
         head = f"Host: {place}\r\nAuthorization: Bearer {self._token}\r\n"

@@ -205,6 +205,12 @@ class HttpConnection:
             # The other side was faster, or there is no connection yet.
             return
 
+    def detach(self) -> socket.socket:
+        """Give the socket to the caller, between two messages. Closing this object no longer affects it."""
+        connection, self._connection = self._connection, socket.socket()
+        self._connection.close()
+        return connection
+
     def close(self) -> None:
         """Close the socket, from the thread that uses it."""
         self._connection.close()

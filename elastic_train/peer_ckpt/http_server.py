@@ -31,7 +31,7 @@ _SILENCE_S = 30.0
 """How long the other side may take for the body of its request, or for a piece of the answer."""
 _IDLE_S = 30.0
 """How long a connection is kept for the next request."""
-_BODY_LIMIT = 1 << 20
+BODY_LIMIT = 1 << 20
 # Large enough for a burst of peers, or for a peer behind many unauthenticated clients.
 _BACKLOG = 1024
 _POLL_S = 0.05
@@ -100,8 +100,8 @@ class HttpRequest:
 
     def read_json(self) -> Any:
         """Read the JSON body. Raises BadRequest."""
-        if self._unread > _BODY_LIMIT:
-            raise BadRequest(f"a body of {self._unread} bytes, above the limit of {_BODY_LIMIT}")
+        if self._unread > BODY_LIMIT:
+            raise BadRequest(f"a body of {self._unread} bytes, above the limit of {BODY_LIMIT}")
         body = bytearray(self._unread)
         self._wire.read_into(memoryview(body), time.monotonic() + _SILENCE_S, _SILENCE_S)
         self._unread = 0
@@ -117,6 +117,12 @@ class HttpRequest:
     def refuse(self, status: HTTPStatus, text: str) -> None:
         """Respond with an error status and a message."""
         self._send_response(status, "text/plain; charset=utf-8", text.encode())
+
+    def upgrade(self) -> socket.socket:
+        """Answer, and take the connection over for a protocol in which the client speaks first."""
+        self.answer({})
+        self._is_last = True
+        return self._wire.detach()
 
     def begin(self, length: int, kind: str, status: HTTPStatus = HTTPStatus.OK) -> None:
         """Begin a response of ``length`` bytes, to be sent with ``send``. A short body ends the connection.

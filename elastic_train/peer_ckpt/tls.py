@@ -11,6 +11,7 @@ import json
 import os
 import ssl
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from elastic_train.config import PeerCkptConfig
@@ -58,8 +59,17 @@ class Tls:
         return context
 
     def client_context(self) -> ssl.SSLContext:
-        """Return a client context that requires a server certificate; errors as for ``server_context``."""
+        """Return the shared client context, which requires a server certificate; errors as for ``server_context``."""
+        return self._client_context
+
+    @cached_property
+    def _client_context(self) -> ssl.SSLContext:
+        # Loading the files costs as much as a handshake.
         return self._context(ssl.PROTOCOL_TLS_CLIENT)
+
+    def __reduce__(self) -> tuple[type[Tls], tuple[Path, Path, Path]]:
+        # A context cannot be pickled.
+        return Tls, (self.certificate, self.key, self.authority)
 
     def check(self) -> None:
         """Check that a handshake succeeds with these files on both sides.

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +34,8 @@ from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store
-from elastic_train.lighthouse.registry_client import OutageLogger, RegistryClient
+from elastic_train.lighthouse.outage import OutageLogger
+from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.shared_memory import open_memory
 from elastic_train.peer_ckpt.snapshot import Snapshot
 from elastic_train.peer_ckpt.tls import tls_of
@@ -52,6 +53,7 @@ from elastic_train.replica.torchft_manager import (
     RegistryHeartbeat,
     ReplicaManager,
     ended_among,
+    heartbeat_period_s,
     make_group,
     make_healing_manager,
     make_manager,
@@ -69,6 +71,8 @@ from elastic_train.replica.trainer_state import (
 
 logger = logging.getLogger(__name__)
 
+_client = lru_cache(maxsize=1)(RegistryClient)
+
 
 def make_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> OuterSync:
     """Build the engine that ``diloco.engine`` selects."""
@@ -78,12 +82,17 @@ def make_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> Out
 
 def make_peer_group(trainer: RankTrainer) -> Group:
     """Build the group that connects this rank to the same rank of other replicas."""
-    config, incarnation = trainer.run_config, trainer.incarnation
+    config = trainer.run_config
     if config.diloco.engine == "torchft":
         # This engine's replicas do not register, so the registry cannot see that one has returned.
         return make_group(config.diloco, titan_fixes.DEVICE, trainer.device)
-    registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
-    return make_group(config.diloco, titan_fixes.DEVICE, trainer.device, registry.vacant)
+    return make_group(config.diloco, titan_fixes.DEVICE, trainer.device, _registry_of(trainer).vacant)
+
+
+def _registry_of(trainer: RankTrainer) -> RegistryClient:
+    """Return this process's one client of the registry."""
+    incarnation = trainer.incarnation
+    return _client(incarnation.registry, incarnation.token, tls=tls_of(trainer.run_config.peer_ckpt))
 
 
 def make_store(trainer: RankTrainer) -> dist.TCPStore:
@@ -212,6 +221,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         sync_events=trainer.sync_events,
         memory=memory,
         recent=None if trainer.restored is None else trainer.restored.recent,
+        registry=_registry_of(trainer),
     )
 
 
@@ -225,13 +235,18 @@ def _make_quorum_request(
         # A replica that was late at the start had a Manager before, which its other ranks must not find.
         store.delete_key(MANAGER_ADDR_KEY)
     _await_lighthouse(trainer, hooks, address)
-    registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls_of(config.peer_ckpt))
+    registry = _registry_of(trainer)
     heartbeat = RegistryHeartbeat(registry, address, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
     if address.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
         heartbeat.start()
     return QuorumRequest(
         make_manager(
-            address, config=config.diloco, min_replicas=config.lighthouse.min_replicas, store=store, group=group
+            address,
+            config=config.diloco,
+            min_replicas=config.lighthouse.min_replicas,
+            store=store,
+            group=group,
+            heartbeat_s=heartbeat_period_s(config),
         ),
         partial(
             await_members,
@@ -239,6 +254,7 @@ def _make_quorum_request(
             ended=partial(ended_among, registry),
             timeout_s=config.diloco.connect_timeout_s,
             run=address.run,
+            own_store=store,
         ),
         heartbeat.stop,
     )

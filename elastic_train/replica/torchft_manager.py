@@ -10,7 +10,7 @@ import hashlib
 import logging
 import re
 import threading
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -25,17 +25,20 @@ from torchft.checkpointing import CheckpointTransport
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
 
-from elastic_train.config import DilocoConfig
+from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
 from elastic_train.diloco.quorum import StrangerInQuorum
-from elastic_train.exchange.group import Group
+from elastic_train.exchange.group import Ended, Group, none_ended
 from elastic_train.exchange.libraries import accelerator_library, with_spare
+from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica.incarnation_spec import Incarnation
 
 logger = logging.getLogger(__name__)
 
+_HEARTBEAT_S = 0.1
+"""torchft's own period."""
 _NEVER = timedelta(days=30)
 _RETRY_PAUSE = timedelta(seconds=0.5)
 """Pause between quorum retries. While the Lighthouse is down, each also waits up to diloco.connect_timeout_s."""
@@ -67,8 +70,8 @@ def slot_of(replica_id: str) -> int:
 
 def ended_among(registry: RegistryClient, replica_ids: Sequence[str]) -> list[str]:
     """Return the ids of the replicas that the registry lists as ended."""
-    vacant = {_name_of(slot) for slot in registry.vacant()}
-    return [replica_id for replica_id in replica_ids if replica_id.partition(":")[0] in vacant]
+    slots = {slot_of(replica_id): replica_id for replica_id in replica_ids}
+    return [slots[slot] for slot in sorted(registry.vacant(slots))]
 
 
 def _name_of(slot: int) -> str:
@@ -137,14 +140,12 @@ class ReplicaManager(Manager):
         return passed
 
 
-def make_group(
-    config: DilocoConfig, device: Device, place: torch.device, ended: Callable[[], Collection[int]] = tuple
-) -> Group:
+def make_group(config: DilocoConfig, device: Device, place: torch.device, ended: Ended = none_ended) -> Group:
     """Make the group of one rank with its peers.
 
     Args:
         place: the rank's own accelerator.
-        ended: returns the slots of replicas that are known to be dead.
+        ended: as for ``Group``.
 
     Raises:
         ConfigError: ``diloco.backend`` cannot be used here.
@@ -201,8 +202,21 @@ class HealingHooks:
     """torchft's step counter; 0 makes the replica heal in its first quorum."""
 
 
+def heartbeat_period_s(config: RunConfig) -> float:
+    """Return the seconds between a Manager's heartbeats: as long as the Lighthouse's timeout allows, if it is known."""
+    if config.lighthouse.address:
+        return _HEARTBEAT_S
+    return max(_HEARTBEAT_S, config.known_death_ms / 1000 / HEARTBEATS_PER_TIMEOUT)
+
+
 def make_manager(
-    address: ManagerAddress, *, config: DilocoConfig, min_replicas: int, store: dist.TCPStore, group: Group
+    address: ManagerAddress,
+    *,
+    config: DilocoConfig,
+    min_replicas: int,
+    store: dist.TCPStore,
+    group: Group,
+    heartbeat_s: float = _HEARTBEAT_S,
 ) -> Manager:
     """Build this rank's Manager for the elastic engine. It requests quorums and never heals.
 
@@ -223,6 +237,7 @@ def make_manager(
             use_async_quorum=True,
             timeout=timedelta(seconds=config.timeout_s),
             quorum_timeout=_NEVER,
+            heartbeat_interval=timedelta(seconds=heartbeat_s),
             checkpoint_transport=_NoTransport(),
             # torchft spreads the retries over the request's timeout.
             quorum_retries=_NEVER // _RETRY_PAUSE,
@@ -328,8 +343,6 @@ def send_heartbeat(address: ManagerAddress, config: DilocoConfig) -> bool:
 class RegistryHeartbeat:
     """Sends heartbeats to the registry, which relays them to the Lighthouse (``lighthouse/actor.py``)."""
 
-    _PER_TIMEOUT = 5
-
     def __init__(self, registry: RegistryClient, address: ManagerAddress, incarnation: int, timeout_ms: int) -> None:
         self._beat = partial(registry.heartbeat, address.slot, incarnation, address.replica_id)
         self._timeout_ms = timeout_ms
@@ -348,7 +361,7 @@ class RegistryHeartbeat:
             self._thread.join()
 
     def _run(self) -> None:
-        while not self._stopped.wait(self._timeout_ms / 1000 / self._PER_TIMEOUT):
+        while not self._stopped.wait(self._timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT):
             self._beat(self._timeout_ms)
         self._beat(0)
 

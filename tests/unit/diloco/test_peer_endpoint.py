@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
-from elastic_train.diloco.peers import DonorOffer, EngineSettings, PeerEndpoint, Peers, PeerState, Transfers
+from elastic_train.diloco.peer_endpoint import PeerEndpoint
+from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState, Transfers
 from elastic_train.diloco.publisher import INNER, OUTER
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.lighthouse.registry import RegistryServer

@@ -9,12 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply, AttemptState
-from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState, Transfers, status_of
+from elastic_train.diloco.peer_endpoint import status_of
+from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, PeerState, Transfers
+from elastic_train.lighthouse.members import ReplicaProgress
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Fetched, PeerClient, TransferFailed
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from tests.support.waiting import wait_until
 
 HOST = "127.0.0.1"
 TOKEN = "0123456789abcdef"
@@ -34,6 +37,7 @@ class Replica:
         self.slot, self.incarnation, self.outer_step = slot, incarnation, outer_step
         self.attempt_log = AttemptLog()
         self.left = False
+        self.asked = 0
         self.nonsense: dict[str, Any] = {}
         self.state_hash = -(100 + slot)
         self.served: list[tuple[int, str]] = []
@@ -43,6 +47,7 @@ class Replica:
         self.served.append((header["outer_step"], joiner))
 
     def status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
+        self.asked += 1
         answer = self.attempt_log.answer(attempt, dead)
         told = status_of(
             slot=self.slot,
@@ -186,6 +191,46 @@ def test_a_peer_that_does_not_answer_is_passed_over(world: World) -> None:
     assert newest(world.peers()) == (1, 4)
 
 
+def crowd(world: World, *, training: int) -> list[Replica]:
+    """Twelve peers at outer step 4, all but one at the sync, as the registry knows."""
+    replicas = [world.add(slot, 4) for slot in range(3, 15)]
+    for replica in replicas:
+        world.directory.report_progress(replica.slot, ReplicaProgress(0, 4, replica.slot != training, False))
+    assert world.directory.refresh(TIMEOUT_S)
+    return replicas
+
+
+def test_a_search_asks_one_peer_of_many(world: World) -> None:
+    replicas, peers = crowd(world, training=9), world.peers()
+    members = [(replica.slot, 0) for replica in replicas]
+    assert peers.still_training(members, confirm=False) == [9]
+    assert sum(replica.asked for replica in replicas) == 0
+    assert peers.still_training(members) == [9]
+    assert peers.newest(5) is None
+    replicas[0].outer_step = 5
+    world.directory.report_progress(3, ReplicaProgress(0, 5, False, False))
+    assert world.directory.refresh(TIMEOUT_S)
+    assert newest(peers, 5) == (3, 5)
+    assert sum(replica.asked for replica in replicas) == 3
+
+
+@pytest.mark.parametrize("away", [True, False])
+def test_a_peer_that_is_further_than_the_registry_knows_is_found_in_the_end(world: World, away: bool) -> None:
+    replicas, peers = crowd(world, training=9), world.peers()
+    peers.registered()
+    if away:
+        world.registry.close()
+    assert peers.newest(5) is None
+    assert sum(replica.asked for replica in replicas) <= 4
+    replicas[7].outer_step = 5
+    wait_until(lambda: newest(peers, 5) == (10, 5))
+
+
+def test_a_member_that_does_not_answer_is_not_waited_for_whatever_it_reported(world: World) -> None:
+    crowd(world, training=3)[0].server.close()
+    assert world.peers().still_training([(3, 0)]) == []
+
+
 def test_where_one_incarnation_lives_on(world: World) -> None:
     replica = world.add(0, 4, incarnation=1)
     peers = world.peers()
@@ -250,7 +295,7 @@ def test_the_registry_decides_which_peers_are_dead(world: World) -> None:
 
     world.directory.ended(0, 1)
 
-    assert peers.is_dead(0, 1)
+    wait_until(lambda: peers.is_dead(0, 1))
     assert not peers.is_dead(0, 2)
 
 

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 from elastic_train.diloco.quorum import Quorum, QuorumFailed, await_members
+from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store
 from elastic_train.orchestrator.addresses import ReservedPort
 
@@ -24,6 +25,19 @@ def test_members_meet_and_that_counts_for_no_other_group(other):
         list(pool.map(lambda place: arrive(store.port, place), (0, 1)))
     with pytest.raises(QuorumFailed, match=r"^b did not come"):
         arrive(store.port, 0, timeout_s=0.5, **other)
+
+
+def test_a_store_keeps_the_keys_of_two_groups_only():
+    store, group, sizes = open_store(HOST), Group(connect_s=60.0, timeout_s=60.0), []
+    store.set("manager_addr", "kept")
+    for key in range(1, 6):
+        formed, address = Quorum(key=key, number=key, replica_ids=("a",), rank=0), f"{HOST}:{store.port}"
+        await_members(formed, address, rank=0, ended=lambda members: (), timeout_s=60.0, own_store=store)
+        group.configure(f"{address}/torchft/{key}/0", "a", 0, 1)
+        sizes.append(store.num_keys())
+    group.abort()
+    assert sizes[0] < sizes[1] == sizes[-1]
+    assert store.get("manager_addr") == b"kept"
 
 
 def test_a_known_death_ends_the_wait():

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from elastic_train.config import ConfigError
 from elastic_train.exchange import nccl
-from elastic_train.exchange.communicator import Collective, ExchangeError, Operation, Setup
+from elastic_train.exchange.communicator import Collective, ExchangeError, GlooCommunicator, Operation, Setup
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.isolated import IsolatedCommunicator
 from elastic_train.exchange.libraries import accelerator_library, with_spare
@@ -157,10 +157,26 @@ def test_an_abort_inside_an_operation_ends_it_on_all_members(library):
 @in_process
 def test_a_death_known_from_elsewhere_ends_the_operation(library):
     reports = iter([{7}, {7, 1}])
-    with members(2, library, ended=lambda: next(reports, ())) as both:
+    with members(2, library, ended=lambda slots: set(slots).intersection(next(reports, ()))) as both:
         both.set_up()
         with pytest.raises(ExchangeError, match="replica 1 has ended"):
             total(both.groups[0])
+
+
+def test_a_set_up_that_timed_out_gets_longer_the_next_time(monkeypatch):
+    allowed = []
+
+    def never_connects(communicator, setup):
+        allowed.append(setup.connect_s)
+        threading.Event().wait(setup.connect_s)
+        raise TimeoutError
+
+    monkeypatch.setattr(GlooCommunicator, "connect", never_connects)
+    group = Group(connect_s=0.05, timeout_s=0.15)
+    for _ in range(2):
+        with pytest.raises(ExchangeError):
+            group.configure("unused", "", 0, 2)
+    assert allowed == [0.05, 0.15]
 
 
 VICTIM = """
@@ -226,7 +242,7 @@ def test_a_library_in_its_own_process_dies_alone():
 
 HANGING_LIBRARY = """
 import sys, torch
-from elastic_train.exchange.communicator import Setup
+from elastic_train.exchange.communicator import GlooCommunicator, Setup
 from elastic_train.exchange.isolated import IsolatedCommunicator
 from scripts.testbed import nccl_like
 communicator = IsolatedCommunicator(nccl_like.connect, torch.device("cpu"))

@@ -17,18 +17,21 @@ def entry(incarnation: int) -> PeerEntry:
     return PeerEntry(incarnation=incarnation, addresses=(f"http://a:{incarnation}", f"http://b:{incarnation}"))
 
 
+def after_one(roll: Membership, is_end: bool, slot: int, incarnation: int) -> Membership:
+    return roll.merged(
+        Membership(ended={slot: incarnation}) if is_end else Membership(peers={slot: entry(incarnation)})
+    )
+
+
 def after(news: list[tuple[bool, int, int]], roll: Membership | None = None) -> Membership:
     roll = roll or Membership()
     for is_end, slot, incarnation in news:
-        roll = roll.with_end(slot, incarnation) if is_end else roll.with_peer(slot, entry(incarnation))
+        roll = after_one(roll, is_end, slot, incarnation)
     return roll
 
 
 def without(slots: list[int]) -> Membership:
-    roll = Membership()
-    for slot in slots:
-        roll = roll.with_retired(slot)
-    return roll
+    return Membership(retired=tuple(slots))
 
 
 def dead(roll: Membership) -> set[tuple[int, int]]:
@@ -36,29 +39,29 @@ def dead(roll: Membership) -> set[tuple[int, int]]:
 
 
 def test_an_incarnation_is_dead_once_it_has_ended_or_a_newer_one_is_there() -> None:
-    roll = Membership().with_peer(0, entry(1))
+    roll = after([(False, 0, 1)])
     assert dead(roll) == {(0, 0)}
-    assert dead(roll.with_end(0, 1)) == {(0, 0), (0, 1)}
-    assert dead(roll.with_peer(0, entry(3))) == {(0, 0), (0, 1), (0, 2)}
+    assert dead(after_one(roll, True, 0, 1)) == {(0, 0), (0, 1)}
+    assert dead(after_one(roll, False, 0, 3)) == {(0, 0), (0, 1), (0, 2)}
 
 
 def test_an_end_removes_only_the_ended_incarnation() -> None:
-    roll = Membership().with_peer(0, entry(1)).with_peer(1, entry(0))
-    assert roll.with_end(0, 0).peers == roll.peers
-    assert roll.with_end(0, 1).peers == {1: entry(0)}
+    roll = after([(False, 0, 1), (False, 1, 0)])
+    assert after_one(roll, True, 0, 0).peers == roll.peers
+    assert after_one(roll, True, 0, 1).peers == {1: entry(0)}
 
 
 def test_the_dead_do_not_come_back() -> None:
     roll = after([(False, 0, 2), (True, 0, 1)])
-    assert roll.with_peer(0, entry(1)) == roll
-    ended = roll.with_end(0, 2)
-    assert ended.with_peer(0, entry(2)) == ended
-    assert ended.with_end(0, 1) == ended
+    assert after_one(roll, False, 0, 1) == roll
+    ended = after_one(roll, True, 0, 2)
+    assert after_one(ended, False, 0, 2) == ended
+    assert after_one(ended, True, 0, 1) == ended
 
 
 def test_a_replica_that_registers_again_has_new_addresses() -> None:
     moved = PeerEntry(incarnation=1, addresses=("http://c:1",))
-    assert Membership().with_peer(0, entry(1)).with_peer(0, moved).peers == {0: moved}
+    assert after([(False, 0, 1)]).merged(Membership(peers={0: moved})).peers == {0: moved}
 
 
 @given(NEWS, NEWS)
@@ -83,10 +86,6 @@ def test_together_two_rolls_know_all_of_the_dead(
 def test_a_membership_can_be_sent(news: list[tuple[bool, int, int]], retired: list[int]) -> None:
     roll = after(news, without(retired))
     assert Membership.from_json(json.loads(json.dumps(roll.to_json()))) == roll
-
-
-def test_the_retired_stay_in_the_order_in_which_they_were_told() -> None:
-    assert without([3, 1, 3, 2]).retired == (3, 1, 2)
 
 
 @given(NEWS, RETIRED, st.integers(0, 6))

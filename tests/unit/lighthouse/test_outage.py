@@ -3,7 +3,7 @@ import logging
 import pytest
 
 from elastic_train.clock import ManualClock
-from elastic_train.lighthouse.registry_client import OutageLogger
+from elastic_train.lighthouse.outage import OutageLogger
 
 
 def test_a_line_at_first_then_one_a_minute_and_one_at_the_end(caplog: pytest.LogCaptureFixture) -> None:

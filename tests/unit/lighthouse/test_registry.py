@@ -76,6 +76,13 @@ def test_an_end_reaches_every_client(server: RegistryServer, directory: Registry
     assert directory.peers() == {}
 
 
+def test_the_retired_stay_in_the_order_in_which_they_were_told() -> None:
+    registry = Registry()
+    for slot in (3, 1, 3, 2):
+        registry.retired(slot)
+    assert registry.roll.retired == (3, 1, 2)
+
+
 def test_a_newer_incarnation_proves_that_the_older_is_gone(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
     RegistryClient(server.url, TOKEN).register(0, 3, RANKS)
@@ -108,7 +115,7 @@ def test_a_registry_that_starts_anew_revives_no_replica(server: RegistryServer, 
     try:
         assert directory.roll().ended == {1: 0}
         assert directory.peers() == {0: entry(1)}
-        assert RegistryClient(server.url, TOKEN).peers() == {}
+        assert RegistryClient(server.url, TOKEN).roll().ended == {1: 0}
     finally:
         successor.close()
 

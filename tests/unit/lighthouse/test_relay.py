@@ -47,7 +47,7 @@ def test_a_replica_renews_its_heartbeat_until_it_leaves():
 
 def test_a_quorum_waits_for_a_silent_replica_as_long_as_it_counts_as_alive():
     alive = ["asks", "silent"]
-    with lighthouse(heartbeat_timeout_ms=1000) as address, closing(HeartbeatRelay(address, alive.copy)):
+    with lighthouse(heartbeat_timeout_ms=1000) as address, closing(HeartbeatRelay(address, alive.copy, 1000)):
         client = LighthouseClient(address, connect_timeout=timedelta(seconds=30))
         client.heartbeat("silent")
         with pytest.raises(TimeoutError):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ class Life:
         self.registry: RegistryServer | None = None
         self.over: asyncio.Future[ProcessEnd] = asyncio.get_running_loop().create_future()
         self.killed = self.stopped = False
+        self.starved_s = 0.0
 
     async def start(self, ports: Ports, roll: Membership) -> Listening:
         self._world.started.append((ports, roll))
@@ -262,9 +264,40 @@ def test_what_does_not_answer_is_ended_and_replaced(world: Callable[..., World])
     asyncio.run(scene(world(silence_timeout_s=10.0)))
 
 
+def test_what_is_starved_is_not_hung_until_it_has_been_silent_for_very_long(world: Callable[..., World]) -> None:
+    async def scene(world: World) -> None:
+        def ask(address: str, timeout_s: float) -> bool:
+            world.clock.advance(5.0)
+            world.lives[0].starved_s += 5.0
+            return len(world.lives) > 1
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(lighthouse_supervisor, "is_responding", ask)
+            async with world.kept():
+                await until(lives_begun(world, 2))
+        assert [lost["error"] for lost in world.told("lighthouse_lost")] == ["it did not answer for 120.0 s"]
+
+    asyncio.run(scene(world(silence_timeout_s=10.0)))
+
+
+def test_a_restart_waits_for_the_port_of_a_process_that_is_slow_to_end(world: Callable[..., World]) -> None:
+    async def scene(world: World) -> None:
+        async with world.kept():
+            with socket.create_server((HOST, world.started[0][0].lighthouse)):
+                world.lives[0].end(KILLED)
+                await until(lambda: world.lives[0].stopped)
+                # Turns of the loop, in which a restart would begin.
+                for _ in range(100):
+                    await asyncio.sleep(0)
+                assert len(world.lives) == 1
+            await until(lives_begun(world, 2))
+
+    asyncio.run(scene(world(restarts=1)))
+
+
 def test_a_dead_process_whose_exit_status_is_late_did_not_hang(world: Callable[..., World]) -> None:
     async def scene(world: World) -> None:
-        async def silence() -> float:
+        async def silence(process: Life) -> float:
             return 10.0 if len(world.lives) == 1 else await asyncio.Future()
 
         def is_gone(life: Life) -> bool:

@@ -1,6 +1,7 @@
 """Certificates of a run, made by openssl: only its members are served."""
 
 import json
+import pickle
 import shutil
 import socket
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from elastic_train.orchestrator.certificates import Authority, HostKey
 from elastic_train.peer_ckpt import http_server
 from elastic_train.peer_ckpt.http_client import Connection, RequestFailed, request_json
 from elastic_train.peer_ckpt.http_server import HttpRequest, TokenServer
@@ -190,3 +192,10 @@ def test_certificates_that_would_not_do_are_found_at_the_start(member: Tls, stra
     member.check()
     with pytest.raises(TlsProblem, match=r"stranger\.pem is no certificate that .*run\.pem lets in"):
         stranger.check()
+
+
+def test_the_files_are_loaded_once_and_can_still_be_sent_to_an_actor() -> None:
+    authority, key = Authority(), HostKey()
+    tls = key.files(authority.sign(key.public, "127.0.0.1"), authority.certificate)
+    assert tls.client_context() is tls.client_context()
+    assert pickle.loads(pickle.dumps(tls)) == tls

@@ -1,0 +1,150 @@
+"""What a rank shows to its peers (``peers``), and reports to the registry for them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+from elastic_train.diloco.engine import SyncListener
+from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
+from elastic_train.diloco.peers import EngineSettings
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.lighthouse.members import ReplicaProgress
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.peer_ckpt.channel import Channels
+from elastic_train.peer_ckpt.server import PeerServer
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+
+
+def status_of(
+    *, slot: int, incarnation: int, outer_step: int, state_hash: int, left: bool, at_sync: bool, answer: AttemptReply
+) -> Mapping[str, Any]:
+    """Return the status response that ``Peers`` reads.
+
+    A negative outer step means no state. A replica that has left still serves its state, but commits nothing.
+    """
+    return {
+        "slot": slot,
+        "incarnation": incarnation,
+        "outer_step": outer_step,
+        "state_hash": state_hash,
+        "left": left,
+        "at_sync": at_sync,
+        **answer.as_mapping(),
+    }
+
+
+class PeerEndpoint:
+    """One rank's server. Rank 0 serves the replica's status, and each rank serves its shard of the state."""
+
+    def __init__(
+        self,
+        identity: EngineSettings,
+        control: ReplicaGroup,
+        registry: RegistryClient,
+        attempt_log: AttemptLog,
+        sync_events: SyncListener,
+        memory: SharedMemory | None = None,
+    ) -> None:
+        """
+        Args:
+            memory: shared memory that may hold the served tensors.
+        """
+        self._identity = identity
+        self._control = control
+        self._registry = registry
+        self._attempt_log = attempt_log
+        self._sync_events = sync_events
+        self._reported = (-1, 0)
+        self._left = False
+        self._at_sync = False
+        self._progress: ReplicaProgress | None = None
+        """The last that was sent to the registry."""
+        self._notifying = threading.Lock()
+        self.server = PeerServer(
+            identity.host,
+            identity.token,
+            self._status,
+            self._served,
+            keep=identity.snapshots,
+            memory=memory,
+            channels=None if identity.channel_device is None else Channels(identity.host, identity.channel_device),
+            tls=identity.tls,
+        )
+
+    def register(self) -> bool:
+        """Register the addresses of all ranks under the slot. Every rank must call this.
+
+        Returns:
+            False if the registry does not answer.
+
+        Raises:
+            RegistrationRefused: on rank 0, this incarnation is known to have ended.
+        """
+        # Ranks may be on several hosts.
+        addresses = self._control.gather_texts(self.server.address)
+        registered = False
+        if self._control.rank == 0:
+            registered = self._registry.register(self._identity.slot, self._identity.incarnation, addresses)
+        return bool(self._control.broadcast([int(registered)]).wait()[0])
+
+    def show(self, outer_step: int, state_hash: int) -> None:
+        """Set the state that status responses report. Before the first call they report none."""
+        self._reported = (outer_step, state_hash)
+        self._report_progress()
+
+    def set_at_sync(self, at_sync: bool) -> None:
+        """Set whether the replica has requested a quorum since its last commit."""
+        self._at_sync = at_sync
+        self._report_progress()
+
+    def holds(self, header: Mapping[str, Any]) -> None:
+        """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
+
+        Skip the notification while the previous one is unanswered.
+        """
+        if self._control.rank != 0 or not self._notifying.acquire(blocking=False):
+            return
+        try:
+            self._registry.held(
+                self._identity.slot,
+                self._identity.incarnation,
+                outer_step=header["outer_step"],
+                state_hash=header["state_hash"],
+                host=self._identity.host,
+                load=self.server.load,
+            )
+        finally:
+            self._notifying.release()
+
+    def leave(self) -> None:
+        """Mark this replica as left. Peers stop waiting for it, but can still fetch its state."""
+        self._left = True
+        self._report_progress()
+
+    def close(self) -> None:
+        self.server.close()
+
+    def _report_progress(self) -> None:
+        progress = ReplicaProgress(self._identity.incarnation, self._reported[0], self._at_sync, self._left)
+        if self._control.rank == 0 and progress != self._progress:
+            self._progress = progress
+            self._registry.report_progress(self._identity.slot, progress)
+
+    def _status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
+        """Called in a thread of the server."""
+        outer_step, state_hash = self._reported
+        return status_of(
+            slot=self._identity.slot,
+            incarnation=self._identity.incarnation,
+            outer_step=outer_step,
+            state_hash=state_hash,
+            left=self._left,
+            at_sync=self._at_sync,
+            answer=self._attempt_log.answer(attempt, dead),
+        )
+
+    def _served(self, header: Mapping[str, Any], joiner: str) -> None:
+        """Called in a thread of the server."""
+        self._sync_events.served(header["outer_step"], header["whole_hash"])

@@ -1,0 +1,89 @@
+"""The membership and each replica's progress, with versions, so that a reader gets only what has changed."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from itertools import takewhile
+
+from elastic_train.lighthouse.members import Changes, Membership, ReplicaProgress
+
+
+class Bulletin:
+    """The registry's own state, or a copy of it; thread-safe. Its size depends only on the number of slots."""
+
+    def __init__(self, membership: Membership | None = None) -> None:
+        self.membership = Membership()
+        self.version = 0
+        self.membership_version = 0
+        """The version of the membership's last change."""
+        self.on_change: Callable[[], None] = lambda: None
+        self._progress: dict[int, ReplicaProgress] = {}
+        # By slot, the version of its last change; oldest first.
+        self._member_versions: dict[int, int] = {}
+        self._progress_versions: dict[int, int] = {}
+        self._retired_version = 0
+        self._guard = threading.Lock()
+        self.apply(Changes(membership=membership or Membership()))
+
+    @property
+    def progress(self) -> Mapping[int, ReplicaProgress]:
+        """By slot, the last report of the registered incarnation."""
+        with self._guard:
+            peers = self.membership.peers
+            return {
+                slot: report
+                for slot, report in self._progress.items()
+                if slot in peers and peers[slot].incarnation == report.incarnation
+            }
+
+    def apply(self, changes: Changes) -> None:
+        """Merge changes in. What is dead stays dead."""
+        with self._guard:
+            version = self.version + 1
+            is_new = changes.membership != Membership() and self._merge(changes.membership, version)
+            for slot, report in changes.progress.items():
+                if report != self._progress.get(slot) and not self.membership.is_dead(slot, report.incarnation):
+                    self._progress[slot], is_new = report, True
+                    _stamp(self._progress_versions, slot, version)
+            if not is_new:
+                return
+            self.version = version
+        self.on_change()
+
+    def since(self, version: int) -> tuple[int, Changes]:
+        """Return the current version, and what has changed after ``version``; after 0: everything."""
+        with self._guard:
+            known, slots = self.membership, _after(self._member_versions, version)
+            membership = Membership(
+                peers={slot: known.peers[slot] for slot in slots if slot in known.peers},
+                ended={slot: known.ended[slot] for slot in slots if slot in known.ended},
+                retired=known.retired if self._retired_version > version else (),
+            )
+            progress = {slot: self._progress[slot] for slot in _after(self._progress_versions, version)}
+            return self.version, Changes(membership=membership, progress=progress)
+
+    def _merge(self, news: Membership, version: int) -> bool:
+        before, after = self.membership, self.membership.merged(news)
+        slots = [
+            slot
+            for slot in {**news.peers, **news.ended}
+            if (before.peers.get(slot), before.ended.get(slot)) != (after.peers.get(slot), after.ended.get(slot))
+        ]
+        for slot in slots:
+            _stamp(self._member_versions, slot, version)
+        if after.retired != before.retired:
+            self._retired_version = version
+        elif not slots:
+            return False
+        self.membership, self.membership_version = after, version
+        return True
+
+
+def _stamp(versions: dict[int, int], slot: int, version: int) -> None:
+    versions.pop(slot, None)
+    versions[slot] = version
+
+
+def _after(versions: dict[int, int], version: int) -> list[int]:
+    return list(takewhile(lambda slot: versions[slot] > version, reversed(versions)))[::-1]

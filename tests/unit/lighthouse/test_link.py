@@ -1,0 +1,191 @@
+"""One kept connection carries a replica's calls and the registry's changes; the ranks share it through a mirror."""
+
+import gc
+import json
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from typing import Any
+
+import psutil
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elastic_train.lighthouse import link
+from elastic_train.lighthouse.bulletin import Bulletin
+from elastic_train.lighthouse.link import LinkEnd, encode
+from elastic_train.lighthouse.members import Changes, Membership, PeerEntry, ReplicaProgress
+from elastic_train.lighthouse.mirror import RegistryMirror
+from elastic_train.lighthouse.registry import RegistryServer
+from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
+from elastic_train.orchestrator.certificates import Authority, HostKey
+from elastic_train.peer_ckpt.http_client import Connection, RequestRefused
+from elastic_train.peer_ckpt.http_server import HttpRequest, TokenServer
+from tests.support.mutations import changed, damaged, fuzz
+from tests.support.waiting import wait_until
+
+HOST, TOKEN, WAIT_S = "127.0.0.1", "0123456789abcdef", 60.0
+RANKS = ("http://127.0.0.1:1",)
+AT_SYNC = ReplicaProgress(incarnation=0, outer_step=3, at_sync=True, left=False)
+
+
+@pytest.fixture
+def keep() -> Iterator[Callable[[Any], Any]]:
+    with ExitStack() as stack:
+        yield lambda made: stack.enter_context(closing(made))
+
+
+def port_of(url: str) -> int:
+    return int(url.rpartition(":")[2])
+
+
+def connections_to(url: str) -> set[int]:
+    found = psutil.Process().net_connections("tcp")
+    return {each.laddr.port for each in found if each.raddr and each.raddr.port == port_of(url)}
+
+
+def test_all_ranks_share_one_connection_and_get_changes_without_asking(keep):
+    authority, key = Authority(), HostKey()
+    tls = key.files(authority.sign(key.public, HOST), authority.certificate)
+    registry = keep(RegistryServer(HOST, 0, TOKEN, tls=tls))
+    mirror = keep(RegistryMirror(registry.url, TOKEN, tls))
+    ranks = [keep(RegistryClient(mirror.url, TOKEN, tls=tls)) for _ in range(8)]
+    assert ranks[0].register(0, 0, RANKS)
+    first = connections_to(registry.url)
+    assert all(rank.refresh(WAIT_S) and 0 in rank.known.peers for rank in ranks)
+    assert connections_to(registry.url) == first
+    assert len(first) == 1
+
+    other = keep(RegistryClient(registry.url, TOKEN, tls=tls))
+    other.register(1, 0, RANKS)
+    other.report_progress(1, AT_SYNC)
+    wait_until(lambda: all(rank.bulletin.progress == {1: AT_SYNC} for rank in ranks))
+    other.ended(1, 0)
+    wait_until(lambda: all(rank.known.is_dead(1, 0) and not rank.bulletin.progress for rank in ranks))
+    with pytest.raises(RegistrationRefused, match="409"):
+        ranks[0].register(1, 0, RANKS)
+
+
+def test_a_new_registry_gets_what_it_lacks_without_a_request_of_the_ranks(keep):
+    registry = keep(RegistryServer(HOST, 0, TOKEN))
+    mirror = keep(RegistryMirror(registry.url, TOKEN, None))
+    rank = keep(RegistryClient(mirror.url, TOKEN))
+    rank.register(0, 0, RANKS)
+    registry.close()
+    rank.report_progress(0, AT_SYNC)
+    assert not rank.refresh(WAIT_S)
+    assert not mirror.client.ended(5, 1)
+
+    keep(RegistryServer(HOST, port_of(registry.url), TOKEN))
+    newcomer = keep(RegistryClient(registry.url, TOKEN))
+    wait_until(lambda: newcomer.bulletin.progress == {0: AT_SYNC} and newcomer.known.ended == {5: 1})
+
+
+def test_a_vacancy_costs_a_request_only_if_it_is_a_members_and_is_confirmed(keep, monkeypatch):
+    registry = keep(RegistryServer(HOST, 0, TOKEN))
+    client = keep(RegistryClient(registry.url, TOKEN))
+    client.ended(7, 0)
+    assert client.vacant({1, 7}) == {7}
+    registry.close()
+    assert client.vacant({1, 7}) == set()
+    monkeypatch.delattr(RegistryClient, "send")
+    assert client.vacant({1, 2}) == set()
+
+
+def test_a_connection_that_has_gone_silent_is_replaced(keep, monkeypatch):
+    monkeypatch.setattr(link, "_PING_S", 0.01)
+    monkeypatch.setattr(link, "_SILENCE_S", 0.02)
+    monkeypatch.setattr(link, "_LOOK_MS", 5)
+    taken: list[socket.socket] = []
+
+    def swallow(request: HttpRequest) -> None:
+        taken.append(keep(request.upgrade()))
+
+    keep(RegistryClient(keep(TokenServer(HOST, 0, TOKEN, swallow)).address, TOKEN))
+    wait_until(lambda: len(taken) > 1)
+
+
+def test_a_client_that_does_not_read_delays_no_other_and_gets_the_latest_state_later(keep):
+    registry = keep(RegistryServer(HOST, 0, TOKEN))
+    stopped = keep(keep(Connection(registry.url, TOKEN)).upgrade("/link", deadline=float("inf")))
+    stopped.sendall(link.PING)
+    client, rounds = keep(RegistryClient(registry.url, TOKEN)), 100
+    for incarnation in range(rounds):
+        assert client.register(0, incarnation, ["x" * 1000] * 500)
+    stopped.settimeout(WAIT_S)
+    seen = []
+    with stopped.makefile("rb") as lines:
+        while rounds - 1 not in seen:
+            peers = json.loads(lines.readline()).get("changes", {}).get("membership", {}).get("peers", {})
+            seen += [entry["incarnation"] for entry in peers.values()]
+    assert len(seen) < rounds / 2
+
+
+def test_a_client_that_is_dropped_leaves_no_thread_and_no_connection(keep):
+    registry, before = keep(RegistryServer(HOST, 0, TOKEN)), set(threading.enumerate())
+    assert RegistryClient(registry.url, TOKEN).refresh(WAIT_S)
+    gc.collect()
+    wait_until(lambda: not connections_to(registry.url) and set(threading.enumerate()) <= before)
+
+
+SLOTS, NUMBERS = st.integers(0, 3), st.integers(0, 3)
+CHANGES = st.builds(
+    Changes,
+    membership=st.builds(
+        Membership,
+        peers=st.dictionaries(SLOTS, st.builds(PeerEntry, incarnation=NUMBERS, addresses=st.just(RANKS)), max_size=2),
+        ended=st.dictionaries(SLOTS, NUMBERS, max_size=1),
+        retired=NUMBERS.map(lambda count: (2, 0, 1)[:count]),
+    ),
+    progress=st.dictionaries(SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans())),
+)
+
+
+@fuzz()
+@given(st.lists(st.tuples(CHANGES, st.booleans())))
+def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
+    original, copy, version = Bulletin(), Bulletin(), 0
+    for changes, is_sent in steps:
+        original.apply(changes)
+        if is_sent:
+            version, news = original.since(version)
+            copy.apply(Changes.from_json(json.loads(encode(news.to_json()))))
+            assert (copy.membership, copy.progress) == (original.membership, original.progress)
+            assert original.since(version) == (version, Changes())
+
+
+def test_a_change_names_only_its_own_slot():
+    bulletin = Bulletin(Membership(peers=dict.fromkeys(range(100), PeerEntry(incarnation=0, addresses=RANKS))))
+    version, change = bulletin.version, Changes(membership=Membership(ended={4: 0}), progress={9: AT_SYNC})
+    bulletin.apply(change)
+    assert bulletin.since(version)[1] == change
+
+
+@fuzz()
+@given(changed({"membership": {"peers": {}, "ended": {"0": 3}, "retired": [2]}, "progress": {"1": list(AT_SYNC)}}))
+def test_changes_are_usable_or_refused(value):
+    with suppress(ValueError):
+        Bulletin().apply(Changes.from_json(value))
+
+
+@fuzz()
+@given(damaged(encode({"id": 1, "target": "/roll", "body": None}) * 2))
+def test_any_bytes_are_messages_or_end_the_link(content):
+    ours, theirs = socket.socketpair()
+    with ours, theirs, suppress(ValueError):
+        theirs.sendall(content[:4096])
+        assert all(isinstance(message, dict) for message in LinkEnd(ours, 1000).receive())
+
+
+@pytest.fixture(scope="module")
+def linked() -> Iterator[RegistryClient]:
+    with closing(RegistryServer(HOST, 0, TOKEN)) as registry, closing(RegistryClient(registry.url, TOKEN)) as client:
+        yield client
+
+
+@fuzz()
+@given(target=st.sampled_from(["/progress", "/ended", "/other"]), body=changed({"slot": 1, **AT_SYNC._asdict()}))
+def test_a_call_is_answered_or_refused(linked, target, body):
+    assert isinstance(linked.send(target, body).exception(WAIT_S), RequestRefused | None)
