@@ -1,4 +1,4 @@
-"""Appends JSON lines to a file, whatever its disk does."""
+"""Appends JSON lines to a file, also on a full disk. Where the disk may stall, ``relay`` does the waiting."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +33,19 @@ def plain(value: Any) -> Any:
     if isinstance(value, (set, frozenset)):
         return sorted((plain(item) for item in value), key=str)
     return str(value)
+
+
+def encoded(record: Mapping[str, Any]) -> bytes:
+    """Return the line of a record."""
+    return json.dumps(plain(record), separators=(",", ":"), allow_nan=False).encode() + b"\n"
+
+
+class Lines(Protocol):
+    """Where records go: a ``LineFile``, or one behind a relay."""
+
+    def append(self, record: Mapping[str, Any]) -> None: ...
+
+    def close(self) -> None: ...
 
 
 class LineFile:
@@ -60,7 +73,10 @@ class LineFile:
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one line in a single write, after those that still wait."""
-        line = json.dumps(plain(record), separators=(",", ":"), allow_nan=False).encode() + b"\n"
+        self.append_line(encoded(record))
+
+    def append_line(self, line: bytes) -> None:
+        """As ``append``, for a record that is encoded."""
         with self._lock:
             if self._fd < 0:
                 return

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import logging
 import os
-import signal
 import socket
+import stat
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import TextIO
+
+from elastic_train.relay import Relay
 
 _FORMAT = "%(asctime)s %(levelname).1s %(name)s: %(message)s"
 
@@ -22,62 +25,57 @@ _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
 _TEMPORARY_BYTES = 48
 """The path of a Unix socket has at most 107 bytes. The rest is for Monarch's names and ours."""
 
-_RELAY = """\
-import os
-os.closerange(3, 1 + max(map(int, os.listdir("/proc/self/fd"))))
-while text := os.read(0, 1 << 16):
-    try:
-        os.write(1, text)
-    except OSError:
-        pass
-"""
-"""Copies its input to a log, and drops what the disk refuses."""
+_LAST_WORDS_S = 2.0
+"""How long a block waits for its relay. The disk may be stalled, or a child may still have the pipe."""
 
 
 def redirect_output(path: Path) -> None:
     """Append stdout, stderr and logging of this process to ``path``, permanently.
 
-    The output passes through a relay, so that no write fails on a full disk: torchft's Rust code panics then. The relay
-    is a process, because a thread would lose the last words of a crash. It ends when its last writer has.
+    The output passes through a relay, so that no write waits, and none fails: torchft's Rust code panics then.
     """
-    log, (source, descriptor) = _open(path), os.pipe()
-    os.posix_spawn(
-        sys.executable,
-        [sys.executable, "-I", "-S", "-c", _RELAY],
-        os.environ,
-        file_actions=[(os.POSIX_SPAWN_DUP2, source, 0), (os.POSIX_SPAWN_DUP2, log, 1)],
-        # Terminals and schedulers signal all processes at once, and a rank still writes while it drains.
-        setsigmask=signal.valid_signals(),
-    )
-    os.close(source)
-    os.close(log)
+    relay = Relay(path)
     for stream, number in ((sys.stdout, 1), (sys.stderr, 2)):
         stream.flush()
-        os.dup2(descriptor, number)
-    os.close(descriptor)
+        os.dup2(relay.descriptor, number)
+    relay.close()
     logging.basicConfig(level=logging.INFO, format=_FORMAT, stream=sys.stderr, force=True)
 
 
 @contextmanager
 def stderr_to(path: Path) -> Iterator[None]:
     """Append stderr and logging of this process to ``path`` within the block; stdout stays on the console."""
-    descriptor, original = _open(path), os.dup(2)
-    sys.stderr.flush()
-    os.dup2(descriptor, 2)
-    os.close(descriptor)
-    logging.basicConfig(level=logging.INFO, format=_FORMAT, stream=sys.stderr, force=True)
-    try:
+    with _relayed(2, sys.stderr, path):
+        logging.basicConfig(level=logging.INFO, format=_FORMAT, stream=sys.stderr, force=True)
         yield
-    finally:
-        with suppress(OSError):
-            sys.stderr.flush()
-        os.dup2(original, 2)
-        os.close(original)
 
 
-def _open(path: Path) -> int:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+def relayed_console() -> AbstractContextManager[None]:
+    """Pass stdout through a relay within the block if it is a file, as in a batch job."""
+    with suppress(OSError):
+        if stat.S_ISREG(os.fstat(1).st_mode):
+            return _relayed(1, sys.stdout, 1)
+    return nullcontext()
+
+
+@contextmanager
+def _relayed(number: int, stream: TextIO, target: Path | int) -> Iterator[None]:
+    stream.flush()
+    relay, (sender, receiver) = Relay(target), socket.socketpair()
+    with sender, receiver:
+        # The original waits in a socket. As a descriptor, each new child would close it, and so wait for its disk.
+        socket.send_fds(sender, [b"."], [number])
+        os.dup2(relay.descriptor, number)
+        relay.close()
+        try:
+            yield
+        finally:
+            with suppress(OSError, ValueError):
+                stream.flush()
+            (original,) = socket.recv_fds(receiver, 1, 1)[1]
+            os.dup2(original, number)
+            os.close(original)
+            relay.wait(_LAST_WORDS_S)
 
 
 def limit_dns_timeout(environ: MutableMapping[str, str] = os.environ) -> None:

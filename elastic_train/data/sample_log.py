@@ -6,12 +6,13 @@ trained sample. A sample that was lost and read again has a line for each read.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import xxhash
 
-from elastic_train.line_file import LineFile
+from elastic_train.line_file import LineFile, Lines
 
 if TYPE_CHECKING:
     from elastic_train.data.stream import Sample
@@ -27,9 +28,17 @@ class SampleLog:
     since the start of the run) and hash (``sample_hash``).
     """
 
-    def __init__(self, run_dir: Path, *, replica: int, incarnation: int, reader: int) -> None:
-        """Raises OSError if the run's folder cannot be written."""
-        self._file = LineFile(run_dir / FOLDER / f"reader_{reader}.jsonl")
+    def __init__(
+        self,
+        run_dir: Path,
+        *,
+        replica: int,
+        incarnation: int,
+        reader: int,
+        open_file: Callable[[Path], Lines] = LineFile,
+    ) -> None:
+        """Raises what ``open_file`` does."""
+        self._file = open_file(run_dir / FOLDER / f"reader_{reader}.jsonl")
         self._identity = {"replica": replica, "incarnation": incarnation, "reader": reader}
 
     def add(self, shard: int, index: int, sample: Sample) -> None:

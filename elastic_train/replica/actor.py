@@ -28,13 +28,12 @@ from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.incarnation_spec import (
     Incarnation,
-    SegmentPaths,
     TrainResult,
     supervisor_log_path,
 )
 from elastic_train.replica.lease import Fence, kill_host_processes
 from elastic_train.replica.rank_supervisor import RankSupervisor
-from elastic_train.replica.segments import Offsets, SegmentPart
+from elastic_train.replica.segments import Offsets, Segment, SegmentPart
 from elastic_train.replica.trainer_actor import concurrent_endpoint
 
 __all__ = ["ReplicaActor", "SegmentPart"]
@@ -57,7 +56,7 @@ class ReplicaActor(Actor):
                 with the controller.
         """
         redirect_output(supervisor_log_path(run_dir, slot))
-        self._ranks = RankSupervisor(slot, SegmentPaths.of(run_dir, slot, place))
+        self._ranks = RankSupervisor(slot, Segment(run_dir, slot, place))
         self._fence = None if isolation_s is None else Fence(isolation_s, kill_host_processes)
         self._answers: Port[int] | None = None
         self._starting: asyncio.Task[Any] | None = None
@@ -213,12 +212,12 @@ class ReplicaActor(Actor):
     async def segment_grows(self, offsets: Offsets, within_s: float) -> None:
         """Wait until the segment has grown beyond ``offsets``, at most ``within_s``."""
         deadline = time.monotonic() + within_s
-        while self._ranks.segment_reader.end == offsets and time.monotonic() < deadline:
+        while self._ranks.segment.end == offsets and time.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
 
     async def read_segment(self, offsets: Offsets) -> SegmentPart:
         """Return the events and metrics that were written on this host after ``offsets``."""
-        return self._ranks.segment_reader.read(offsets)
+        return self._ranks.segment.read(offsets)
 
     @concurrent_endpoint
     async def end_incarnation(self, number: int, failure: ReplicaFailure) -> None:

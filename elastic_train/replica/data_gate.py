@@ -1,6 +1,6 @@
 """A barrier that holds the ranks of a replica until each has its next batch.
 
-One rank may wait many minutes for a data hub. A collective that the others began meanwhile would time out.
+One rank may wait many minutes for a data hub or a file system. A collective begun meanwhile would time out.
 """
 
 from __future__ import annotations
@@ -62,6 +62,6 @@ class DataGate:
 def behind_gate(own: Iterable[T], incarnation: Incarnation, store: dist.Store, heartbeat: Heartbeat) -> Iterable[T]:
     """Return the batches of a rank, behind a gate if one of its replica's ranks may wait long for its own."""
     ranks, data = incarnation.config.orchestrator.procs_per_replica, incarnation.data
-    if ranks == 1 or data is None or not any(source.is_streamed for source in data.training):
+    if ranks == 1 or data is None or not any(source.is_streamed or source.is_local for source in data.training):
         return own
     return DataGate(store, ranks, heartbeat).batches(own)

@@ -60,8 +60,14 @@ class Incarnation:
     """Shared memory files that keep host copies beyond a rank's death, one per local rank; empty: none."""
     heartbeats: tuple[str, ...] = ()
     """Heartbeat files in memory, one per local rank; empty: they are in the run folder."""
-    overflow: str = ""
-    """The file in memory for the lines that the segment's disk refuses (``segments``); empty: none."""
+    stack_answers: tuple[str, ...] = ()
+    """Likewise, the files to which they dump their stacks."""
+    memory_needs: tuple[str, ...] = ()
+    """Likewise, the files in which they record the device memory that they take."""
+    segment: SegmentPaths | None = None
+    """Where the ranks write events and metrics (``segments``); None: in the run folder."""
+    events_copy: str = ""
+    """The pipe of the relay that copies the events to the run folder; empty: none."""
     place: str = ""
     """Unique name of its allocation on a remote host; empty on the controller's host."""
 
@@ -86,6 +92,18 @@ class Incarnation:
         if self.heartbeats:
             return Path(self.heartbeats[rank - self.ranks.start])
         return heartbeat_path(self.run_dir, self.slot, self.number, rank)
+
+    def stack_answer_file(self, rank: int) -> Path:
+        """Return the file to which a rank on this host dumps its stacks on request."""
+        if self.stack_answers:
+            return Path(self.stack_answers[rank - self.ranks.start])
+        return self.run_dir / "segments" / f"replica_{self.slot}.{self.number}.rank_{rank}.stacks"
+
+    def memory_need_file(self, rank: int) -> Path:
+        """Return the file that tells the next incarnation of a rank on this host how much device memory it needs."""
+        if self.memory_needs:
+            return Path(self.memory_needs[rank - self.ranks.start])
+        return rank_log_path(self.run_dir, self.slot, rank).with_suffix(".device_memory")
 
     @property
     def is_whole(self) -> bool:
@@ -126,11 +144,6 @@ class SegmentPaths:
 def heartbeat_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
     """Return the heartbeat file of one rank of one incarnation, on a host that cannot share files in memory."""
     return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.beacon"
-
-
-def stack_answer_path(run_dir: Path, slot: int, number: int, rank: int) -> Path:
-    """Return the file to which a rank dumps its stacks on request."""
-    return run_dir / "segments" / f"replica_{slot}.{number}.rank_{rank}.stacks"
 
 
 def stacks_folder(run_dir: Path, slot: int, number: int) -> Path:

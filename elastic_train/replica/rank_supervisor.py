@@ -8,13 +8,14 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.data.data_process import DataNotReady, prepare_in_subprocess
 from elastic_train.data.run_data import RunData
 from elastic_train.event_types import IMPORT_WAIT
-from elastic_train.events import EventWriter, read_all, read_records
+from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
 from elastic_train.lighthouse.registry_client import RegistryClient
@@ -22,20 +23,19 @@ from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector, one_line
+from elastic_train.replica.health.input_watch import InputWatch, input_folders
 from elastic_train.replica.health.process_watch import ProcessId, end_all
 from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
 from elastic_train.replica.health.wait_log import WaitLog
 from elastic_train.replica.incarnation_spec import (
     Incarnation,
-    SegmentPaths,
     TrainResult,
-    stack_answer_path,
     stacks_folder,
 )
-from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
+from elastic_train.replica.memory_files import MemoryFiles, keeps_memory, shared
 from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.rank_proxy import is_importing
-from elastic_train.replica.segments import SegmentEvents, SegmentReader
+from elastic_train.replica.segments import Segment, SegmentEvents
 from elastic_train.replica.trainer_actor import TrainerActor
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 _IMPORT_POLL_S = 0.02
 
 _STACKS_S = 10.0
-"""Timeout for writing stack traces. The disk may hang too."""
+"""Timeout for collecting stack traces."""
 
 _REFRESH_S = 5.0
 """Rare enough for any number of replicas. Peers wait for an end only when a commit is in doubt."""
@@ -57,14 +57,14 @@ _OUTSIDE_OF_THE_STATE = frozenset(
 class RankSupervisor:
     """Owns the processes of one incarnation at a time, and the standbys beside them."""
 
-    def __init__(self, slot: int, segment: SegmentPaths) -> None:
+    def __init__(self, slot: int, segment: Segment) -> None:
         self._slot = slot
-        self._segment = segment
-        # Not on the run folder's disk, which may fill up.
+        self.segment = segment
+        # Not on the run folder's disk, which may fill up or stall.
         self._heartbeats = MemoryFiles()
-        self._overflow = next(iter(_shared(MemoryFiles().paths(1))), "")
-        self.segment_reader = SegmentReader(segment, self._overflow)
-        self._writer = SegmentEvents(segment.events, self._overflow, replica=slot)
+        self._stack_answers = MemoryFiles()
+        self._writer = SegmentEvents(segment.paths.events, segment.copy, replica=slot)
+        self._inputs: InputWatch | None = None
         self.incarnation: Incarnation | None = None
         self._replaced: Incarnation | None = None
         """An incarnation that is being replaced, although it has not failed."""
@@ -73,9 +73,6 @@ class RankSupervisor:
         self._standbys: dict[int, Standby] = {}
         """By their numbers, from 0 to ``recovery.standbys`` - 1."""
         self._memory = MemoryFiles()
-        self._fired = frozenset[str]()
-        self._fired_until = 0
-        """How far the segment was searched for faults: a restart must not take longer as the log grows."""
         self._last_cause = ""
         """Cause of the latest failure."""
         self._orphans: list[ProcessId] = []
@@ -134,27 +131,17 @@ class RankSupervisor:
                 self._tunnel = Tunnel(incarnation.lighthouse, identity, incarnation.config.diloco.connect_timeout_s)
             incarnation = replace(incarnation, lighthouse=self._tunnel.address, gate=incarnation.lighthouse)
         self._adopt_orphans()
-        return replace(incarnation, supervisor_pid=os.getpid(), fired=incarnation.fired | self._fired_here())
+        return replace(
+            incarnation, supervisor_pid=os.getpid(), fired=incarnation.fired | set(self.segment.legacy().fired)
+        )
 
     def _adopt_orphans(self) -> None:
         """Take over the processes of a dead ReplicaActor. The controller may not have received their pids."""
         if self.incarnation is not None:
             return
-        events = read_all(self._segment.events)
-        started = [event for event in events if event["event"] == "procs_started"]
-        for event in (*started[-1:], *(event for event in events if event["event"] == "standby_started")):
-            self._orphans += zip(event["pids"], event["created"], strict=True)
-        if started:
-            self._holder = max(self._holder, started[-1]["incarnation"])
-
-    def _fired_here(self) -> frozenset[str]:
-        """Return the faults that fired on this host. The controller misses one that killed the ReplicaActor."""
-        while True:
-            events, offset = read_records(self._segment.events, self._fired_until)
-            if offset == self._fired_until:
-                return self._fired
-            self._fired_until = offset
-            self._fired |= {event["spec"] for event in events if event["event"] == "fault_injected"}
+        legacy = self.segment.legacy()
+        self._orphans += legacy.processes
+        self._holder = max(self._holder, legacy.holder)
 
     async def restart(self, incarnation: Incarnation, handle: Any) -> int | ReplicaFailure:
         """Replace the previous incarnation's processes. Return the rendezvous store's port, if rank 0 is here."""
@@ -166,10 +153,17 @@ class RankSupervisor:
         if keeps_memory(incarnation.config):
             incarnation = replace(incarnation, memory=self._memory.paths(len(incarnation.ranks)))
         self._heartbeats.forget()
-        heartbeats = _shared(self._heartbeats.paths(len(incarnation.ranks)))
-        self.incarnation = incarnation = replace(incarnation, heartbeats=heartbeats, overflow=self._overflow)
+        self.incarnation = incarnation = replace(
+            incarnation,
+            heartbeats=shared(self._heartbeats.paths(len(incarnation.ranks))),
+            stack_answers=shared(self._stack_answers.paths(len(incarnation.ranks))),
+            memory_needs=self.segment.of_ranks,
+            segment=self.segment.paths,
+            events_copy=self.segment.copy,
+        )
+        self._inputs = self._inputs or InputWatch(input_folders(incarnation.data), SystemClock())
         self._warning = asyncio.Event()
-        self.detector = FailureDetector(incarnation)
+        self.detector = FailureDetector(incarnation, partial(self._inputs.look, self.events(incarnation)))
         # Remove files that an earlier run in this folder left on this host.
         self.detector.forget()
         if failure := await self._started(incarnation, self._spawn(incarnation, handle)):
@@ -337,7 +331,7 @@ class RankSupervisor:
             return failure
         run_dir, slot, number = incarnation.run_dir, incarnation.slot, incarnation.number
         ranks = [
-            RankProcess(rank=rank, process=process, answer=stack_answer_path(run_dir, slot, number, rank))
+            RankProcess(rank=rank, process=process, answer=incarnation.stack_answer_file(rank))
             for rank, process in zip(incarnation.ranks, processes, strict=False)
         ]
         where = "" if failure.rank is None else f", rank {failure.rank}"
@@ -385,6 +379,8 @@ class RankSupervisor:
             await self._end_processes()
         finally:
             self._memory.close()
+            if self._inputs is not None:
+                self._inputs.close()
             if self._tunnel is not None:
                 self._tunnel.close()
                 self._tunnel = None
@@ -417,8 +413,8 @@ class RankSupervisor:
         if (ended := self.incarnation) is not None:
             if self.detector is not None:
                 self.detector.forget()
-            for rank in ended.ranks:
-                stack_answer_path(ended.run_dir, ended.slot, ended.number, rank).unlink(missing_ok=True)
+            for rank in () if ended.stack_answers else ended.ranks:
+                ended.stack_answer_file(rank).unlink(missing_ok=True)
         await self._report_end()
 
     async def _report_end(self) -> None:
@@ -438,14 +434,6 @@ class RankSupervisor:
     def events(self, incarnation: Incarnation) -> EventWriter:
         """Return the writer for an incarnation's events."""
         return self._writer.bind(incarnation=incarnation.number)
-
-
-def _shared(paths: tuple[str, ...]) -> tuple[str, ...]:
-    """Return these paths below ``/proc`` if the ranks can open them. Those of a privileged program belong to root."""
-    try:
-        return paths if all(os.lstat(path).st_uid == os.geteuid() for path in paths) else ()
-    except OSError:
-        return ()
 
 
 def _pid_fields(procs: Procs) -> dict[str, Any]:

@@ -1,23 +1,38 @@
-"""Carries a replica's events and metrics to the controller, also while the run folder's disk is full.
+"""Carries a replica's events and metrics to the controller, whatever the run folder's disk does.
 
-The controller acts on these events, so they cannot wait for room. A line that the disk refuses goes to the *overflow*,
-a file in the ReplicaActor's memory. The ReplicaActor reads both.
+The controller acts on these events, so they travel through files in memory, the replica's *segment* on a host. The
+host's worker keeps those files, or the controller on its own host. So they outlive a ReplicaActor, and its successor
+reads on. What the controller has read is freed. A relay copies the events to the run folder, where they outlive the
+controller.
 """
 
 from __future__ import annotations
 
+import json
+import mmap
 import os
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from elastic_train.clock import SystemClock
 from elastic_train.events import EventWriter, Record, read_records
-from elastic_train.line_file import LineFile
+from elastic_train.line_file import encoded
+from elastic_train.relay import Relay, write_all
+from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.replica.incarnation_spec import SegmentPaths
+from elastic_train.replica.memory_files import MemoryFiles, shared
 
 Offsets = tuple[int, ...]
-"""Bytes read of the events and the metrics. With an overflow also its owner's pid, and the bytes read of it."""
+"""Bytes read of the events and of the metrics."""
+
+_VARIABLE = "ELASTIC_TRAIN_SEGMENT"
+_NAMES = ("events", "metrics", "legacy")
+_FREE_BYTES = 1 << 18
+"""Memory is freed in pieces of about this size."""
+_LEGACY_BYTES = 1 << 14
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,68 +44,131 @@ class SegmentPart:
     offsets: Offsets
 
 
-class SegmentFile(LineFile):
-    """One file of a segment. Without an ``overflow``, refused lines wait in this process."""
+@contextmanager
+def keeping_segments(slots: Sequence[int | None], ranks: int) -> Iterator[None]:
+    """Keep the memory for the ReplicaActors that start within the block, with at most ``ranks`` ranks each.
 
-    def __init__(self, path: Path, overflow: str) -> None:
-        super().__init__(path)
-        self._overflow = overflow
+    Args:
+        slots: those on the controller's host. A worker names None: it serves one slot, whichever that is.
+    """
+    with ExitStack() as kept:
+        for slot in slots:
+            files = MemoryFiles()
+            kept.callback(files.close)
+            os.environ[_variable(slot)] = os.pathsep.join(shared(files.paths(len(_NAMES) + ranks)))
+            kept.callback(os.environ.pop, _variable(slot), None)
+        yield
 
-    def _write(self, line: bytes) -> None:
-        try:
-            super()._write(line)
-        except OSError:
-            if not self._overflow:
-                raise
-            with open(self._overflow, "ab", buffering=0) as file:
-                file.write(line)
+
+def _variable(slot: int | None) -> str:
+    return _VARIABLE if slot is None else f"{_VARIABLE}_{slot}"
 
 
 class SegmentEvents(EventWriter):
-    """Writes events to a ``SegmentFile``."""
+    """Writes events to a segment, and to the pipe ``copy`` of its relay; empty: there is none."""
 
-    def __init__(self, path: Path, overflow: str, **context: Any) -> None:
+    def __init__(self, path: Path, copy: str, **context: Any) -> None:
         super().__init__(path, SystemClock(), **context)
-        self._file.close()
-        self._file = SegmentFile(path, overflow)
+        self._copy = -1
+        with suppress(OSError):
+            # Opening would wait for ever if the relay was killed.
+            self._copy = os.open(copy, os.O_WRONLY | os.O_NONBLOCK)
+            os.set_blocking(self._copy, True)
+
+    def emit(self, event: str, /, **fields: Any) -> Record:
+        record = super().emit(event, **fields)
+        with suppress(OSError):
+            write_all(self._copy, encoded(record))
+        return record
+
+    def close(self) -> None:
+        super().close()
+        copy, self._copy = self._copy, -1
+        if copy >= 0:
+            os.close(copy)
 
 
-class SegmentReader:
-    """Reads a segment and its overflow, in the ReplicaActor."""
+@dataclass(kw_only=True)
+class Legacy:
+    """What a ReplicaActor's successor must know of the events before ``offset``, which may have been freed."""
 
-    def __init__(self, paths: SegmentPaths, overflow: str) -> None:
-        self._paths = paths
-        self._overflow = overflow
+    offset: int = 0
+    holder: int = -1
+    """The newest incarnation that has had processes on this host."""
+    processes: list[ProcessId] = field(default_factory=list)
+    """Ranks and standbys that may be alive."""
+    fired: list[str] = field(default_factory=list)
+    """The last faults that fired here. The controller misses one that killed the ReplicaActor."""
+
+    def apply(self, event: Record) -> None:
+        """Take in the next event."""
+        if event["event"] in ("procs_started", "standby_started"):
+            known = {*self.processes, *zip(event["pids"], event["created"], strict=True)}
+            self.processes = sorted(filter(is_alive, known))
+        if event["event"] == "procs_started":
+            self.holder = max(self.holder, event["incarnation"])
+        elif event["event"] == "fault_injected":
+            self.fired = [*self.fired[-63:], event["spec"]]
+
+
+class Segment:
+    """A slot's segment on this host, in its ReplicaActor. Without ``keeping_segments`` it is in the run folder."""
+
+    def __init__(self, run_dir: Path, slot: int, place: str = "") -> None:
+        on_disk = SegmentPaths.of(run_dir, slot, place)
+        kept = os.environ.get(_variable(None if place else slot), "")
+        self._relay = Relay(on_disk.events, "lines") if kept else None
+        self.copy = "" if self._relay is None else f"/proc/{os.getpid()}/fd/{self._relay.descriptor}"
+        """The pipe to the relay, as ranks open it; empty: none."""
+        if not kept:
+            on_disk.events.parent.mkdir(parents=True, exist_ok=True)
+        names = kept.split(os.pathsep) if kept else (on_disk.events, on_disk.metrics, f"{on_disk.events}.legacy")
+        self._files = [os.open(name, os.O_RDWR | os.O_CREAT, 0o644) for name in names]
+        # By this process's descriptors: ranks still write after the controller's death.
+        own = [f"/proc/{os.getpid()}/fd/{file}" for file in self._files]
+        self.paths = SegmentPaths(events=Path(own[0]), metrics=Path(own[1])) if kept else on_disk
+        self.of_ranks = tuple(own[len(_NAMES) :])
+        """A small file for each rank, which lives as long as the segment; empty: none."""
+        self._freed = [0, 0]
+        stored = json.loads(os.pread(self._files[2], _LEGACY_BYTES, 0) or b"{}")
+        self._legacy = Legacy(**stored | {"processes": [tuple(each) for each in stored.get("processes", ())]})
 
     @property
     def end(self) -> Offsets:
         """The offsets at which nothing is left to read."""
-        return _offsets(*self._paths.sizes, self._overflow_size())
+        return self.paths.sizes
 
     def read(self, offsets: Offsets) -> SegmentPart:
-        """Return the records after ``offsets``, in the order in which they were written."""
-        # An earlier ReplicaActor's overflow is gone.
-        start = offsets[3] if offsets[2:3] == (os.getpid(),) else 0
+        """Return the records after ``offsets``. The caller has those before, and never asks for them again."""
+        if self._relay is not None:
+            self._free(offsets)
+        events, events_end = read_records(self.paths.events, offsets[0])
+        metrics, metrics_end = read_records(self.paths.metrics, offsets[1])
+        return SegmentPart(events=events, metrics=metrics, offsets=(events_end, metrics_end))
+
+    def legacy(self) -> Legacy:
+        """Return what the events so far say, also those of earlier ReplicaActors. Each event is read once."""
         while True:
-            size = self._overflow_size()
-            refused, end = read_records(Path(self._overflow), start) if size > start else ([], start)
-            events, events_end = read_records(self._paths.events, offsets[0])
-            metrics, metrics_end = read_records(self._paths.metrics, offsets[1])
-            # Otherwise a line from the disk might overtake an older one that was refused meanwhile.
-            if self._overflow_size() == size:
-                break
-        if refused:
-            events = _by_time(events + [record for record in refused if "event" in record])
-            metrics = _by_time(metrics + [record for record in refused if "event" not in record])
-        return SegmentPart(events=events, metrics=metrics, offsets=_offsets(events_end, metrics_end, end))
+            events, offset = read_records(self.paths.events, self._legacy.offset)
+            if offset == self._legacy.offset:
+                return self._legacy
+            self._legacy.offset = offset
+            for event in events:
+                self._legacy.apply(event)
 
-    def _overflow_size(self) -> int:
-        return Path(self._overflow).stat().st_size if self._overflow else 0
+    def close(self) -> None:
+        """Close this process's descriptors."""
+        while self._files:
+            os.close(self._files.pop())
+        if self._relay is not None:
+            self._relay.close()
 
-
-def _offsets(events: int, metrics: int, overflow: int) -> Offsets:
-    return (events, metrics, os.getpid(), overflow) if overflow else (events, metrics)
-
-
-def _by_time(records: list[Record]) -> list[Record]:
-    return sorted(records, key=lambda record: record["t"])
+    def _free(self, offsets: Offsets) -> None:
+        for number, offset in enumerate(offsets):
+            start, stop = self._freed[number], offset - offset % _FREE_BYTES
+            if stop > start:
+                os.pwrite(self._files[2], json.dumps(asdict(self.legacy())).encode().ljust(_LEGACY_BYTES), 0)
+                # This punches a hole, so the offsets stay valid. Some sandboxes cannot.
+                with suppress(OSError), mmap.mmap(self._files[number], stop - start, offset=start) as memory:
+                    memory.madvise(mmap.MADV_REMOVE)
+                self._freed[number] = stop

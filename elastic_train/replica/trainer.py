@@ -29,6 +29,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter
 from elastic_train.line_file import LineFile
+from elastic_train.relay import RelayedLines
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
@@ -40,8 +41,9 @@ from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.evaluation_turns import MAKE_UP
 from elastic_train.replica.fault_injection import FaultPlan
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation_spec import Incarnation, TrainResult, rank_log_path
+from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
 from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
@@ -82,8 +84,7 @@ class ElasticTrainer(Trainer):
     ) -> None:
         config = incarnation.config
         require_accelerator(config, titan_fixes.DEVICE, os.environ)
-        log = rank_log_path(incarnation.run_dir, incarnation.slot, int(os.environ["RANK"]))
-        self._memory_need = MemoryNeed(log.with_suffix(".device_memory"))
+        self._memory_need = MemoryNeed(incarnation.memory_need_file(int(os.environ["RANK"])))
         if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
             events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
         if config.diloco.backend == "nccl":
@@ -94,12 +95,14 @@ class ElasticTrainer(Trainer):
         # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
         super().__init__(
-            translate(
-                config,
-                slot=incarnation.slot,
-                run_dir=incarnation.run_dir,
-                data=incarnation.data,
-                new_weights=not has_weights,
+            with_traces_folder_made_later(
+                translate(
+                    config,
+                    slot=incarnation.slot,
+                    run_dir=incarnation.run_dir,
+                    data=incarnation.data,
+                    new_weights=not has_weights,
+                )
             )
         )
         self.incarnation = incarnation
@@ -133,6 +136,7 @@ class ElasticTrainer(Trainer):
                     replica=incarnation.slot,
                     incarnation=incarnation.number,
                     reader=self.dataloader.reader,
+                    open_file=RelayedLines,
                 )
             )
         self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp

@@ -26,6 +26,7 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.load import VARIABLES
 from elastic_train.data import read_monitor
 from elastic_train.futures import Endpoint, P, T
+from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.checkpoint.storage import NotWritten
@@ -39,10 +40,9 @@ from elastic_train.replica.incarnation_spec import (
     SegmentPaths,
     TrainResult,
     rank_log_path,
-    stack_answer_path,
 )
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
-from elastic_train.replica.segments import SegmentEvents, SegmentFile
+from elastic_train.replica.segments import SegmentEvents
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
@@ -126,7 +126,7 @@ class TrainerActor(Actor):
     def _prepare(self) -> int:
         incarnation, rank = self._incarnation, self._rank
         redirect_output(rank_log_path(incarnation.run_dir, incarnation.slot, rank))
-        register_stack_dump(stack_answer_path(incarnation.run_dir, incarnation.slot, incarnation.number, rank))
+        register_stack_dump(incarnation.stack_answer_file(rank))
         for name in VARIABLES:
             # torchft prefers them to its arguments; the controller has already put them into the config.
             os.environ.pop(name, None)
@@ -144,9 +144,9 @@ class TrainerActor(Actor):
 
     def _build(self, port: int) -> None:
         incarnation, rank = self._incarnation, self._rank
-        paths = SegmentPaths.of(incarnation.run_dir, incarnation.slot, incarnation.place)
+        paths = incarnation.segment or SegmentPaths.of(incarnation.run_dir, incarnation.slot, incarnation.place)
         events = SegmentEvents(
-            paths.events, incarnation.overflow, replica=incarnation.slot, incarnation=incarnation.number, rank=rank
+            paths.events, incarnation.events_copy, replica=incarnation.slot, incarnation=incarnation.number, rank=rank
         )
         if rank == incarnation.ranks.start and (reason := os.environ.get(NOT_FORKED_VARIABLE)):
             events.emit("note", text=f"replica {incarnation.slot} starts slowly, as its ranks are not forked: {reason}")
@@ -167,7 +167,7 @@ class TrainerActor(Actor):
         self._trainer = ElasticTrainer(
             incarnation,
             events=events,
-            metrics=SegmentFile(paths.metrics, incarnation.overflow),
+            metrics=LineFile(paths.metrics),
             heartbeat=heartbeat,
             faults=plan,
             drain_request=drain_request.current_request(),

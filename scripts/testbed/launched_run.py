@@ -37,12 +37,21 @@ def merged_flags(*words: str) -> list[str]:
 class LaunchedRun(MarkedProcess):
     """One ``elastic-train run`` in a process of its own; leaving the context ends whatever is left of it."""
 
-    def __init__(self, config: str, run_dir: Path, flags: Iterable[str] = (), *, prefix: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        config: str,
+        run_dir: Path,
+        flags: Iterable[str] = (),
+        *,
+        prefix: Sequence[str] = (),
+        console: Path | None = None,
+    ) -> None:
         """
         Args:
             config: a path, or a file name in ``configs/``, which runs ``WITHOUT_HOLDOUT`` unless a flag sets one.
             flags: further command line arguments, as in ``["--training.steps", "40"]``. A later one overrides.
             prefix: words of a command that runs another one.
+            console: the file for its output; None: one beside the folder.
         """
         self.run_dir = run_dir
         self._event_offset = 0
@@ -56,7 +65,7 @@ class LaunchedRun(MarkedProcess):
             str(config_path(config)),
             *merged_flags("--run_dir", str(run_dir), *(() if Path(config).exists() else WITHOUT_HOLDOUT), *flags),
         ]
-        super().__init__([*prefix, *command], run_dir.parent / f"{run_dir.name}.console")
+        super().__init__([*prefix, *command], console or run_dir.parent / f"{run_dir.name}.console")
 
     def wait_for_event(self, name: str, timeout_s: float, where: Callable[[Record], bool] = lambda _: True) -> Record:
         """The first event of that name for which ``where`` is true.

@@ -26,8 +26,10 @@ from elastic_train.orchestrator.scheduler.interface import (
     retry_until_cancelled,
 )
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
+from elastic_train.relay import Relay
 
 _LOG_TAIL_BYTES = 400
+_LOG_WAIT_S = 3.0
 """Bytes at the end of the program's log that may explain its exit."""
 
 _LOGOUT_S = 5.0
@@ -73,15 +75,13 @@ class RemoteWorker:
         Raises:
             HostFailed: it does not start.
         """
-        self._log.parent.mkdir(parents=True, exist_ok=True)
         try:
-            with self._log.open("ab") as log:
-                began = log.tell()
+            with contextlib.closing(Relay(self._log)) as log:
                 self._process = process = await asyncio.create_subprocess_exec(
                     *self._words,
                     stdin=asyncio.subprocess.PIPE,
                     stdout=asyncio.subprocess.PIPE,
-                    stderr=log,
+                    stderr=log.descriptor,
                     # Ctrl-C is meant for the controller.
                     start_new_session=True,
                 )
@@ -96,7 +96,7 @@ class RemoteWorker:
         except TimeoutError as error:
             raise HostFailed(f"it did not start a worker within scheduler.start_timeout_s = {timeout_s:g} s") from error
         if port is None:
-            raise HostFailed(f"{await self.lost()}{self._last_log_line(began)}")
+            raise HostFailed(f"{await self.lost()}{await self._last_log_line(log)}")
         return port
 
     @property
@@ -141,11 +141,20 @@ class RemoteWorker:
         assert self._link is not None
         self._link.strike()
 
-    def _last_log_line(self, began: int) -> str:
-        with self._log.open("rb") as log:
-            log.seek(max(began, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
-            lines = log.read().decode(errors="replace").strip().splitlines()
+    async def _last_log_line(self, relay: Relay) -> str:
+        # The relay's end shows that the disk answers.
+        if not await asyncio.to_thread(relay.wait, _LOG_WAIT_S) or relay.has_failed:
+            return ""
+        tail = await asyncio.to_thread(_tail, self._log)
+        lines = tail.decode(errors="replace").strip().splitlines()
         return f": {lines[-1]}" if lines else ""
+
+
+def _tail(path: Path) -> bytes:
+    with contextlib.suppress(OSError), path.open("rb") as log:
+        log.seek(max(0, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
+        return log.read()
+    return b""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -6,5 +6,6 @@
 - ``process_watch``: detects process exits and out-of-memory kills
 - ``causes``: maps exceptions to the causes of the event log
 - ``stacks``: stack dumps of hung ranks
+- ``input_watch``: whether the storage of the ranks' data and code answers
 - ``wait_log``: logs long waits and skipped data records
 """

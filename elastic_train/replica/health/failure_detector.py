@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -30,7 +31,9 @@ _ENDED_UNSEEN = "its process ended with an unknown exit status"
 class FailureDetector:
     """Watches the heartbeats, process exits and error reports of one incarnation's ranks on this host."""
 
-    def __init__(self, incarnation: Incarnation) -> None:
+    def __init__(self, incarnation: Incarnation, stalled_at: Callable[[float], float] = lambda _: -math.inf) -> None:
+        """``stalled_at`` is ``InputWatch.look``, for this incarnation."""
+        self._stalled_at = stalled_at
         self._ranks = incarnation.ranks
         self._timeouts = PhaseTimeouts.of(incarnation.config)
         self._heartbeats = {rank: HeartbeatReader(incarnation.heartbeat_file(rank)) for rank in incarnation.ranks}
@@ -70,11 +73,13 @@ class FailureDetector:
                 if process.ended:
                     return ReplicaFailure(cause="proc_exit", rank=rank, step=self.last_step(), error=_ENDED_UNSEEN)
             now = time.monotonic()
-            for rank, heartbeat in self._heartbeats.items():
-                sample = heartbeat.read()
-                if sample is not None and (reason := hang_reason(sample, now, self._timeouts)):
+            samples = {rank: heartbeat.read() for rank, heartbeat in self._heartbeats.items()}
+            stalled_at = self._stalled_at(now - min(each.progress_at if each else began for each in samples.values()))
+            starting_s = now - max(began, min(stalled_at, began + self._timeouts.data_s))
+            for rank, sample in samples.items():
+                if sample is not None and (reason := hang_reason(sample, now, self._timeouts, stalled_at)):
                     return ReplicaFailure(cause="hang", rank=rank, step=sample.step, error=reason)
-                if sample is None and now - began > self._timeouts.build_s:
+                if sample is None and starting_s > self._timeouts.build_s:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
             self._memory.look()
             await until_exit(self._processes, _POLL_S)

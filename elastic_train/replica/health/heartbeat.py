@@ -8,6 +8,7 @@ CLOCK_MONOTONIC is one clock for all processes of a host.
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import struct
@@ -135,14 +136,22 @@ class PhaseTimeouts:
         return self.silence_s * (_START_FACTOR if starts else 1)
 
 
-def hang_reason(sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts) -> str | None:
-    """Return why this rank counts as hung, or None."""
+def hang_reason(
+    sample: HeartbeatSample, now: float, timeouts: PhaseTimeouts, stalled_at: float = -math.inf
+) -> str | None:
+    """Return why this rank counts as hung, or None.
+
+    Args:
+        stalled_at: when the storage of its data or code last did not answer. Up to ``data_s``, the timeouts count from
+            then. That includes the silence: a read from a mapped file holds the GIL.
+    """
+    excused_until = min(stalled_at, sample.progress_at + timeouts.data_s)
     silent, stuck = now - sample.alive_at, now - sample.progress_at
     where = f"in phase {sample.phase.name.lower()} at step {sample.step}"
-    if silent > timeouts.of_silence(sample.phase):
+    if min(silent, now - excused_until) > timeouts.of_silence(sample.phase):
         return f"ran no Python code for {silent:.1f} s {where} (stopped, or something holds the GIL)"
     timeout = timeouts.of_phase(sample.phase)
-    if timeout is not None and stuck > timeout:
+    if timeout is not None and min(stuck, now - excused_until) > timeout:
         return f"made no progress for {stuck:.1f} s {where}"
     return None
 

@@ -14,10 +14,12 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from elastic_train.relay import Relay
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
 
@@ -64,7 +66,7 @@ def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patien
 
     Args:
         why: the first line of each file.
-        patience_s: timeout for all ranks together.
+        patience_s: timeout for all ranks together, and then for the disk. A stalled disk gets the files later.
 
     Raises:
         OSError: it could not be written.
@@ -73,9 +75,14 @@ def write_stacks(folder: Path, ranks: Sequence[RankProcess], why: str, *, patien
     deadline = time.monotonic() + patience_s
     while any(each.may_answer for each in asked) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
-    folder.mkdir(parents=True, exist_ok=True)
+    relays = []
     for each in asked:
-        (folder / f"rank_{each.rank}.txt").write_text(f"{why}\n{each.text(patience_s)}", encoding="utf-8")
+        relays.append(relay := Relay(folder / f"rank_{each.rank}.txt", "new text"))
+        with closing(relay):
+            relay.write(f"{why}\n{each.text(patience_s)}".encode(errors="replace"))
+    deadline = time.monotonic() + patience_s
+    if any(relay.wait(max(0.0, deadline - time.monotonic())) and relay.has_failed for relay in relays):
+        raise OSError(f"{folder} cannot be written")
 
 
 class _StackRequest:

@@ -52,7 +52,9 @@ def test_a_rank_with_its_batch_waits_for_one_that_waits_for_the_hub(tmp_path: Pa
         heartbeat.close()
 
 
-@pytest.mark.parametrize(("kind", "ranks", "gated"), [("hub", 2, True), ("hub", 1, False), ("json", 2, False)])
+@pytest.mark.parametrize(
+    ("kind", "ranks", "gated"), [("hub", 2, True), ("hub", 1, False), ("tokens", 2, True), ("stdlib", 2, False)]
+)
 def test_only_ranks_whose_data_may_be_late_pass_a_gate(tmp_path: Path, kind: str, ranks: int, gated: bool) -> None:
     incarnation = Incarnation(
         config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=ranks)),

@@ -1,64 +1,77 @@
-"""Events and metrics reach the controller in order, also if the disk refuses them."""
+"""Events and metrics reach the controller through memory, which is bounded and outlives a ReplicaActor."""
 
-import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from pathlib import Path
-from unittest import mock
 
+import psutil
 import pytest
 
 from elastic_train.events import read_all
+from elastic_train.line_file import LineFile
 from elastic_train.replica.incarnation_spec import SegmentPaths
-from elastic_train.replica.memory_files import MemoryFiles
-from elastic_train.replica.segments import SegmentEvents, SegmentFile, SegmentReader
+from elastic_train.replica.segments import Offsets, Segment, SegmentEvents, keeping_segments
+from tests.support.disks import disk_or_skip
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
-def overflow() -> Iterator[str]:
-    memory = MemoryFiles()
-    yield memory.paths(1)[0]
-    memory.close()
-
-
-@contextmanager
-def full_disk() -> Iterator[None]:
-    with mock.patch("os.write", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+def kept() -> Iterator[None]:
+    with keeping_segments([0], ranks=2):
         yield
 
 
-def test_refused_lines_arrive_at_once_in_order_and_only_once(tmp_path: Path, overflow: str) -> None:
-    paths = SegmentPaths.of(tmp_path, 0)
-    events, metrics = SegmentEvents(paths.events, overflow, replica=0), SegmentFile(paths.metrics, overflow)
-    reader = SegmentReader(paths, overflow)
-    events.emit("note", text="before")
-    with full_disk():
-        events.emit("note", text="full")
-        metrics.append({"t": 1.0, "step": 1})
-    events.emit("note", text="after")
+def writer(segment: Segment) -> closing[SegmentEvents]:
+    return closing(SegmentEvents(segment.paths.events, segment.copy, replica=0))
 
-    part = reader.read((0, 0))
 
-    assert [event["text"] for event in part.events] == ["before", "full", "after"]
-    assert part.metrics == [{"t": 1.0, "step": 1}]
-    assert [event["text"] for event in read_all(paths.events)] == ["before", "after"]
-    assert part.offsets == reader.end
-    with full_disk():
-        events.emit("note", text="full again")
-    assert part.offsets != reader.end
-    assert [event["text"] for event in reader.read(part.offsets).events] == ["full again"]
+@pytest.mark.usefixtures("kept")
+def test_records_arrive_during_a_stall_and_events_are_copied_after_it(tmp_path: Path) -> None:
+    with disk_or_skip(tmp_path) as disk:
+        with disk.stalled(), closing(Segment(disk.path, 0)) as segment, writer(segment) as events:
+            event = events.emit("note", text="stalled")
+            with closing(LineFile(segment.paths.metrics)) as metrics:
+                metrics.append({"step": 1})
+            part = segment.read((0, 0))
+            assert (part.events, part.metrics, part.offsets) == ([event], [{"step": 1}], segment.end)
+        assert wait_until(lambda: read_all(SegmentPaths.of(disk.path, 0).events)) == [event]
+
+
+@pytest.mark.usefixtures("kept")
+def test_what_was_read_is_freed_and_a_successor_still_knows_it(tmp_path: Path) -> None:
+    me, read = (os.getpid(), psutil.Process().create_time()), 0
+    offsets: Offsets = (0, 0)
+    with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:
+        events.emit("standby_started", pids=[me[0]], created=[1.0])
+        events.emit("procs_started", incarnation=4, pids=[me[0]], created=[me[1]])
+        events.emit("fault_injected", spec="early")
+        for _ in range(100):
+            events.emit("note", text="x" * 50_000)
+            part = segment.read(offsets)
+            offsets, read = part.offsets, read + len(part.events)
+        assert read == 103
+        assert segment.paths.events.stat().st_blocks * 512 < 500_000
+        unread = events.emit("fault_injected", spec="last")
+        Path(segment.of_ranks[1]).write_text("7")
+
+    with closing(Segment(tmp_path, 0)) as successor:
+        assert successor.read(offsets).events == [unread]
+        legacy = successor.legacy()
+        assert (legacy.holder, legacy.processes, legacy.fired) == (4, [me], ["early", "last"])
+        assert Path(successor.of_ranks[1]).read_text() == "7"
+
+
+def test_a_rank_still_writes_to_the_run_folder_when_controller_and_replica_actor_are_gone(tmp_path: Path) -> None:
+    with keeping_segments([0], ranks=1), closing(Segment(tmp_path, 0)) as segment:
+        events = SegmentEvents(segment.paths.events, segment.copy)
+    event = events.emit("note", text="last")
     events.close()
-    metrics.close()
+
+    assert wait_until(lambda: read_all(SegmentPaths.of(tmp_path, 0).events)) == [event]
 
 
-def test_offsets_into_the_overflow_of_a_dead_actor_skip_nothing(tmp_path: Path, overflow: str) -> None:
-    paths = SegmentPaths.of(tmp_path, 0)
-    events = SegmentEvents(paths.events, overflow)
-    with full_disk():
-        events.emit("note", text="new")
-    events.close()
-
-    part = SegmentReader(paths, overflow).read((0, 0, os.getpid() + 1, 10_000))
-
-    assert [event["text"] for event in part.events] == ["new"]
+def test_without_kept_memory_the_segment_is_in_the_run_folder(tmp_path: Path) -> None:
+    with closing(Segment(tmp_path, 0, "a")) as segment, writer(segment) as events:
+        event = events.emit("note", text="on disk")
+        assert segment.read((0, 0)).events == read_all(SegmentPaths.of(tmp_path, 0, "a").events) == [event]

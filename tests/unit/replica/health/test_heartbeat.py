@@ -268,3 +268,22 @@ def test_half_of_a_name_and_one_that_does_not_fit_are_no_record(path: Path) -> N
     # Its end is still that of the name before.
     path.write_bytes(whole.replace(b"record 17", b"record 16"))
     assert HeartbeatReader(path).record() == ""
+
+
+@pytest.mark.parametrize(
+    ("stuck_s", "silent_s", "stall_ago_s", "hangs"),
+    [
+        (600, 0, 0, False),
+        (600, 600, 0, False),
+        (600, 600, 16, True),
+        (689, 0, 89, False),
+        (691, 0, 91, True),
+        (3700, 0, 0, True),
+    ],
+)
+def test_timeouts_count_from_the_end_of_a_stall_of_the_data(
+    stuck_s: int, silent_s: int, stall_ago_s: int, hangs: bool
+) -> None:
+    sample = HeartbeatSample(phase=Phase.STEP, step=7, progress_at=NOW - stuck_s, alive_at=NOW - silent_s)
+
+    assert (hang_reason(sample, NOW, BUDGETS, NOW - stall_ago_s) is not None) is hangs

@@ -1,0 +1,66 @@
+"""Watches the storage from which ranks read data and code. A rank that waits for it does not hang."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from elastic_train.clock import Clock
+from elastic_train.data.cache import cache_folder
+from elastic_train.data.run_data import RunData
+from elastic_train.events import EventWriter
+from elastic_train.storage_watch import StorageWatch, ask_server
+
+_STALL_S = 1.0
+"""Well below any hang timeout."""
+_NOTE_AFTER_S = 5.0
+
+
+def input_folders(data: RunData | None) -> list[Path]:
+    """Return where ranks read while they train. Libraries import modules at any time."""
+    own = [Path(source.path) for source in (data.sources if data else ()) if source.is_local]
+    return list(dict.fromkeys([*own, cache_folder(), Path(sys.prefix), Path(__file__).parent]))
+
+
+class InputWatch:
+    """Probes the folders in turn, in a ReplicaActor, and logs a wait when one does not answer."""
+
+    def __init__(self, folders: Iterable[Path], clock: Clock) -> None:
+        self._folders = tuple(folders)
+        self._clock = clock
+        self._asked = self._folders[0]
+        self._stalled_at = -math.inf
+        self._wait: tuple[EventWriter, float] | None = None
+        """The writer of the logged wait, bound to what it is for, and its beginning."""
+        self._watch = StorageWatch(self._asked, clock, self._probe)
+
+    def look(self, events: EventWriter, idle_s: float) -> float:
+        """Return when a folder was last seen not to answer, in monotonic time. Call it often.
+
+        Args:
+            events: of the current incarnation.
+            idle_s: the longest time for which one of its ranks has made no progress.
+        """
+        now, unanswered_s = self._clock.monotonic(), self._watch.unanswered_s
+        if unanswered_s >= _STALL_S:
+            self._stalled_at = now
+        waited_s = min(unanswered_s, idle_s)
+        if waited_s >= _NOTE_AFTER_S and self._wait is None:
+            self._wait = events.bind(what=f"the file system of {self._asked}"), now - waited_s
+            self._wait[0].emit("wait_started", reason="", waited_s=round(waited_s, 3))
+        elif waited_s < _NOTE_AFTER_S and self._wait is not None:
+            (logged, began), self._wait = self._wait, None
+            logged.emit("wait_ended", duration_s=round(now - began, 3))
+        return self._stalled_at
+
+    def close(self) -> None:
+        self._watch.close()
+
+    def _probe(self, _: Path) -> None:
+        for folder in self._folders:
+            self._asked = folder
+            with suppress(OSError):
+                ask_server(self._asked)

@@ -1,0 +1,31 @@
+"""Keeps a starting rank from waiting for the folder of NCCL's flight recorder."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from torchtitan.trainer import Trainer
+
+
+def with_traces_folder_made_later(config: Trainer.Config) -> Trainer.Config:
+    """Make that folder in a thread, and return a config with which torchtitan does not.
+
+    torchtitan makes the folder, and names the files ``<folder>/<prefix>``. So the whole path goes into the prefix.
+    """
+    comm = config.comm
+    if comm.trace_buf_size > 0:
+        folder = Path(config.dump_folder, comm.save_traces_folder).absolute()
+        threading.Thread(target=_make, args=(folder,), name="comm traces", daemon=True).start()
+        prefix = f"{folder.relative_to('/')}/{comm.save_traces_file_prefix}"
+        config.comm = replace(comm, save_traces_folder="/", save_traces_file_prefix=prefix)
+    return config
+
+
+def _make(folder: Path) -> None:
+    with suppress(OSError):
+        folder.mkdir(parents=True, exist_ok=True)

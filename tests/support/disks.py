@@ -1,0 +1,20 @@
+"""A file system that a test can stall."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from scripts.testbed.stalling_disk import NoStallingDisk, StallingDisk, stalling_disk
+
+
+@contextmanager
+def disk_or_skip(folder: Path, *, fuse: bool | None = None) -> Iterator[StallingDisk]:
+    """As ``stalling_disk``. The test is skipped where nothing can be mounted."""
+    with ExitStack() as mounted:
+        try:
+            disk = mounted.enter_context(stalling_disk(folder, fuse=fuse))
+        except NoStallingDisk as error:
+            pytest.skip(str(error))
+        yield disk

@@ -1,0 +1,42 @@
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from elastic_train.clock import ManualClock
+from elastic_train.events import read_all
+from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
+from elastic_train.relay import RelayedLines
+from tests.support.disks import disk_or_skip
+
+
+def test_a_stall_gets_one_note_at_its_beginning_and_one_with_its_length() -> None:
+    clock, notes = ManualClock(0.0), list[str]()
+    storage = StorageNotes(Path("/runs/a"), clock, notes.append)
+    for unanswered_s in (0, 1, 2, 0, *range(600), 0, 0):
+        storage.look(unanswered_s)
+        clock.advance(1)
+
+    assert [note.partition(".")[0] for note in notes] == [
+        "the file system of /runs/a does not answer",
+        "the file system of /runs/a answers again, after 600 s",
+    ]
+
+
+def test_the_end_waits_for_the_last_lines_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_train.orchestrator.storage_notes.STALL_S", 0.0)
+
+    async def end() -> None:
+        said: asyncio.Queue[str] = asyncio.Queue()
+        with disk_or_skip(tmp_path) as disk:
+            with disk.stalled():
+                lines = RelayedLines(disk.path / "events")
+                lines.append({"last": True})
+                waiting = asyncio.ensure_future(last_lines([lines], said.put_nowait, lambda: False))
+                assert (await said.get()).startswith(f"waiting for the last lines of {lines.path}")
+                await last_lines([lines], lambda _: None, hurried=lambda: True)
+                assert not waiting.done()
+            await waiting
+            assert read_all(lines.path) == [{"last": True}]
+
+    asyncio.run(end())
