@@ -41,7 +41,7 @@ class Incarnation:
     fired: frozenset[str]
     """Faults that have already fired in this run, in the config's notation."""
     registry: str = ""
-    """Address of the registry, ``http://host:port``."""
+    """Address of the registry, ``http://host:port``. The ranks get that of their ReplicaActor's mirror."""
     token: str = field(default="", repr=False)
     """The run's secret, required in requests to the registry and to peers. Never write it to a log or file."""
     resume: Checkpoint | None = None

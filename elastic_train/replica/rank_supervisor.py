@@ -18,6 +18,7 @@ from elastic_train.event_types import IMPORT_WAIT
 from elastic_train.events import EventWriter
 from elastic_train.futures import T, cancel_all, first_of, result
 from elastic_train.lighthouse.gate import gate_tls
+from elastic_train.lighthouse.mirror import RegistryMirror
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.peer_ckpt.tls import tls_of
@@ -44,9 +45,6 @@ _IMPORT_POLL_S = 0.02
 
 _STACKS_S = 10.0
 """Timeout for collecting stack traces."""
-
-_REFRESH_S = 5.0
-"""Rare enough for any number of replicas. Peers wait for an end only when a commit is in doubt."""
 
 _OUTSIDE_OF_THE_STATE = frozenset(
     {"signal", "proc_exit", "hang", "comm_error", "heartbeat_lost", "host_lost", "preempted", "start_timeout"}
@@ -82,7 +80,7 @@ class RankSupervisor:
         self._reported_end = -1
         """The newest incarnation whose end the registry has confirmed."""
         self._registry: RegistryClient | None = None
-        self._refreshing: asyncio.Task[None] | None = None
+        self._mirror: RegistryMirror | None = None
         self._tunnel: Tunnel | None = None
         """Here and not in a rank, whose GIL may stall. The gate's address never changes, so one serves all starts."""
         self._ending = asyncio.Lock()
@@ -122,10 +120,13 @@ class RankSupervisor:
 
     def register(self, incarnation: Incarnation) -> Incarnation:
         """Connect to the registry and adopt orphans. Return the incarnation with this host's pid, faults and tunnel."""
-        if incarnation.registry and incarnation.is_whole and self._registry is None:
-            tls = tls_of(incarnation.config.peer_ckpt)
-            self._registry = RegistryClient(incarnation.registry, incarnation.token, tls=tls)
-            self._refreshing = asyncio.ensure_future(self._refresh_registry(self._registry))
+        if incarnation.registry:
+            if self._mirror is None:
+                tls = tls_of(incarnation.config.peer_ckpt)
+                self._mirror = RegistryMirror(incarnation.registry, incarnation.token, tls)
+            # With several hosts, only the controller sees that all ranks have ended.
+            self._registry = self._mirror.client if incarnation.is_whole else None
+            incarnation = replace(incarnation, registry=self._mirror.url)
         if (identity := gate_tls(incarnation.config.lighthouse)) is not None:
             if self._tunnel is None:
                 self._tunnel = Tunnel(incarnation.lighthouse, identity, incarnation.config.diloco.connect_timeout_s)
@@ -384,6 +385,9 @@ class RankSupervisor:
             if self._tunnel is not None:
                 self._tunnel.close()
                 self._tunnel = None
+            if self._mirror is not None:
+                self._mirror.close()
+                self._mirror = self._registry = None
 
     async def _end_standbys(self) -> None:
         await asyncio.gather(*(standby.end() for standby in self._standbys.values()))
@@ -424,12 +428,6 @@ class RankSupervisor:
             return
         if await asyncio.to_thread(self._registry.ended, self._slot, number):
             self._reported_end = number
-
-    async def _refresh_registry(self, registry: RegistryClient) -> None:
-        """Resend the ended incarnations, in case the registry was unreachable or restarted."""
-        while True:
-            await asyncio.sleep(_REFRESH_S)
-            await asyncio.to_thread(registry.refresh)
 
     def events(self, incarnation: Incarnation) -> EventWriter:
         """Return the writer for an incarnation's events."""
