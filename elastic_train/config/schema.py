@@ -42,6 +42,8 @@ from elastic_train.config.torchtitan_schema import (
 
 _KNOWN_DEATH_MS = 300
 """Three of torchft's heartbeats."""
+_KNOWN_DEATH_PER_REPLICA_MS = 20
+"""Every replica needs several heartbeats in that time. So it grows with the replicas, and their total rate does not."""
 
 
 @section
@@ -460,7 +462,11 @@ class RunConfig:
         """How long a quorum still waits for a replica whose processes were seen to end (``lighthouse/actor.py``)."""
         timeout_ms = self.lighthouse.heartbeat_timeout_ms
         is_relayed = self.diloco.engine == "elastic" and not self.lighthouse.address
-        return min(timeout_ms, _KNOWN_DEATH_MS) if is_relayed else timeout_ms
+        scaled_ms = _KNOWN_DEATH_PER_REPLICA_MS * self.orchestrator.replicas
+        # A relay delays the verdict on a silent replica by this time too. From half of the timeout on it gains nothing.
+        if not is_relayed or scaled_ms > max(_KNOWN_DEATH_MS, timeout_ms // 2):
+            return timeout_ms
+        return min(timeout_ms, max(_KNOWN_DEATH_MS, scaled_ms))
 
     @property
     def finish_s(self) -> float:

@@ -39,7 +39,7 @@ SETTINGS = {
 
 
 def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool = False) -> None:
-    """Set Monarch's timeouts and the DNS timeout. Keep variables that are already set.
+    """Set Monarch's timeouts, the DNS timeout and torchft's log level. Keep variables that are already set.
 
     Args:
         is_local: whether all processes of the run are on this host.
@@ -47,6 +47,8 @@ def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool 
     if is_local and _kernel_tells_exit_status():
         environ.setdefault(POLL, RARELY)
     limit_dns_timeout(environ)
+    # Otherwise torchft logs all members on every replica at every sync.
+    environ.setdefault("RUST_LOG", "warn")
     for name, value in SETTINGS.items():
         environ.setdefault(name, value)
 
