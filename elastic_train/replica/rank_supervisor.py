@@ -33,10 +33,10 @@ from elastic_train.replica.incarnation_spec import (
     TrainResult,
     stacks_folder,
 )
-from elastic_train.replica.memory_files import MemoryFiles, keeps_memory, shared
+from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
 from elastic_train.replica.procs import Procs, Standby, StandbyState, take_furthest
 from elastic_train.replica.rank_proxy import is_importing
-from elastic_train.replica.segments import Segment, SegmentEvents
+from elastic_train.replica.segments import Segment, SegmentEvents, shared
 from elastic_train.replica.trainer_actor import TrainerActor
 
 logger = logging.getLogger(__name__)

@@ -23,7 +23,7 @@ from elastic_train.line_file import encoded
 from elastic_train.relay import Relay, write_all
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.replica.incarnation_spec import SegmentPaths
-from elastic_train.replica.memory_files import MemoryFiles, shared
+from elastic_train.replica.memory_files import MemoryFiles
 
 Offsets = tuple[int, ...]
 """Bytes read of the events and of the metrics."""
@@ -58,6 +58,14 @@ def keeping_segments(slots: Sequence[int | None], ranks: int) -> Iterator[None]:
             os.environ[_variable(slot)] = os.pathsep.join(shared(files.paths(len(_NAMES) + ranks)))
             kept.callback(os.environ.pop, _variable(slot), None)
         yield
+
+
+def shared(paths: tuple[str, ...]) -> tuple[str, ...]:
+    """Return these paths below ``/proc`` if the ranks can open them. Those of a privileged program belong to root."""
+    try:
+        return paths if all(os.lstat(path).st_uid == os.geteuid() for path in paths) else ()
+    except OSError:
+        return ()
 
 
 def _variable(slot: int | None) -> str:
