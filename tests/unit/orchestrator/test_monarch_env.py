@@ -22,11 +22,11 @@ def duration(text: str) -> timedelta:
 
 
 def test_what_the_user_has_set_stays() -> None:
-    environ = {"HYPERACTOR_CLEANUP_TIMEOUT": "9s", "RES_OPTIONS": "timeout:3", "OTHER": "x"}
+    environ = {"HYPERACTOR_CLEANUP_TIMEOUT": "9s", "RES_OPTIONS": "timeout:3", "RUST_LOG": "info"}
 
     configure(environ)
 
-    assert environ == {**SETTINGS, "HYPERACTOR_CLEANUP_TIMEOUT": "9s", "RES_OPTIONS": "timeout:3", "OTHER": "x"}
+    assert environ == {**SETTINGS, "HYPERACTOR_CLEANUP_TIMEOUT": "9s", "RES_OPTIONS": "timeout:3", "RUST_LOG": "info"}
 
 
 def test_a_name_server_that_does_not_answer_is_not_waited_for_long() -> None:
