@@ -14,7 +14,10 @@
 - ``tools``: doctor, dry run, simulation and sweep
 - ``event_types``: the events with their fields, and the causes of failures
 - ``events``: writing and reading the event log
-- ``line_file``: appending lines to a file whose disk may be full or stalled
+- ``line_file``: appending lines to a file whose disk may be full
+- ``relay``: writing a file through a process, so that a stalled disk delays no other
+- ``relay_process``: the program of that process
+- ``storage_watch``: whether a file system answers
 - ``lifecycle``: the state machine of a replica
 - ``run_state``: the state of a run, computed from its log
 - ``run_records``: the parts of that state: replicas, syncs, quorums, waits

@@ -27,7 +27,7 @@ from typing import Any, BinaryIO
 
 from elastic_train.clock import Clock
 from elastic_train.event_types import EVENTS, REPLICA_LIMIT
-from elastic_train.line_file import LineFile, plain
+from elastic_train.line_file import LineFile, Lines, plain
 
 logger = logging.getLogger(__name__)
 
@@ -84,10 +84,14 @@ class EventWriter:
 class EventLog:
     """The controller's merged log of the run. It numbers the events and notifies its subscribers."""
 
-    def __init__(self, path: Path, clock: Clock) -> None:
-        """Open the log, continuing an existing one. Raise OSError if `path` cannot be written."""
+    def __init__(self, path: Path, clock: Clock, file: Lines | None = None) -> None:
+        """Open the log, continuing an existing one. Raise OSError if `path` cannot be written.
+
+        Args:
+            file: what appends to `path`; None: this process.
+        """
         self._seq: int = max((record["seq"] for record in read_all(path) if _is_count(record.get("seq"))), default=0)
-        self._file = LineFile(path)
+        self._file = file or LineFile(path)
         self._clock = clock
         self._subscribers: list[Callable[[Record], None]] = []
         self._lock = threading.RLock()
@@ -113,10 +117,6 @@ class EventLog:
         """Call `callback` with every later event, in the order of `seq`, on the thread that adds it."""
         with self._lock:
             self._subscribers.append(callback)
-
-    def flush(self) -> bool:
-        """Write the events that a full disk has held back. Return whether none is left."""
-        return self._file.flush()
 
     def close(self) -> None:
         self._file.close()

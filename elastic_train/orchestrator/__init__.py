@@ -6,6 +6,7 @@
 - ``manager``: the whole run, from start to drain and shutdown
 - ``slot``: one replica through its incarnations
 - ``restart_policy``: decides what to do about a failure
+- ``storage_notes``: notes on a full or stalled disk; the wait for the log's last lines
 - ``slot_hosts``: a slot's hosts, processes and log segments
 - ``actor_group``: all ReplicaActors of one replica
 - ``actor_handle``: calls one ReplicaActor, and detects its loss

@@ -28,7 +28,6 @@ from elastic_train.orchestrator.run_start import log_start
 from elastic_train.orchestrator.scheduler.worker_command import unset_variables_note
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.orchestrator.wandb_run import WandbRun
-from elastic_train.replica.checkpoint.disk_space import free_bytes
 from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
@@ -38,8 +37,6 @@ _DRAIN_POLL_S = 0.1
 _MERGE_S = 0.2
 _EVENT_WAIT_S = 30.0
 _POLL_S = 0.5
-_DISK_POLL_S = 5.0
-_FULL_BYTES = 1 << 16
 
 _IN_THE_RUN = frozenset({ReplicaState.RUNNING, ReplicaState.DRAINING})
 """States in which a replica may yet train to the end."""
@@ -118,7 +115,7 @@ class OrchestrationManager:
         await self._lighthouse.start()
         slots = {asyncio.ensure_future(slot.run()): slot for slot in self._slots}
         merging = [self._keep_merging(slot) for slot in self._slots]
-        watching = (self._random_faults(), self._watch_disk(), self._hosts.keep_emptying())
+        watching = (self._random_faults(), self._hosts.keep_emptying())
         evaluating = self._run.evaluations.keep(self._slots, self._merge_all)
         self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
@@ -198,21 +195,6 @@ class OrchestrationManager:
         for ended in await asyncio.gather(*(slot.merge_events() for slot in self._slots), return_exceptions=True):
             if isinstance(ended, Exception):
                 logger.error("merging the events of a replica failed", exc_info=ended)
-
-    async def _watch_disk(self) -> None:
-        """Log a note each time the run folder's disk fills up."""
-        folder, was_full = self._run.folder.path, False
-        while True:
-            free = await asyncio.to_thread(free_bytes, folder)
-            is_full = free is not None and free < _FULL_BYTES
-            if is_full and not was_full:
-                self._run.log.emit(
-                    "note",
-                    text=f"the disk of {folder} is full: free some room. Training goes on; events and metrics wait in "
-                    "memory, and the lines of logs/ are lost",
-                )
-            was_full = is_full
-            await asyncio.sleep(_DISK_POLL_S)
 
     async def _random_faults(self) -> None:
         """Inject random faults. The seed reproduces them, as far as the replicas' states allow."""

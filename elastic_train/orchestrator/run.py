@@ -8,7 +8,7 @@ import logging
 import os
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -24,8 +24,7 @@ from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, Record
-from elastic_train.futures import within
-from elastic_train.line_file import LineFile
+from elastic_train.futures import cancel_all, within
 from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, try_addresses, with_addresses
@@ -40,11 +39,14 @@ from elastic_train.orchestrator.resume import (
 )
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
+from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
-from elastic_train.process_setup import bypass_proxy, settle_temporary_folder, stderr_to
+from elastic_train.process_setup import bypass_proxy, relayed_console, settle_temporary_folder, stderr_to
+from elastic_train.relay import Relay, RelayedLines
 from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.rank_proxy import server_socket
+from elastic_train.replica.segments import keeping_segments
 from elastic_train.replica.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
 from elastic_train.system_calls import refused_call
@@ -64,6 +66,8 @@ class View(Protocol):
     def stop(self) -> None: ...
 
     def progress(self, text: str) -> None: ...
+
+    def say(self, text: str) -> None: ...
 
     def on_event(self, event: Record) -> None: ...
 
@@ -144,7 +148,12 @@ def _check_and_run(
         monarch_env.configure(is_local=config.scheduler.kind == "local")
         view.start()
         try:
-            with stderr_to(folder.controller_log):
+            here = range(config.orchestrator.replicas if config.scheduler.kind == "local" else 0)
+            with (
+                stderr_to(folder.controller_log),
+                relayed_console(),
+                keeping_segments(here, config.orchestrator.procs_per_replica),
+            ):
                 return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, checkpoint, view))
         finally:
             view.stop()
@@ -173,9 +182,11 @@ def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) ->
         interface="lo",
     )
     present = bool(visible_devices.find(os.environ).ids)
+    with folder.fork_server_log.open("ab") as file:
+        log = Relay(file.fileno())
     with (
-        folder.fork_server_log.open("ab") as log,
-        ForkSupervisor(environment, accelerators=present, output=log.fileno()),
+        closing(log),
+        ForkSupervisor(environment, accelerators=present, output=log.descriptor),
     ):
         view.progress("importing PyTorch, torchtitan and torchft, once for all ranks")
         yield
@@ -226,7 +237,8 @@ async def _run(
     # Without this hook, Monarch ends the process on an unhandled fault.
     monarch.actor.unhandled_fault_hook = lambda fault: logger.warning("supervision at the root: %s", fault)
     clock = SystemClock()
-    log = EventLog(folder.events, clock)
+    events, metrics = RelayedLines(folder.events), RelayedLines(folder.metrics)
+    log = EventLog(folder.events, clock, events)
     log.subscribe(view.on_event)
     if config.scheduler.kind != "local":
         # Before anything else of Monarch's: other hosts must reach this process.
@@ -238,7 +250,7 @@ async def _run(
         earlier_checkpoints=() if checkpoint is None else leading_to(checkpoint),
         folder=folder,
         log=log,
-        metrics=LineFile(folder.metrics),
+        metrics=metrics,
         clock=clock,
         scheduler=scheduler,
         run_attempt=RunAttempt(barrier=StartBarrier(config.orchestrator.replicas), checkpoint=checkpoint),
@@ -246,6 +258,7 @@ async def _run(
     )
     for note in filter(None, (*notes, own_note, tls_note(config))):
         log.emit("note", text=note)
+    watching = asyncio.ensure_future(StorageNotes(folder.path, clock, lambda text: log.emit("note", text=text)).keep())
     try:
         return await OrchestrationManager(context, name).run(signals)
     except Exception:
@@ -253,7 +266,9 @@ async def _run(
         logger.exception("the controller failed")
         raise
     finally:
+        await cancel_all([watching])
         await _leave_monarch()
+        await last_lines([events, metrics], view.say, lambda: signals.is_hurried)
 
 
 async def _leave_monarch() -> None:

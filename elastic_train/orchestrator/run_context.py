@@ -13,7 +13,7 @@ from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.line_file import LineFile
+from elastic_train.line_file import Lines
 from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import (
     Failure,
@@ -32,7 +32,7 @@ class RunContext:
     config: RunConfig
     folder: RunFolder
     log: EventLog
-    metrics: LineFile
+    metrics: Lines
     clock: Clock
     scheduler: Scheduler
     run_attempt: RunAttempt

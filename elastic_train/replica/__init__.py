@@ -10,7 +10,7 @@
 - ``engines``: builds the outer sync engine and adapts the trainer to it
 - ``torchft_manager``: quorum membership through torchft's Manager
 - ``sync_events``: logs quorums, syncs and heals
-- ``segments``: carries events and metrics to the controller, also on a full disk
+- ``segments``: carries events and metrics to the controller, through memory
 - ``resource_use``: measures the memory, load and disk of a host
 - ``evaluation``: the held-out loss
 - ``held_out``: the batches of an evaluation

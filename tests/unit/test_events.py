@@ -210,7 +210,7 @@ def test_subscribers_get_events_at_once_and_the_file_when_there_is_room(
     log.subscribe(told.append)
     with disk_of(10):
         event = log.emit("note", text="x")
-        is_written = log.flush()
+        is_written = bool(read_all(path))
     assert (told, is_written) == ([event], False)
     wait_until(lambda: read_all(path) == [event])
 

@@ -39,6 +39,7 @@ from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder
 from elastic_train.replica.rank_proxy import end_with
+from elastic_train.replica.segments import keeping_segments
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
 from elastic_train.system_calls import pidfd_open, refused_call
 
@@ -73,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if refusal := refused_call():
         logger.error("%s", refusal)
         return 1
-    with serving_if_slow():
+    with keeping_segments([None], given.procs), serving_if_slow():
         return _serve(given)
 
 

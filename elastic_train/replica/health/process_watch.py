@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import re
 import signal
 import struct
 import time
@@ -31,6 +32,11 @@ _GET_INFO = 0xC000FF0B | _INFO_BYTES << 16
 _WANTS_EXIT = 1 << 3
 _EXIT_OFFSET = 60
 
+_EXITING = 0x4
+"""PF_EXITING of linux/sched.h."""
+_STORAGE_WAITS = re.compile(rb"nfs|rpc|fuse|request_wait_answer|folio_wait|wait_on_page|cl_sync_io|percpu_rwsem")
+"""Kernel functions in which a process waits for NFS, Lustre, FUSE or a frozen file system."""
+
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
 _POLL_S = 0.005
@@ -43,13 +49,25 @@ _RECENT_S = 10.0
 
 
 def is_alive(process: ProcessId) -> bool:
-    """Return whether the process runs. A zombie or a reused pid does not count."""
+    """Return whether the process runs. A zombie or a reused pid does not count, nor one stuck in its exit."""
     pid, created = process
     try:
         found = psutil.Process(pid)
-        return abs(found.create_time() - created) < 1.0 and found.status() != psutil.STATUS_ZOMBIE
+        if abs(found.create_time() - created) >= 1.0 or (status := found.status()) == psutil.STATUS_ZOMBIE:
+            return False
     except psutil.NoSuchProcess:
         return False
+    return status != psutil.STATUS_DISK_SLEEP or not _only_waits_for_storage(pid)
+
+
+def _only_waits_for_storage(pid: int) -> bool:
+    """Return whether a process is killed and waits for a file system, as to close a file. It never runs again."""
+    with suppress(OSError):
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        is_killed = int(fields[6]) & _EXITING or int(fields[28]) >> (signal.SIGKILL - 1) & 1
+        # Not one that is stuck in a driver: its host must be replaced.
+        return bool(is_killed and _STORAGE_WAITS.search(Path(f"/proc/{pid}/wchan").read_bytes()))
+    return False
 
 
 def kill_process(process: ProcessId) -> None:
