@@ -100,14 +100,14 @@ dist.init_process_group("gloo", store=dist.FileStore(str(folder / "store"), 2), 
 told = []
 writer = writing.CheckpointWriter(
     folder / "ckpt", slot=0, incarnation=0, keep=0, device=torch.device("cpu"), control=ReplicaGroup(60.0),
-    on_saved=lambda checkpoint, duration_s: told.append(checkpoint.path.name), on_failed=told.append,
+    on_saved=lambda checkpoint, duration_s: told.append(checkpoint.path.name), on_note=told.append,
 )
 
 def denied(*args, **kwargs):
     raise OSError("denied")
 
 facts = CheckpointInfo(step=1, outer_step=1, state_hash="", whole=True, origin={})
-writes = [(writing, "clear_stagings", 0), (writing.dcp.FileSystemWriter, "write_data", 1), (writing, "finish", 0)]
+writes = [(writing.Staging, "prepare", 0), (writing.dcp.FileSystemWriter, "write_data", 1), (writing, "finish", 0)]
 for place, name, failing in writes:
     sound = getattr(place, name)
     if rank == failing:

@@ -17,7 +17,6 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -34,8 +33,10 @@ from elastic_train.diloco.outer_state import split
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.titan.steps import set_lr_step
+from elastic_train.store_path import Location
 
 if TYPE_CHECKING:
     from elastic_train.replica.trainer_state import RankTrainer
@@ -140,7 +141,7 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
         if holds(checkpoint.path, OUTER_ANCHOR):
             state[OUTER_ANCHOR] = anchor = like_parameters(trainer.model_parts)
         positions |= _stored_part(checkpoint.path, trainer.dataloader.committed)
-        fill(state, dcp.FileSystemReader(checkpoint.path))
+        fill(state, tensor_reader(checkpoint.path))
     except (CheckpointException, OSError) as error:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} cannot be loaded ({what_failed(error)}): resume with the model, the "
@@ -226,9 +227,9 @@ def _has_own_anchor(trainer: RankTrainer) -> bool:
     return diloco.fragments > 1 or diloco.overlap_steps > 0 or rounded
 
 
-def _stored_part(path: Path, table: PositionTable) -> dict[str, torch.Tensor]:
+def _stored_part(path: Location, table: PositionTable) -> dict[str, torch.Tensor]:
     """Return tensors for as much of a table as the checkpoint in that folder has."""
-    stored: Mapping[str, Any] = dcp.FileSystemReader(path).read_metadata().state_dict_metadata
+    stored: Mapping[str, Any] = tensor_reader(path).read_metadata().state_dict_metadata
     first = stored.get(f"{DATALOADER}.{POSITIONS}")
     return {
         name: tensor[: first and first.size[0]]
@@ -237,7 +238,7 @@ def _stored_part(path: Path, table: PositionTable) -> dict[str, torch.Tensor]:
     }
 
 
-def holds(path: Path, section: str) -> bool:
+def holds(path: Location, section: str) -> bool:
     """Return whether a section, or a tensor in one, is part of the checkpoint in that folder."""
-    keys = dcp.FileSystemReader(path).read_metadata().state_dict_metadata
+    keys = tensor_reader(path).read_metadata().state_dict_metadata
     return any(f"{key}.".startswith(f"{section}.") for key in keys)

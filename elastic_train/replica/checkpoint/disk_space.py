@@ -56,7 +56,7 @@ def lack_of_room(error: BaseException, staging: Path, size: int) -> str | None:
         staging: holds the part that was written.
         size: estimated bytes of the whole checkpoint.
     """
-    # torch reports a full disk as "unexpected pos", and only a write reveals a quota.
+    # torch wraps the errors of the ranks, and only a write reveals a quota.
     number = error.errno if isinstance(error, OSError) else _probe(_nearest_folder(staging))
     if number is None or number not in _FULL:
         return None

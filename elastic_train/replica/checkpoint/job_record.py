@@ -13,8 +13,9 @@ from pathlib import Path
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.lineage import owner_of
+from elastic_train.store_path import Location, StorePath, location
 
-_FILE = "job.json"
+JOB_FILE = "job.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,30 +28,36 @@ class JobRecord:
 
     def write(self, run_dir: Path) -> None:
         """Store it in a run's folder."""
-        write_atomically(run_dir / _FILE, json.dumps(dataclasses.asdict(self), indent=1).encode())
+        write_atomically(run_dir / JOB_FILE, json.dumps(dataclasses.asdict(self), indent=1).encode())
 
-    def checkpoint_folders(self, parent: Path) -> list[Path]:
+    def checkpoint_folders(self, parent: Path) -> list[Location]:
         """Return those of the earlier runs below ``parent`` that still have the job's id."""
-        runs = {parent / name: folder for name, folder in self.earlier.items()}
-        return [run / folder for run, folder in runs.items() if self._owns(run, run / folder)]
+        runs = {parent / name: location(folder, parent / name) for name, folder in self.earlier.items()}
+        return [folder for run, folder in runs.items() if self._owns(run, folder)]
 
-    def _owns(self, run_dir: Path, folder: Path) -> bool:
+    def _owns(self, run_dir: Path, folder: Location) -> bool:
         if (owner := owner_of(folder)) is not None:
             return owner.job == self.id
+        if isinstance(folder, StorePath):
+            return False
         record = job_of(run_dir)
         return record is not None and record.id == self.id and folder.resolve().is_relative_to(run_dir.resolve())
 
 
-def job_of(run_dir: Path) -> JobRecord | None:
+def job_of(run_dir: Location) -> JobRecord | None:
     """Return the record in a run's folder; None if there is no valid one."""
     try:
-        content = json.loads((run_dir / _FILE).read_bytes())
+        content = json.loads((run_dir / JOB_FILE).read_bytes())
         return JobRecord(id=str(content["id"]), earlier={name: str(path) for name, path in content["earlier"].items()})
     except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
 
 
-def earlier_checkpoint_folders(run_dir: Path) -> list[Path]:
-    """Return the checkpoint folders of the earlier runs of this run's job, newest first."""
-    job = job_of(run_dir)
+def earlier_checkpoint_folders(run_dir: Path, files: Location | None = None) -> list[Location]:
+    """Return the checkpoint folders of the earlier runs of this run's job, newest first.
+
+    Args:
+        files: the run's ``storage.run_files``, where they are not in its folder.
+    """
+    job = job_of(files or run_dir)
     return [] if job is None else job.checkpoint_folders(run_dir.parent)

@@ -1,7 +1,7 @@
 """Decides when to save a checkpoint, and writes one at a time in a background thread.
 
 The state is copied first, so training continues during the write. A failed write loses only that checkpoint: the
-replicas still hold the state.
+replicas still hold the state. A write has no time limit. It hangs only if no rank makes progress or waits for storage.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 
 import contextlib
 import logging
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,29 +36,39 @@ from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CheckpointInfo,
     NotWritten,
-    clear_stagings,
     finish,
-    staging_folder,
+    run_files,
     training_identity,
 )
+from elastic_train.replica.checkpoint.tensor_files import TensorFiles
+from elastic_train.replica.checkpoint.unfinished import PULSE_S, Pulse, Staging, await_writers, clear_stagings
+from elastic_train.replica.checkpoint.write_progress import ReplicaWrite, WriteProgress
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer_state import RankTrainer, anchor_hash
+from elastic_train.store_path import Location, StoreRefused, location
 
 __all__ = ["CheckpointWriter", "NotWritten", "make_writer", "save_checkpoint", "save_if_due", "warn_of_little_room"]
 
 logger = logging.getLogger(__name__)
 
-_WRITE_S = 3600.0
-"""Timeout for the other ranks' files. It is long, as the disk may be slow and training does not wait."""
-_CLOSE_S = 10.0
+_ANOTHER_RANK = "another rank failed; see its log"
+_NO_LIMIT = timedelta(days=365)
+"""Of the writers' collectives. The heartbeat judges whether a write hangs."""
+_LOOK_S = 0.5
+_STALL_S = 30.0
+_ORPHANED_S = 60.0
+"""After so long, ranks that wait for one that has failed are given up."""
 
 
 class CheckpointWriter:
-    """Writes for one replica. Every rank has one, and calls each method together with the others."""
+    """Writes for one replica. Every rank has one, and calls each method together with the others.
+
+    Only its threads touch the storage.
+    """
 
     def __init__(
         self,
-        folder: Path,
+        folder: Location,
         *,
         slot: int,
         incarnation: int,
@@ -67,9 +76,11 @@ class CheckpointWriter:
         device: torch.device,
         control: ReplicaGroup,
         on_saved: Callable[[Checkpoint, float], None],
-        on_failed: Callable[[str], None],
-        enclosed: Sequence[Path] = (),
-        earlier: Callable[[], Sequence[Path]] = tuple,
+        on_note: Callable[[str], None],
+        enclosed: Sequence[Location] = (),
+        earlier: Callable[[], Sequence[Location]] = tuple,
+        stall_s: float = _STALL_S,
+        pulse_s: float = PULSE_S,
     ) -> None:
         """
         Args:
@@ -77,114 +88,166 @@ class CheckpointWriter:
             keep: number of resumable checkpoints to keep, newest first; 0: all.
             device: this rank's device. torch's writer uses it even if all tensors are on the host.
             on_saved: called on rank 0, from another thread, with the complete checkpoint and the seconds it took.
-            on_failed: called on rank 0, from another thread, with the error message.
+            on_note: called on rank 0, from any thread, with the message about a failure or a stall.
             enclosed: files to copy into each checkpoint, if they exist.
             earlier: returns the checkpoint folders of the job's earlier runs, over which ``keep`` counts as well.
+            stall_s: storage that answers no rank for so long is said to stall.
+            pulse_s: how often a write shows in ``folder`` that it is alive.
         """
         self._folder = folder
         self._slot = slot
-        self._staging = staging_folder(folder, slot, incarnation)
+        self._incarnation = incarnation
         self._keep = keep
         self._device = device
         self._control = control
+        self._leads = control.rank == 0
         self._on_saved = on_saved
-        self._on_failed = on_failed
+        self._on_note = on_note if self._leads else lambda text: None
         self._enclosed = enclosed
         self._earlier = earlier
+        self._stall_s = stall_s
+        self._pulse = Pulse(folder, slot, incarnation, pulse_s)
         self._group = _new_group()
         self._thread: threading.Thread | None = None
-        self._error: str | None = None
-        """Why the last write failed."""
-        if control.rank == 0:
-            # Clean up after earlier incarnations. If that fails, the first write reports it.
-            with contextlib.suppress(OSError):
-                clear_stagings(folder, slot)
+        self._progress = WriteProgress()
+        self._writes = 0
+        self._is_stalled = False
+        self._clearing = threading.Thread(target=self._clear, args=(pulse_s,), name="leftovers", daemon=True)
+        if self._leads:
+            self._clearing.start()
 
     def is_busy(self) -> bool:
-        """Return whether any rank still writes the last checkpoint."""
-        return self._control.any(self._thread is not None and self._thread.is_alive())
+        """Return whether any rank still writes the last checkpoint, and note a stall."""
+        return self._look().is_alive
+
+    def under_way(self) -> contextlib.AbstractContextManager[None]:
+        """Show in the folder that a write is alive, during the block. It waits for no storage."""
+        return self._pulse.beating() if self._leads else contextlib.nullcontext()
 
     def start(self, state: Mapping[str, Any], facts: CheckpointInfo, *, size: int = 0, report: bool = True) -> None:
         """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more.
 
         Args:
             size: estimated bytes of all ranks, for the message about a full disk.
-            report: whether a failure goes to ``on_failed``.
+            report: whether a failure goes to ``on_note``.
         """
         self.join()
-        if self._control.any(self._error is not None):
+        if self._control.any(self._progress.error is not None):
             # Some ranks may have failed in a collective that others never reached.
             dist.destroy_process_group(self._group)
             self._group = _new_group()
-        self._error = None
-        self._thread = threading.Thread(
-            target=self._write, args=(state, facts, size, report), name="checkpoint", daemon=True
-        )
+        self._progress, self._writes = WriteProgress(), self._writes + 1
+        staging = Staging.of(self._folder, self._slot, self._incarnation, facts.step, self._writes)
+        arguments = (state, facts, staging, self._progress, size, report)
+        self._thread = threading.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
-    def join(self) -> None:
-        """Wait until nothing is being written any more."""
-        if self._thread is not None:
-            self._thread.join()
+    def join(self, is_well: Callable[[], None] = lambda: None) -> None:
+        """Wait until no rank writes any more, however long it takes.
 
-    def wait(self) -> None:
-        """Wait for the last write. Raise ``NotWritten`` if it failed."""
-        self.join()
-        if self._error is not None:
-            raise NotWritten(f"the checkpoint could not be written: {self._error}")
+        Args:
+            is_well: called again and again while any rank makes progress, or waits for the storage.
+        """
+        while self._thread is not None:
+            self._thread.join(_LOOK_S)
+            write = self._look()
+            if not write.is_alive:
+                self._thread = None
+            elif write.is_in_storage or write.still_s <= 2 * _LOOK_S:
+                is_well()
+
+    def wait(self, is_well: Callable[[], None] = lambda: None) -> None:
+        """Wait for the last write, as ``join`` does. Raise ``NotWritten`` if it failed."""
+        self.join(is_well)
+        if self._progress.error is not None:
+            raise NotWritten(f"the checkpoint could not be written: {self._progress.error}")
 
     def close(self) -> None:
-        """Wait briefly for a running write."""
-        if self._thread is not None:
-            self._thread.join(_CLOSE_S)
+        """Wait for a running write, unless it stands still. The other ranks need not call this."""
+        while self._thread is not None and self._thread.is_alive() and self._progress.still_s < self._stall_s:
+            self._thread.join(_LOOK_S)
 
-    def _write(self, state: Mapping[str, Any], facts: CheckpointInfo, size: int, report: bool) -> None:
-        began, leads = time.monotonic(), self._control.rank == 0
+    def _look(self) -> ReplicaWrite:
+        is_alive = self._thread is not None and self._thread.is_alive()
+        write = ReplicaWrite.of(self._control.gather(self._progress.row(is_alive)))
+        if write.is_alive and write.has_failed and not write.is_in_storage and write.still_s > _ORPHANED_S:
+            self._progress.error = self._progress.error or _ANOTHER_RANK
+            self._thread, write = None, write._replace(is_alive=False)
+        stalls = write.is_in_storage and write.still_s > self._stall_s
+        if stalls and not self._is_stalled:
+            self._on_note(
+                f"the storage of {self._folder} stalls: no answer for {write.still_s:.0f} s. The checkpoint waits for "
+                "it, and the state is safe in memory"
+            )
+        self._is_stalled = stalls
+        return write
+
+    def _clear(self, pulse_s: float) -> None:
+        """Clean up after the slot's earlier incarnations."""
         try:
-            with side_stream(self._device):
-                with self._all_fail_together():
-                    # No rank may write before the staging folder is cleared.
-                    if leads:
-                        clear_stagings(self._folder, self._slot)
-                dcp.save(dict(state), storage_writer=dcp.FileSystemWriter(self._staging), process_group=self._group)
-                with self._all_fail_together():
-                    checkpoint = self._finished(facts) if leads else None
-            if checkpoint is not None:
-                self._on_saved(checkpoint, time.monotonic() - began)
-        except BaseException as error:  # torch's CheckpointException is no Exception
-            # Keep only the text: the traceback would keep the copy of the state alive.
-            self._error = what_failed(error)
-            logger.exception("the checkpoint of step %d could not be written", facts.step)
-            if leads:
-                self._error = lack_of_room(error, self._staging, size) or self._error
-                shutil.rmtree(self._staging, ignore_errors=True)
-                if report:
-                    self._on_failed(f"the checkpoint of step {facts.step} could not be written: {self._error}")
+            # One that is cut off from the controller may be writing the run's last commit.
+            await_writers(self._folder, self._slot, but=self._pulse.path, pulse_s=pulse_s)
+            clear_stagings(self._folder, self._slot, but=self._pulse.path)
+        except OSError as error:
+            # The first write reports it.
+            logger.warning("leftovers in %s stay: %s", self._folder, error)
+        except StoreRefused as refusal:
+            self._on_note(f"on the host of replica {self._slot}, {refusal}. scheduler.environment passes variables on")
 
-    def _finished(self, facts: CheckpointInfo) -> Checkpoint:
+    def _write(
+        self,
+        state: Mapping[str, Any],
+        facts: CheckpointInfo,
+        staging: Staging,
+        progress: WriteProgress,
+        size: int,
+        report: bool,
+    ) -> None:
+        began, group = time.monotonic(), self._group
+        with self.under_way():
+            try:
+                with side_stream(self._device):
+                    with _all_fail_together(group), progress.in_storage():
+                        # No rank may write before the staging folder is cleared.
+                        if self._leads:
+                            self._clearing.join()
+                            staging.prepare()
+                    files = TensorFiles(staging, progress)
+                    dcp.save(dict(state), storage_writer=files, process_group=group)
+                    with _all_fail_together(group), progress.in_storage():
+                        checkpoint = self._finished(files, staging, facts, progress) if self._leads else None
+                if checkpoint is not None:
+                    with progress.in_storage():
+                        self._on_saved(checkpoint, time.monotonic() - began)
+            except BaseException as error:  # torch's CheckpointException is no Exception
+                with progress.in_storage():
+                    # Keep only the text: the traceback would keep the copy of the state alive.
+                    progress.error = what_failed(error)
+                    logger.exception("the checkpoint of step %d could not be written", facts.step)
+                    if self._leads:
+                        if isinstance(staging.folder, Path):
+                            progress.error = lack_of_room(error, staging.folder, size) or progress.error
+                        with contextlib.suppress(OSError, StoreRefused):
+                            clear_stagings(self._folder, self._slot, but=self._pulse.path)
+                    if report:
+                        self._on_note(f"the checkpoint of step {facts.step} could not be written: {progress.error}")
+        with progress.in_storage():
+            self._pulse.settle()
+
+    def _finished(
+        self, files: TensorFiles, staging: Staging, facts: CheckpointInfo, progress: WriteProgress
+    ) -> Checkpoint:
         for file in self._enclosed:
             if file.is_file():
-                shutil.copyfile(file, self._staging / file.name)
-        return finish(self._staging, facts, keep=self._keep, earlier=self._earlier())
-
-    @contextlib.contextmanager
-    def _all_fail_together(self) -> Iterator[None]:
-        """Raise on all ranks if the block fails on one. Otherwise the others would wait for that rank.
-
-        Raises:
-            NotWritten: another rank failed.
-        """
-        error: BaseException | None = None
-        try:
-            yield
-        except BaseException as failure:
-            error = failure
-        done = torch.tensor([error is None], dtype=torch.int32)
-        dist.all_reduce(done, dist.ReduceOp.MIN, group=self._group)
-        if error is not None:
-            raise error
-        if not done.item():
-            raise NotWritten("another rank failed; see its log")
+                files.enclose(file.name, file.read_bytes())
+        return finish(
+            staging.folder,
+            facts,
+            keep=self._keep,
+            earlier=self._earlier(),
+            written=files.written,
+            advanced=progress.advanced,
+        )
 
 
 def make_writer(trainer: RankTrainer) -> CheckpointWriter:
@@ -201,17 +264,19 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
             duration_s=round(duration_s, 3),
         )
 
+    files = run_files(incarnation.run_dir, settings.folder)
     return CheckpointWriter(
-        incarnation.run_dir / settings.folder,
+        location(settings.folder, incarnation.run_dir),
         slot=incarnation.slot,
         incarnation=incarnation.number,
         keep=settings.keep_latest_k,
         device=trainer.device,
         control=trainer.control,
         on_saved=saved,
-        on_failed=trainer.sync_events.note,
-        enclosed=[incarnation.run_dir / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
-        earlier=partial(earlier_checkpoint_folders, incarnation.run_dir),
+        on_note=trainer.sync_events.note,
+        enclosed=[files / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
+        earlier=partial(earlier_checkpoint_folders, incarnation.run_dir, files),
+        stall_s=min(_STALL_S, trainer.run_config.recovery.save_hang_timeout_s),
     )
 
 
@@ -223,9 +288,15 @@ def warn_of_little_room(trainer: RankTrainer) -> None:
     if settings.last_save_model_only:
         last = estimated_bytes(trainer, TORCH_DTYPE_MAP[settings.export_dtype])
     first_step = incarnation.resume.facts.step if incarnation.resume else 0
-    folder = incarnation.run_dir / settings.folder
-    if warning := room_warning(config, folder, first_step=first_step, whole=whole, last=last):
-        trainer.sync_events.note(warning)
+    folder = location(settings.folder, incarnation.run_dir)
+
+    def warn(disk: Path) -> None:
+        if warning := room_warning(config, disk, first_step=first_step, whole=whole, last=last):
+            trainer.sync_events.note(warning)
+
+    if trainer.control.rank == 0 and isinstance(folder, Path):
+        # In a thread, since the disk may stall.
+        threading.Thread(target=warn, args=(folder,), name="room", daemon=True).start()
 
 
 def save_if_due(trainer: RankTrainer, writer: CheckpointWriter, sync: Sync) -> None:
@@ -243,7 +314,12 @@ def save_if_due(trainer: RankTrainer, writer: CheckpointWriter, sync: Sync) -> N
 def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bool, wait: bool) -> None:
     """Copy the trainer's state and start the write. ``ElasticTrainer.save`` describes the arguments."""
     settings = trainer.run_config.checkpoint
-    with trainer.heartbeat.during(Phase.SAVE):
+
+    def is_well() -> None:
+        trainer.heartbeat.record_progress(Phase.SAVE)
+
+    # The copy of a large state takes long, and is part of the write for those that wait for it.
+    with trainer.heartbeat.during(Phase.SAVE), writer.under_way():
         facts = CheckpointInfo(
             step=trainer.step,
             outer_step=trainer.outer_step,
@@ -254,7 +330,7 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
             losses=tuple(trainer.engine.recent_losses()),
         )
         # Keep only one copy on the host at a time.
-        writer.join()
+        writer.join(is_well)
         model_as = None if whole else TORCH_DTYPE_MAP[settings.export_dtype]
         state = _copy_state(trainer, model_as)
         if state is None:
@@ -264,8 +340,9 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
             trainer.sync_events.note(failure)
             return
         writer.start(state, facts, size=estimated_bytes(trainer, model_as), report=not wait)
-        if wait:
-            writer.wait()
+    if wait:
+        with trainer.heartbeat.during(Phase.SAVE):
+            writer.wait(is_well)
 
 
 def _committed_tokens(trainer: RankTrainer) -> int:
@@ -285,4 +362,24 @@ def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None) -> dict[str,
 
 def _new_group() -> dist.ProcessGroup:
     """Create a group for the writer threads. Their collectives must not interleave with those of training."""
-    return dist.new_group(backend="gloo", timeout=timedelta(seconds=_WRITE_S))
+    return dist.new_group(backend="gloo", timeout=_NO_LIMIT)
+
+
+@contextlib.contextmanager
+def _all_fail_together(group: dist.ProcessGroup) -> Iterator[None]:
+    """Raise on all ranks if the block fails on one. Otherwise the others would wait for that rank.
+
+    Raises:
+        NotWritten: another rank failed.
+    """
+    error: BaseException | None = None
+    try:
+        yield
+    except BaseException as failure:
+        error = failure
+    done = torch.tensor([error is None], dtype=torch.int32)
+    dist.all_reduce(done, dist.ReduceOp.MIN, group=group)
+    if error is not None:
+        raise error
+    if not done.item():
+        raise NotWritten(_ANOTHER_RANK)

@@ -65,6 +65,8 @@ _ROWS, _COLUMNS = 63, 1024
 _TIMEOUT_S = 60.0
 """Timeout of each wait, far above the normal duration."""
 _LEAVE_S = 10.0
+_PULSE_S = 0.02
+"""A writer watches the pulse of a dead one for a while before it clears up."""
 
 State = dict[str, Any]
 
@@ -160,7 +162,7 @@ class Scene:
             ),
             told=tuple(self._told),
             found=self._find(),
-            stagings=tuple(sorted(int(name.partition("-")[0]) for name in stagings)),
+            stagings=tuple(sorted({int(name.partition("-")[0]) for name in stagings})),
             died=died,
             damaged=damaged,
             illegible=self._illegible,
@@ -284,7 +286,8 @@ def _live(connection: Connection, run_dir: Path, keep: int, life: Life, rank: in
             device=torch.device("cpu"),
             control=control,
             on_saved=lambda checkpoint, duration_s: None,
-            on_failed=lambda text: None,
+            on_note=lambda text: None,
+            pulse_s=_PULSE_S,
         )
         for step in life.whole:
             _write(writer, step)

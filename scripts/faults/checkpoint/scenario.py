@@ -14,7 +14,6 @@ class Phase(Enum):
     LEFTOVERS = "leftovers"
     TENSORS = "tensors"
     METADATA = "metadata"
-    CHECKSUMS = "checksums"
     MANIFEST = "manifest"
     RENAME = "rename"
     OLD = "old"
@@ -24,7 +23,6 @@ _DEATHS: Mapping[str, str] = {
     "leftovers": "a writer dies while it removes what the last one left half written",
     "tensors": "it dies while the ranks write their tensors",
     "metadata": "it dies while torch lists what the tensors are",
-    "checksums": "it dies while the files are read for their checksums",
     "manifest": "it dies while the manifest is written",
     "rename": "it dies right before or after the checkpoint is put in its place",
     "old": "it dies while old checkpoints are removed",
@@ -45,8 +43,7 @@ INTERVAL = 10
 _MOST_KEPT = 3
 _OPERATIONS: Mapping[Phase, int] = {
     Phase.LEFTOVERS: 5,
-    Phase.METADATA: 2,
-    Phase.CHECKSUMS: 4,
+    Phase.METADATA: 1,
     Phase.MANIFEST: 2,
     Phase.RENAME: 2,
     Phase.OLD: 9,
@@ -172,7 +169,7 @@ def draw(trouble: str, seed: int) -> Plan:
     before = keep if phase is Phase.OLD else chance.randint(2 if damaging else 0, keep)
     if phase is Phase.LEFTOVERS:
         # A writer that has begun a file leaves it behind.
-        writers.die(0, before, chance.choice((Phase.METADATA, Phase.CHECKSUMS, Phase.MANIFEST)))
+        writers.die(0, before, chance.choice((Phase.METADATA, Phase.MANIFEST)))
         before = 0
     writers.die(0, before, phase)
     if chance.random() < 0.5:

@@ -18,7 +18,8 @@ from elastic_train.replica.checkpoint.storage import MANIFEST
 from scripts.faults.checkpoint.scenario import Moment, Phase
 
 _WRITING, _IN_PLACE = ".writing-", "step-"
-_METADATA = (".metadata", ".metadata.tmp")
+_METADATA = ".metadata"
+_PULSE = ".alive"
 _PHASES = list(Phase)
 _IN_A_TREE = ("os.remove", "os.rmdir")
 _SWITCH_S = 1e-5
@@ -34,6 +35,8 @@ def phase_of(operation: str, path: Path, *, reads: bool, before: Phase) -> Phase
         before: the phase so far; what is removed within a tree is known by its name alone.
     """
     name = path.name
+    if name.endswith(_PULSE):
+        return None
     match operation:
         case "shutil.rmtree":
             return Phase.LEFTOVERS if name.startswith(_WRITING) else Phase.OLD
@@ -42,9 +45,9 @@ def phase_of(operation: str, path: Path, *, reads: bool, before: Phase) -> Phase
         case "os.mkdir":
             return Phase.TENSORS if name.startswith(_WRITING) else None
         case "os.rename":
-            return Phase.METADATA if name in _METADATA else Phase.RENAME
+            return Phase.RENAME
         case "os.listdir":
-            return Phase.CHECKSUMS if name.startswith(_WRITING) else Phase.OLD
+            return Phase.OLD if before in (Phase.RENAME, Phase.OLD) else None
         case "open":
             return _phase_of_open(path, reads=reads, before=before)
     return None
@@ -54,10 +57,10 @@ def _phase_of_open(path: Path, *, reads: bool, before: Phase) -> Phase | None:
     name = path.name
     if name == MANIFEST:
         return Phase.OLD if reads else Phase.MANIFEST
-    if name in _METADATA:
-        return Phase.CHECKSUMS if reads else Phase.METADATA
+    if name == _METADATA:
+        return Phase.METADATA
     if name.endswith(".distcp"):
-        return Phase.CHECKSUMS if reads else Phase.TENSORS
+        return Phase.TENSORS
     if name.startswith(_WRITING):
         # To be removed, or made lasting once its manifest is there.
         return before if before is Phase.LEFTOVERS else Phase.MANIFEST

@@ -135,6 +135,7 @@ def test_one_whose_manifest_is_damaged_stays_beside_those_that_are_kept() -> Non
 
 
 OPERATIONS = [
+    ("os.listdir", "checkpoint", False, None),
     ("shutil.rmtree", ".writing-replica_0-0", False, Phase.LEFTOVERS),
     ("open", ".writing-replica_0-0", True, Phase.LEFTOVERS),
     ("os.remove", "__0_0.distcp", False, Phase.LEFTOVERS),
@@ -142,11 +143,8 @@ OPERATIONS = [
     ("os.mkdir", ".writing-replica_0-1", False, Phase.TENSORS),
     ("open", ".writing-replica_0-1/__1_0.distcp", False, Phase.TENSORS),
     ("os.remove", "something", False, None),
-    ("open", ".writing-replica_0-1/.metadata.tmp", False, Phase.METADATA),
-    ("os.rename", ".writing-replica_0-1/.metadata.tmp", False, Phase.METADATA),
-    ("os.listdir", ".writing-replica_0-1", False, Phase.CHECKSUMS),
-    ("open", ".writing-replica_0-1/.metadata", True, Phase.CHECKSUMS),
-    ("open", ".writing-replica_0-1/__0_0.distcp", True, Phase.CHECKSUMS),
+    ("open", ".writing-replica_0-1.alive", False, None),
+    ("open", ".writing-replica_0-1/.metadata", False, Phase.METADATA),
     ("open", ".writing-replica_0-1/MANIFEST.json", False, Phase.MANIFEST),
     ("open", ".writing-replica_0-1", True, Phase.MANIFEST),
     ("os.rename", ".writing-replica_0-1", False, Phase.RENAME),

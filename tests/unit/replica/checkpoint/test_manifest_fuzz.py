@@ -9,12 +9,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from elastic_train.replica.checkpoint.manifest_file import MANIFEST_LIMIT, _checksum_of
 from elastic_train.replica.checkpoint.storage import (
     MANIFEST,
-    MANIFEST_LIMIT,
     CheckpointInfo,
     CorruptCheckpoint,
-    _checksum_of,
     check,
     finish,
     has_resumable,

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import os
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,14 +22,24 @@ from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersCon
 from elastic_train.config import ConfigError, DilocoConfig, OptimizerConfig, RunConfig
 from elastic_train.data.position import PositionTable, ShardPosition
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.replica.checkpoint import storage, tensor_files
 from elastic_train.replica.checkpoint import writer as writing
 from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, read, whole_state
-from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, newest_valid, staging_folder
+from elastic_train.replica.checkpoint.storage import (
+    Checkpoint,
+    CheckpointInfo,
+    check,
+    newest_valid,
+    staging_folder,
+    writes_under_way,
+)
+from elastic_train.replica.checkpoint.write_progress import ReplicaWrite
 from elastic_train.replica.checkpoint.writer import CheckpointWriter, NotWritten
 from elastic_train.replica.titan.optimizers import InnerOptimizers
 from elastic_train.replica.titan.steps import lr_step
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.groups import group_of_one
+from tests.support.waiting import wait_until
 
 SHARDS = 3
 NUMEL = 8
@@ -120,18 +131,17 @@ def make(seed: int = 0, *, width: int = 2, dtype: torch.dtype = torch.float32, *
 class Told:
     """A writer and what it told."""
 
-    def __init__(self, folder: Path, keep: int = 0) -> None:
+    def __init__(self, folder: Path, keep: int = 0, **settings: Any) -> None:
         self.saved: list[Checkpoint] = []
         self.failed: list[str] = []
         self.writer = CheckpointWriter(
             folder,
-            slot=1,
-            incarnation=2,
             keep=keep,
             device=torch.device("cpu"),
             control=ReplicaGroup(END_S),
             on_saved=lambda checkpoint, duration_s: self.saved.append(checkpoint),
-            on_failed=self.failed.append,
+            on_note=self.failed.append,
+            **{"slot": 1, "incarnation": 2, "pulse_s": 0.02, **settings},
         )
 
     def write(self, replica: Any) -> Checkpoint:
@@ -302,11 +312,109 @@ def test_what_earlier_incarnations_left_half_written_is_cleared_away(tmp_path: P
     for slot, incarnation in ((1, 0), (1, 2), (2, 0)):
         (staging_folder(tmp_path, slot, incarnation) / "part").mkdir(parents=True)
 
+    (tmp_path / ".writing-replica_1-0.alive").write_text("the last beat")
+
     told = Told(tmp_path)
 
-    assert names(tmp_path) == [staging_folder(tmp_path, 2, 0).name]
+    wait_until(lambda: names(tmp_path) == [staging_folder(tmp_path, 2, 0).name])
     told.write(make())
     assert names(tmp_path) == [staging_folder(tmp_path, 2, 0).name, "step-0"]
+
+
+@contextlib.contextmanager
+def held_up(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> Iterator[threading.Event]:
+    """Make a function wait until the block ends, or the yielded event is set."""
+    go_on, function = threading.Event(), getattr(owner, name)
+
+    def waiting(*args: Any, **kwargs: Any) -> Any:
+        assert go_on.wait(END_S)
+        return function(*args, **kwargs)
+
+    monkeypatch.setattr(owner, name, waiting)
+    try:
+        yield go_on
+    finally:
+        go_on.set()
+
+
+@pytest.mark.parametrize("where", [(os, "fsync"), (Path, "iterdir"), (Path, "mkdir"), (Path, "rename")])
+def test_a_disk_that_stalls_is_named_and_waited_for(where, tmp_path, monkeypatch):
+    replica, signs = make(), []
+    with held_up(monkeypatch, *where) as go_on:
+        told = Told(tmp_path, stall_s=1.2)
+        told.writer.start(whole_state(replica), replica.facts)
+
+        def is_well():
+            signs.append(len(told.failed))
+            if signs[-2:] == [1, 1]:
+                go_on.set()
+
+        told.writer.wait(is_well)
+
+    assert [f"the storage of {tmp_path} stalls" in note for note in told.failed] == [True]
+    assert check(told.saved[0].path).facts == replica.facts
+
+
+def test_a_write_that_is_stuck_outside_the_storage_shows_no_progress(tmp_path, monkeypatch):
+    replica, told, looks, signs = make(), Told(tmp_path, stall_s=0.1), [], []
+    look = told.writer._look
+    with held_up(monkeypatch, dcp, "save") as go_on:
+
+        def counted():
+            looks.append(look())
+            if sum(each.still_s > 1 for each in looks) == 2:
+                go_on.set()
+            return looks[-1]
+
+        monkeypatch.setattr(told.writer, "_look", counted)
+        told.writer.start(whole_state(replica), replica.facts)
+        told.writer.wait(lambda: signs.append(looks[-1]))
+
+    assert not [each for each in signs if each.still_s > 1]
+
+
+def test_a_rank_that_only_waits_sees_the_progress_of_another():
+    assert ReplicaWrite.of([[1, 0, 0, 900_000], [1, 1, 0, 20]]) == (True, True, False, 0.02)
+
+
+def test_no_file_is_read_again_for_its_checksum(tmp_path, monkeypatch):
+    (tmp_path / "config.toml").write_text("[job]")
+    with monkeypatch.context() as patched:
+        patched.setattr(storage, "measure", no_space)
+        patched.setattr(tensor_files, "PIECE", 7)
+        checkpoint = Told(tmp_path / "ckpt", enclosed=[tmp_path / "config.toml", tmp_path / "none"]).write(make())
+
+    assert check(checkpoint.path) == checkpoint
+    assert names(checkpoint.path) == [".metadata", "MANIFEST.json", "__0_0.distcp", "config.toml"]
+
+
+def test_a_living_write_shows_in_the_folder_and_outlasts_the_next_incarnation(tmp_path, monkeypatch):
+    replica, told = make(), Told(tmp_path)
+    assert writes_under_way(tmp_path) is None
+    with held_up(monkeypatch, os, "fsync"):
+        told.writer.start(whole_state(replica), replica.facts)
+        wait_until(lambda: list(tmp_path.glob("*/*.distcp")) and writes_under_way(tmp_path))
+        successor, seen = Told(tmp_path, incarnation=3, pulse_s=0.25), set()
+        wait_until(lambda: seen.add(writes_under_way(tmp_path)) or len(seen) > 10)
+    told.writer.wait()
+
+    assert writes_under_way(tmp_path) is None
+    assert successor.write(replica) == check(told.saved[0].path)
+
+
+def test_of_replicas_that_write_one_step_at_a_time_one_counts(tmp_path, monkeypatch):
+    replicas, writers = [make(seed) for seed in range(3)], [Told(tmp_path, keep=1, slot=slot) for slot in range(3)]
+    with held_up(monkeypatch, Path, "rename"):
+        for replica, told in zip(replicas, writers, strict=True):
+            told.writer.start(whole_state(replica), replica.facts)
+        wait_until(lambda: len(list(tmp_path.glob("*/MANIFEST.json"))) == 3)
+    for told in writers:
+        told.writer.wait()
+
+    loaded = make(seed=9)
+    read(loaded, check(tmp_path / "step-0"))
+    assert names(tmp_path) == ["step-0"]
+    assert sum(same(replica, loaded) for replica in replicas) == 1
 
 
 class Saving(SimpleNamespace):
@@ -325,7 +433,9 @@ class Saving(SimpleNamespace):
             control=ReplicaGroup(END_S),
             sync_events=SimpleNamespace(note=self.notes.append),
             _writer=SimpleNamespace(
-                join=lambda: None, wait=lambda: None, start=lambda state, facts, **_: self.started.append(facts)
+                under_way=contextlib.nullcontext,
+                join=lambda is_well: None,
+                start=lambda state, facts, **_: self.started.append(facts),
             ),
             **fields,
         )

@@ -1,0 +1,169 @@
+"""A checkpoint's manifest: its metadata, and the size and checksum of each of its files."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import re
+import stat
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import xxhash
+
+from elastic_train.store_path import Location, StorePath
+
+MANIFEST = "MANIFEST.json"
+MANIFEST_LIMIT = 8 << 20
+"""In bytes. A file takes under 100, and each rank writes one file."""
+TORCH_INDEX = ".metadata"
+"""The file in which torch's distributed checkpoint lists the tensors."""
+PIECE = 1 << 24
+"""Bytes that are read, or written, at a time."""
+
+Files = dict[str, dict[str, Any]]
+"""The entries of a manifest, by file name."""
+
+_FILE_NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,255}")
+_FACTS = {"step": int, "outer_step": int, "state_hash": str, "whole": bool, "origin": dict}
+_READERS = 4
+
+
+class CorruptCheckpoint(ValueError):
+    """A checkpoint has a missing or changed file, which the message names."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointInfo:
+    """The metadata of a checkpoint, available without reading its tensors."""
+
+    step: int
+    """Nominal inner step."""
+    outer_step: int
+    state_hash: str
+    """Hash of the outer state over all ranks of the writing replica, as in ``sync_committed``."""
+    whole: bool
+    """Whether a run can resume from it; otherwise it holds only the parameters."""
+    origin: Mapping[str, Any]
+    """The ``training_identity`` of the run that wrote it."""
+    tokens: int | None = None
+    """Tokens in the model, from step 0 on; None if the checkpoint does not say."""
+    losses: tuple[float, ...] = ()
+    """The training losses of the last syncs, by which a resumed run notices a spike."""
+
+
+class Digest:
+    """The size and checksum of the bytes that have passed."""
+
+    def __init__(self) -> None:
+        self._hash = xxhash.xxh3_64()
+        self.size = 0
+
+    def update(self, piece: bytes | memoryview) -> None:
+        self._hash.update(piece)
+        self.size += len(piece)
+
+    def entry(self) -> dict[str, Any]:
+        """Return them as a manifest has them."""
+        return {"size": self.size, "xxh3": self._hash.hexdigest()}
+
+
+def manifest_bytes(facts: CheckpointInfo, files: Files) -> bytes:
+    """Return the content of a manifest."""
+    content = {"facts": dataclasses.asdict(facts), "files": dict(sorted(files.items()))}
+    return json.dumps({**content, "checksum": _checksum_of(content)}, indent=1).encode()
+
+
+def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
+    """Return a checkpoint's metadata and file list.
+
+    Raises:
+        CorruptCheckpoint: the manifest is unreadable or has changed.
+    """
+    manifest = path / MANIFEST
+    try:
+        if (size := regular_size(manifest)) is None:
+            raise ValueError("it is not a regular file")
+        if size > MANIFEST_LIMIT:
+            raise ValueError(f"it has {size} bytes, and the limit is {MANIFEST_LIMIT}")
+        content = json.loads(manifest.read_bytes())
+        _require_fields("it", content, {"facts": dict, "files": dict, "checksum": str})
+        intact = content.pop("checksum") == _checksum_of(content)
+        if intact:
+            _require_fields('"facts"', content["facts"], _FACTS)
+            if content["facts"].get("tokens") is not None:
+                _require_fields('"facts"', content["facts"], {"tokens": int})
+            losses = content["facts"].get("losses", [])
+            if type(losses) is not list or not all(type(loss) is float and math.isfinite(loss) for loss in losses):
+                raise ValueError('"losses" is not a list of losses')
+            for name, entry in content["files"].items():
+                if not _FILE_NAME.fullmatch(name):
+                    raise ValueError(f"{name[:80]!r} is not the name of a file in this folder")
+                _require_fields(f"the entry of {name}", entry, {"size": int, "xxh3": str})
+    except (OSError, ValueError) as error:
+        raise CorruptCheckpoint(f"{manifest} cannot be read: {error}") from error
+    except RecursionError as error:
+        raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
+    if not intact:
+        raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
+    facts = {name: content["facts"].get(name) for name in (*_FACTS, "tokens")}
+    return CheckpointInfo(**facts, losses=tuple(losses)), content["files"]
+
+
+def index_name(files: Files) -> str:
+    """Return the name of torch's index among a checkpoint's files. On a store it ends in the tag of its writer."""
+    return next((name for name in files if name.startswith(TORCH_INDEX)), TORCH_INDEX)
+
+
+def require_sizes(folder: Location, files: Files) -> None:
+    """Raise CorruptCheckpoint unless the files are there with their sizes. That is far faster than checksums."""
+    for name, wanted in files.items():
+        try:
+            size = regular_size(folder / name)
+        except OSError as error:
+            raise CorruptCheckpoint(f"{folder / name} cannot be read: {error.strerror}") from error
+        if size is None:
+            # Reading a pipe or a device might never end.
+            raise CorruptCheckpoint(f"{folder / name} is not a regular file")
+        if size != wanted["size"]:
+            raise CorruptCheckpoint(f"{folder / name} has {size} bytes, not {wanted['size']}")
+
+
+def regular_size(path: Location) -> int | None:
+    """Return the bytes of a file; None if it is something else. Raise OSError if it is not there."""
+    if isinstance(path, StorePath):
+        return path.size()
+    status = path.stat()
+    return status.st_size if stat.S_ISREG(status.st_mode) else None
+
+
+def measure(folder: Location, names: Iterable[str], advanced: Callable[[], None]) -> Files:
+    """Read files in parallel, and return their entries. ``advanced`` is called after each piece."""
+
+    def read(name: str) -> tuple[str, dict[str, Any]]:
+        digest = Digest()
+        with (folder / name).open("rb") as file:
+            while piece := file.read(PIECE):
+                digest.update(piece)
+                advanced()
+        return name, digest.entry()
+
+    with ThreadPoolExecutor(_READERS) as pool:
+        return dict(pool.map(read, names))
+
+
+def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> None:
+    """Raise ValueError unless ``content`` has these fields with these types. Integers must be counts."""
+    if not isinstance(content, dict):
+        raise ValueError(f"{what} is not a JSON object")
+    for name, kind in fields.items():
+        value = content.get(name)
+        if type(value) is not kind or (isinstance(value, int) and not 0 <= value < 2**63):
+            raise ValueError(f'{what} has no valid "{name}"')
+
+
+def _checksum_of(content: Any) -> str:
+    return xxhash.xxh3_64(json.dumps(content, sort_keys=True).encode()).hexdigest()

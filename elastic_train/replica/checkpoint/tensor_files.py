@@ -1,0 +1,188 @@
+"""torch's writer and reader of distributed checkpoints, for disks and stores alike.
+
+Each rank hashes its file as it writes it, and reports its progress. The checksums reach rank 0 with torch's own
+results, so no file is read again. The format is torch's.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, TypeVar
+
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.filesystem import FileSystem
+from torch.distributed.checkpoint.storage import WriteResult
+from torch.futures import Future
+
+from elastic_train.replica.checkpoint.manifest_file import (
+    PIECE,
+    TORCH_INDEX,
+    CorruptCheckpoint,
+    Digest,
+    Files,
+    index_name,
+    read_manifest,
+)
+from elastic_train.replica.checkpoint.unfinished import Staging
+from elastic_train.replica.checkpoint.write_progress import WriteProgress
+from elastic_train.store_path import Location, StorePath
+
+T = TypeVar("T")
+
+_FLUSH_EVERY = 256 << 20
+"""In bytes. One flush of a whole file would show no progress for minutes."""
+
+
+class TensorFiles(dcp.FileSystemWriter):
+    """Writes one checkpoint's tensors, as one file for each rank."""
+
+    def __init__(self, staging: Staging, progress: WriteProgress) -> None:
+        super().__init__(staging.folder.name, sync_files=False)
+        self.written: Files = {}
+        """In the end, on rank 0: the files of all ranks."""
+        self._staging = staging
+        self._progress = progress
+        self._lent = self.fs = _LentStream()
+
+    def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> Future[list[WriteResult]]:
+        name = f"{plan.storage_data.prefix}0.distcp{self._staging.suffix}"
+        write = super().write_data
+        results = self._write_file(name, lambda: write(plan, planner).value())
+        done: Future[list[WriteResult]] = Future()
+        done.set_result([self._measured(result, name) for result in results])
+        return done
+
+    def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
+        for result in (result for of_rank in results for result in of_rank):
+            assert isinstance(result, _MeasuredResult)
+            self.written[result.storage_data.relative_path] = result.entry
+        write = super().finish
+        self._write_file(f"{TORCH_INDEX}{self._staging.suffix}", lambda: write(metadata, results))
+        # A rank without a tensor of its own has sent no result, and its file is empty.
+        for rank in (rank for rank, of_rank in enumerate(results) if not of_rank):
+            self.written[f"__{rank}_0.distcp{self._staging.suffix}"] = Digest().entry()
+
+    def enclose(self, name: str, content: bytes) -> None:
+        """Add a file that is the same for all writers."""
+        self._write_file(name, lambda: self._lent.stream.write(content))
+
+    def _measured(self, result: WriteResult, name: str) -> WriteResult:
+        place = dataclasses.replace(result.storage_data, relative_path=name)
+        return _MeasuredResult(result.index, result.size_in_bytes, place, self.written[name])
+
+    def _write_file(self, name: str, write: Callable[[], T]) -> T:
+        """Write a file by a function that writes into the lent stream. After a store's outage it is called anew."""
+        path = self._staging.folder / name
+
+        def fill(file: IO[bytes]) -> T:
+            stream = self._lent.stream = _HashingStream(file, self._progress, is_disk=isinstance(path, Path))
+            try:
+                result = write()
+            except Exception:
+                if stream.error is None:
+                    raise
+            if stream.error is not None:
+                # torch.save turns any error of its stream into "unexpected pos".
+                raise stream.error
+            stream.make_durable()
+            self.written[name] = stream.digest.entry()
+            return result
+
+        with self._progress.in_storage():
+            if isinstance(path, StorePath):
+                return path.upload(fill)
+            with path.open("wb") as file:
+                return fill(file)
+
+
+def tensor_reader(folder: Location) -> dcp.FileSystemReader:
+    """Return a reader of the checkpoint in a folder, which may also be one of torchtitan."""
+    reader = dcp.FileSystemReader(folder.name)
+    reader.fs = _FilesIn(folder)
+    return reader
+
+
+@dataclasses.dataclass(frozen=True)
+class _MeasuredResult(WriteResult):
+    entry: dict[str, Any]
+    """Of its whole file."""
+
+
+class _HashingStream(io.RawIOBase):
+    """Passes bytes on to a file in pieces. Closing it leaves the file open."""
+
+    def __init__(self, file: IO[bytes], progress: WriteProgress, *, is_disk: bool) -> None:
+        self.digest = Digest()
+        self.error: Exception | None = None
+        self._file = file
+        self._progress = progress
+        self._is_disk = is_disk
+        self._flushed = 0
+
+    def tell(self) -> int:
+        return self.digest.size
+
+    def write(self, content: Any) -> int:
+        if self.error is not None:
+            # torch.save writes its footer even after a failure.
+            raise OSError("an earlier write has failed")
+        view = memoryview(content).cast("B") if len(content) else memoryview(b"")
+        try:
+            for begin in range(0, len(view), PIECE):
+                self._file.write(view[begin : begin + PIECE])
+                self.digest.update(view[begin : begin + PIECE])
+                if self.digest.size - self._flushed >= _FLUSH_EVERY:
+                    self.make_durable()
+                self._progress.advanced()
+        except Exception as error:
+            self.error = error
+            raise
+        return len(view)
+
+    def make_durable(self) -> None:
+        self._flushed = self.digest.size
+        if self._is_disk:
+            self._file.flush()
+            os.fsync(self._file.fileno())
+
+
+class _LentStream(FileSystem):
+    """Gives torch's writer the stream that is open. The staging makes its folders and its renaming needless."""
+
+    stream: _HashingStream
+
+    @contextmanager
+    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[io.IOBase]:  # type: ignore[override]
+        yield self.stream
+
+    def mkdir(self, path: str | os.PathLike[str]) -> None:
+        pass
+
+    def rename(self, path: str | os.PathLike[str], new_path: str | os.PathLike[str]) -> None:
+        pass
+
+    def exists(self, path: str | os.PathLike[str]) -> bool:
+        return False
+
+
+class _FilesIn(FileSystem):
+    """Opens the files of one folder for torch's reader."""
+
+    def __init__(self, folder: Location) -> None:
+        self._folder = folder
+
+    def concat_path(self, path: str | os.PathLike[str], suffix: str) -> str:
+        if suffix == TORCH_INDEX:
+            with suppress(CorruptCheckpoint):
+                return index_name(read_manifest(self._folder)[1])
+        return suffix
+
+    @contextmanager
+    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[Any]:  # type: ignore[override]
+        with (self._folder / os.fspath(path)).open("rb") as file:
+            yield file
