@@ -29,6 +29,7 @@
 - ``titan_fixes``: patches torchtitan for the installed torch and device; import it first
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints
+- ``store_path``: paths on object stores, whose requests wait out an outage
 - ``atomic_file``: atomic file writes
 - ``process_setup``: output redirection and the DNS timeout
 - ``machine_limits``: the cores and memory that this process may use
