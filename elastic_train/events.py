@@ -90,7 +90,7 @@ class EventLog:
         Args:
             file: what appends to `path`; None: this process.
         """
-        self._seq: int = max((record["seq"] for record in read_all(path) if _is_count(record.get("seq"))), default=0)
+        self._seq: int = max((record["seq"] for record in each_record(path) if _is_count(record.get("seq"))), default=0)
         self._file = file or LineFile(path)
         self._clock = clock
         self._subscribers: list[Callable[[Record], None]] = []
@@ -129,11 +129,18 @@ def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[l
     call reads it again. Skip a line that is too long or not a JSON object, with a warning. A missing file has no
     records. The records of a run's events.jsonl and metrics.jsonl are checked too: see `FIELD_CHECKS`.
     """
+    records, offset = _read_piece(path, offset, limit_bytes)
+    return [record for record, _ in records], offset
+
+
+def _read_piece(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[list[tuple[Record, int]], int]:
+    """Return `read_records`, with the offset after each record."""
     try:
         file = path.open("rb")
     except FileNotFoundError:
         return [], offset
-    records: list[Record] = []
+    records: list[tuple[Record, int]] = []
+    required = _REQUIRED.get(path.name)
     skipped: list[str] = []
     with file:
         file.seek(offset)
@@ -148,7 +155,7 @@ def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[l
                     raise ValueError(f"it has more than {LINE_LIMIT} bytes")
                 # A host that crashed may leave zeros where its last lines were.
                 if content := line.removeprefix(codecs.BOM_UTF8).strip(b"\0 \t\r\n"):
-                    records.append(_checked(_parsed(content), _REQUIRED.get(path.name)))
+                    records.append((_checked(_parsed(content), required), offset + len(line)))
             except ValueError as error:
                 if len(line) <= LINE_LIMIT and not line.endswith(b"\n"):
                     break
@@ -161,15 +168,25 @@ def read_records(path: Path, offset: int, limit_bytes: int = 1 << 20) -> tuple[l
     return records, offset
 
 
+def records_after(path: Path, offset: int) -> Iterator[tuple[Record | None, int]]:
+    """Yield every complete record after a byte, with the offset after it; None for lines at the end that are skipped.
+
+    Only a piece of the file is in memory at a time.
+    """
+    end = offset
+    while True:
+        records, after = _read_piece(path, offset)
+        if after == offset:
+            break
+        yield from records
+        offset, end = after, records[-1][1] if records else end
+    if offset > end:
+        yield None, offset
+
+
 def each_record(path: Path) -> Iterator[Record]:
     """Yield every complete record of `path`. Only a piece of the file is in memory at a time."""
-    offset = 0
-    while True:
-        batch, after = read_records(path, offset)
-        if after == offset:
-            return
-        yield from batch
-        offset = after
+    return (record for record, _ in records_after(path, 0) if record is not None)
 
 
 def read_all(path: Path) -> list[Record]:
@@ -208,7 +225,7 @@ def _checked(record: Record, required: tuple[str, ...] | None) -> Record:
             if name in _MEASURES:
                 checked[name] = None
         elif (check := FIELD_CHECKS.get(name)) is None or check(value):
-            checked[name] = _encodable(value) if check is not None else value
+            checked[name] = _encodable(value) if check is not None and type(value) in (str, list) else value
         elif check(whole := _as_integers(value)):
             checked[name] = whole
         else:
@@ -231,7 +248,7 @@ def _as_integers(value: Any) -> Any:
 def _encodable(value: Any) -> Any:
     """Replace halves of surrogate pairs, which no console or page can encode."""
     if isinstance(value, list):
-        return [_encodable(item) for item in value]
+        return [item if type(item) is int else _encodable(item) for item in value]
     return _SURROGATE.sub("\ufffd", value) if isinstance(value, str) and not value.isascii() else value
 
 

@@ -17,7 +17,8 @@ from elastic_train.config.model_schema import model_title, shape_of
 from elastic_train.config.parameter_count import total
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.events import Record
-from elastic_train.run_records import OuterSteps, SourceLoss, Validation, by_source, number
+from elastic_train.outer_steps import RECENT, ROOM, OuterSteps, height, worth_keeping
+from elastic_train.run_records import SourceLoss, Validation, by_source, number
 
 CURVE_CELLS = 200
 """A thinned curve has a point in at most this many stretches of steps, three more, and each source's first."""
@@ -154,7 +155,7 @@ def thin(points: Sequence[LossPoint]) -> list[LossPoint]:
 
 
 def _height(point: LossPoint) -> float:
-    return math.inf if math.isnan(point.loss) else point.loss
+    return height(point.loss)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -273,7 +274,7 @@ class Learning:
         self.held_out: HeldOutLoss | None = None
         """Over all resumes; None if there is no evaluation. Its points may lack their tokens."""
         self.validations: dict[int, Validation] = {}
-        """Of this log, by outer step."""
+        """Of this log, by outer step: the recent ones, and those of the older ones that are `worth_keeping`."""
         self.fences: list[FenceRecord] = []
         self.spikes: list[Spike] = []
         self._outer_steps = outer_steps
@@ -308,18 +309,18 @@ class Learning:
         self._sum_up()
 
     def of_this_log(self, tokens_before: int | None, until: float = math.inf) -> Earlier:
-        """Return the whole curves of this log up to an outer step, with its fences and spikes."""
-        tokens_at, intervals, tokens = dict[int, int](), list[LossPoint](), tokens_before or 0
+        """Return the curves of this log up to an outer step, with its fences and spikes."""
+        tokens_at, steps = dict[int, int](), self._outer_steps.by_number
         if tokens_before is not None:
             # The evaluation of the state that the run began with.
-            first = min(self._outer_steps.by_number, default=math.inf)
-            tokens_at = {number: tokens for number in self.validations if number < first}
-        for outer_step, step in sorted(self._outer_steps.by_number.items()):
-            tokens += step.tokens
-            if tokens_before is not None:
-                tokens_at[outer_step] = tokens
-            if step.loss is not None and outer_step <= until:
-                intervals.append(LossPoint(outer_step, step.inner_step, step.loss, tokens_at.get(outer_step)))
+            first = min(steps, default=math.inf)
+            tokens_at = {number: tokens_before for number in self.validations if number < first}
+            tokens_at |= {k: tokens_before + tokens for k, tokens in self._outer_steps.running_totals(self.validations)}
+        intervals = [
+            LossPoint(outer_step, step.inner_step, step.loss, tokens_at.get(outer_step))
+            for outer_step, step in sorted(steps.items())
+            if step.loss is not None and outer_step <= until
+        ]
         evaluations = [point for point in self._evaluations(tokens_at) if point.outer_step <= until]
         if len(self._read) == 1:
             # A resume may add a source. The loss of this one then goes on from here.
@@ -346,6 +347,8 @@ class Learning:
             self._sum_up()
         else:
             self.held_out = HeldOutLoss(so_far.first, min(so_far.lowest, point, key=_height), point)
+        if len(self.validations) > ROOM:
+            self._thin(event["outer_step"])
 
     def evaluation(self, outer_step: int, tokens: int | None) -> LossPoint:
         """Return one of `validations` as a point, with that many tokens in the model."""
@@ -393,6 +396,13 @@ class Learning:
         if self._read_at > outer_step:
             self._read, self._read_at = {}, outer_step
         self._sum_up()
+
+    def _thin(self, latest: int) -> None:
+        points = self._evaluations({})
+        kept = worth_keeping({point.outer_step: (point.inner_step, point.loss) for point in points[:-RECENT]})
+        told_of = [*(self.held_out or ()), *(points[place] for place in _beginnings(points).values())]
+        kept |= {latest, *(point.outer_step for point in (*told_of, *points[-RECENT:]))}
+        self.validations = {k: each for k, each in self.validations.items() if k in kept}
 
     def _sum_up(self) -> None:
         points = _joined((self.earlier or Earlier()).evaluations, self._evaluations({}))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import NamedTuple, Self
+from typing import Self
 
 from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
@@ -242,75 +242,6 @@ class ReplicaView:
             tokens_per_s=None if tps is None else tps * ranks,
             tokens=record.get("tokens", self.tokens),
         )
-
-
-class OuterStepTotal(NamedTuple):
-    """An outer step, over the replicas that have logged it."""
-
-    inner_step: int = 0
-    tokens: int = 0
-    of_all: bool = False
-    """Whether an event gave the total; otherwise `tokens` sums the replicas' own counts."""
-    t: float | None = None
-    loss: float | None = None
-
-
-class OuterSteps:
-    """Tokens, time and loss of the outer steps in a log, without those that a restore superseded."""
-
-    def __init__(self) -> None:
-        self.tokens = 0
-        self.inner_step = 0
-        """Of the latest one, or of the checkpoint that the run went back to."""
-        self.by_number: dict[int, OuterStepTotal] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self.by_number)
-
-    def add(self, outer_step: int, tokens: int, of_all: int | None = None) -> None:
-        """Add one replica's tokens to an outer step, or set the total `of_all` if the event has it.
-
-        The total includes a replica that died before it logged its commit, or that learned of the commit later.
-        """
-        before = self.by_number.get(outer_step, OuterStepTotal())
-        if of_all is not None:
-            now = before._replace(tokens=of_all, of_all=True)
-        else:
-            now = before if before.of_all else before._replace(tokens=before.tokens + tokens)
-        self.tokens += now.tokens - before.tokens
-        self.by_number[outer_step] = now
-
-    def commit(self, sync: SyncRecord, event: Record) -> None:
-        """Add a sync_committed event."""
-        self.add(sync.outer_step, sync.tokens, event.get("all_tokens"))
-        step = self.by_number[sync.outer_step]
-        loss = number(event, "loss") if step.loss is None else step.loss
-        self.by_number[sync.outer_step] = step._replace(inner_step=sync.inner_step, t=sync.t, loss=loss)
-        self.inner_step = max(self.inner_step, sync.inner_step)
-
-    def rewind(self, outer_step: int, inner_step: int) -> None:
-        """Forget the outer steps after `outer_step`, which ended at `inner_step`."""
-        self.inner_step = inner_step
-        for later in [k for k in self.by_number if k > outer_step]:
-            self.tokens -= self.by_number.pop(later).tokens
-
-    def tokens_of(self, outer_step: int) -> int:
-        return self.by_number.get(outer_step, OuterStepTotal()).tokens
-
-    def tokens_until(self, outer_step: int) -> int:
-        return sum(step.tokens for k, step in self.by_number.items() if k <= outer_step)
-
-    @property
-    def last_t(self) -> float | None:
-        """When the latest one was committed."""
-        return next((step.t for step in reversed(self.by_number.values()) if step.t is not None), None)
-
-    @property
-    def losses(self) -> tuple[float, float] | None:
-        """The mean loss of the first and of the latest interval; None if the log has none."""
-        first = next((step.loss for step in self.by_number.values() if step.loss is not None), None)
-        last = next((step.loss for step in reversed(self.by_number.values()) if step.loss is not None), None)
-        return None if first is None or last is None else (first, last)
 
 
 @dataclass

@@ -14,12 +14,12 @@ from typing import Self
 from elastic_train.events import Record
 from elastic_train.learning import Earlier, Learning, Subject
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.outer_steps import OuterSteps
 from elastic_train.recovery_times import Recovery, RecoveryTracker, distinct
 from elastic_train.run_records import (
     CheckpointRecord,
     Fault,
     MeanAtStep,
-    OuterSteps,
     QuorumRecord,
     ReplicaView,
     SlotRecord,
@@ -40,7 +40,7 @@ class RunState:
     """
 
     def __init__(self, *, keep_stretches: bool = False) -> None:
-        """`keep_stretches` enables `lane` and `stretches`, at the cost of memory that grows with the run."""
+        """`keep_stretches` enables `lane` and `stretches`, whose memory grows until `thin_lanes` is called."""
         self.status = "starting"
         """starting, running, then the status of run_finished: succeeded, failed or interrupted."""
         self.cause = ""
@@ -89,8 +89,6 @@ class RunState:
         self._last_loss = MeanAtStep(sign=+1)
         self._final_loss: float | None = None
 
-    # Queries
-
     @property
     def replicas(self) -> dict[int, ReplicaView]:
         """By slot, in the order of the slots."""
@@ -135,7 +133,7 @@ class RunState:
 
     @property
     def validations(self) -> list[Validation]:
-        """The evaluations of the global model in this log that no restore superseded, by outer step."""
+        """The evaluations of the global model in this log that no restore superseded, in order; thinned if many."""
         return [each for _, each in sorted(self.learning.validations.items())]
 
     @property
@@ -211,8 +209,6 @@ class RunState:
             return None
         return self._progress.seconds_left(self.steps, self._until(now))
 
-    # Applying records
-
     @classmethod
     def of(cls, events: Iterable[Record]) -> Self:
         """Return the state after a whole log, without metrics."""
@@ -244,6 +240,11 @@ class RunState:
         if current:
             slot.view = slot.view.after_step(record, self.procs_per_replica)
         self._note_progress(record["t"])
+
+    def thin_lanes(self, room: int) -> None:
+        """Keep about `room` stretches of each lane (`Timeline.thin`)."""
+        for slot in self._slots.values():
+            slot.timeline.thin(room)
 
     def _on_run_started(self, t: float, event: Record) -> None:
         self.status = "running"
@@ -442,8 +443,6 @@ class RunState:
 
     def _on_loss_spiked(self, t: float, event: Record) -> None:
         self.is_echo = self.learning.spiked(t, event)
-
-    # Helpers
 
     def _observe(self, t: float) -> float:
         """Advance the time. Return `t`, or the run's end if that is earlier."""

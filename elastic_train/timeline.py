@@ -11,6 +11,7 @@ import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping
+from itertools import accumulate, groupby
 from typing import Any, NamedTuple
 
 BUCKETS = ("train", "wait", "sync", "heal", "down")
@@ -18,6 +19,9 @@ BUCKETS = ("train", "wait", "sync", "heal", "down")
 
 EVALUATE = "evaluate"
 """A timeline keeps evaluations apart. In the figures that programs read, they are part of the bucket "wait"."""
+
+AWAY = ("down", "heal")
+"""These always show in a lane, however short they were."""
 
 _REMEMBERED = 100
 """Steps over which the pace is measured: enough to smooth one slow interval, few enough to follow a change."""
@@ -39,17 +43,23 @@ class Stretch(NamedTuple):
         return self.end - self.start
 
 
+def cell_width(span: float, cells: int) -> float:
+    """Return a width that cuts `span` into at most `cells`. It is a power of two, so wider cells hold whole ones."""
+    return 2.0 ** math.frexp(span / cells)[1]
+
+
 class Timeline:
     """One replica's time from the start of the run."""
 
     def __init__(self, start: float, *, keep: bool = False) -> None:
-        """With `keep`, store the stretches as well as their sums. That memory grows with the run."""
+        """With `keep`, store the stretches as well as their sums. That memory grows until `thin` is called."""
         self._seconds = dict.fromkeys((*BUCKETS, EVALUATE), 0.0)
         self._bucket = "down"
         self._start = self._cursor = start
         self._started: float | None = None
         self._movable = 0.0
         self._kept: list[Stretch] | None = [] if keep else None
+        self._thinned_to = 0
 
     def switch(self, t: float, bucket: str) -> None:
         """From `t` on, time goes into `bucket`."""
@@ -95,6 +105,30 @@ class Timeline:
             raise ValueError("only the sums were kept: create the timeline with keep=True")
         return _appended(list(self._kept), Stretch(self._bucket, self._cursor, max(now, self._cursor)))
 
+    def thin(self, room: int) -> None:
+        """Sum up the older stretches if there are more than `room`. Those of failures come on top.
+
+        Time is cut into cells, and a cell gets one stretch for each bucket. So the sums stay exact, and so do the times
+        at which the replica went away and trained again.
+        """
+        kept = self._kept
+        if kept is None or len(kept) <= max(room, self._thinned_to + room // 4):
+            return
+        older, width = kept[: -room // 4], cell_width(self._cursor - self._start, room // 8)
+        self._kept, is_back = [], False
+
+        def cell(stretch: Stretch) -> object:
+            nonlocal is_back
+            is_back = stretch.bucket == "train" or (is_back and stretch.bucket not in AWAY)
+            return stretch.start // width if is_back else stretch
+
+        for _, those in groupby(older, cell):
+            for stretch in _summed(list(those)):
+                _appended(self._kept, stretch)
+        for stretch in kept[len(older) :]:
+            _appended(self._kept, stretch)
+        self._thinned_to = len(self._kept)
+
     def is_in(self, bucket: str) -> bool:
         return self._bucket == bucket
 
@@ -137,6 +171,18 @@ def in_buckets(spent: Mapping[str, float]) -> dict[str, float]:
         for name, amount in spent.items()
         if name != EVALUATE
     }
+
+
+def _summed(stretches: list[Stretch]) -> list[Stretch]:
+    """Return one stretch for each bucket, in the same time."""
+    seconds: dict[str, float] = {}
+    for bucket, start, end in stretches:
+        seconds[bucket] = seconds.get(bucket, 0.0) + (end - start)
+    if len(seconds) == len(stretches):
+        return stretches
+    borders = list(accumulate(seconds.values(), initial=stretches[0].start))
+    borders[-1] = stretches[-1].end
+    return list(map(Stretch, seconds, borders, borders[1:]))
 
 
 def _appended(stretches: list[Stretch], stretch: Stretch) -> list[Stretch]:

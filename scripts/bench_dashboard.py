@@ -20,7 +20,7 @@ from playwright.sync_api import CDPSession, Page
 from scripts.screenshot import dashboard
 from scripts.testbed.chromium import chromium
 from scripts.testbed.command_line import CONTEXT, JSON, PASSED, main
-from scripts.testbed.long_log import written
+from scripts.testbed.long_log import LongLog
 
 _PATIENCE_MS = 300_000
 _LOOK_MS = 250
@@ -55,7 +55,9 @@ def bench(replicas: int, events: int, updates: int, as_json: bool) -> int:
 
 def measure(run_dir: Path, replicas: int, events: int, updates: int) -> dict[str, Any]:
     """Return browser times in milliseconds and server times in seconds."""
-    log = written(run_dir, replicas=replicas, events=events, start=time.time(), spare=updates)
+    before = max(1, events // replicas)
+    log = LongLog(replicas=replicas, intervals=before + updates, start=time.time())
+    log.extend(run_dir, range(1, before + 1))
     began = time.monotonic()
     with dashboard(run_dir) as address, chromium() as browser:
         served_s = time.monotonic() - began
@@ -69,7 +71,7 @@ def measure(run_dir: Path, replicas: int, events: int, updates: int) -> dict[str
         browsing.send("Performance.enable", {"timeDomain": "threadTicks"})
         computed_s = _computed_s(browsing)
         for number in range(updates):
-            log.interval(log.intervals - updates + number + 1)
+            log.interval(before + number + 1)
             log.write(run_dir)
             _wait_for_updates(page, number + 1)
         took = _updates(page)

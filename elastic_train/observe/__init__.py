@@ -1,6 +1,5 @@
 """Readers of the log: what a user sees of a live or finished run.
 
-- ``run_log``: incremental reading of a run folder's log
 - ``vocabulary``: the words of dashboard, report and console
 - ``palette``: their colours
 - ``places``: where a run's files and processes are
@@ -13,6 +12,9 @@
 - ``summary``: the summary at the end of a run
 - ``status``: the ``status`` command
 - ``history``: the data over time that charts are drawn from
+- ``logged_steps``: its inner steps, thinned in a long run
+- ``commits``: its outer steps, thinned too, with exact totals
+- ``cache_keeper``: renews the saved states of a live run's log
 - ``report``: the HTML report
 - ``dashboard``: the live page and the Prometheus metrics
 - ``invariants``: checks that the log of every run must pass

@@ -23,10 +23,10 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.events import Record
 from elastic_train.observe import data_use, headline, messages, table, vocabulary
 from elastic_train.observe.palette import TERMINAL
-from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run, read_controller, whether_alive
 from elastic_train.observe.summary import summary_lines
 from elastic_train.observe.terminal import Output, printable
+from elastic_train.run_log import RunLog, before_tail
 from elastic_train.run_records import number
 from elastic_train.run_state import RunState
 from elastic_train.timeline import SteadyTime
@@ -251,8 +251,9 @@ def watch(run_dir: Path, *, console: Console | None = None, clock: Clock | None 
     """
     folder = find_run(run_dir)
     view = LiveView(console=console, clock=clock)
+    view.run_state, bookmark = before_tail(folder, RunState)
     view.run_state.found_in = str(folder)
-    log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics)
+    log = RunLog(folder, on_event=view.on_event, on_metrics=view.on_metrics, after=bookmark)
     # Read the past before the view starts, so that it is not replayed on the screen.
     log.read()
     lineage.complete(view.run_state)

@@ -18,9 +18,9 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages, places, table, vocabulary
-from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.summary import INCIDENTS_SHOWN, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
+from elastic_train.run_log import RunLog, before_tail
 from elastic_train.run_records import ReplicaView
 from elastic_train.run_state import RunState
 from elastic_train.timeline import EVALUATE, in_buckets
@@ -29,6 +29,8 @@ _HINT = "give the folder of a run, for example outputs/latest"
 
 # Tolerance for the start time of a process. One that started later than its file was written has a reused pid.
 _SAME_PROCESS_S = 1.0
+
+_RECOVERIES_SHOWN = 200
 
 
 @dataclass(frozen=True)
@@ -69,7 +71,10 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
         console.print(table.heading(run_state, now, is_abandoned=is_gone), soft_wrap=True)
         console.print(Text(whether_alive(controller)), soft_wrap=True)
         console.print(table.progress(run_state, now))
-        lines += [line for recovery in run_state.recoveries for line in recovery_lines(recovery, run_state)]
+        shown = run_state.recoveries[-_RECOVERIES_SHOWN:]
+        if len(shown) < len(run_state.recoveries):
+            lines.append(f"the last {len(shown)} of {len(run_state.recoveries)} failures; --json has all of them:")
+        lines += [line for recovery in shown for line in recovery_lines(recovery, run_state)]
         lines += messages.incidents(run_state, INCIDENTS_SHOWN)
     console.print(table.replicas(run_state, now, width=console.width, is_abandoned=is_gone))
     console.print(Text("\n".join(lines)), soft_wrap=True)
@@ -87,10 +92,10 @@ def find_run(path: Path) -> Path:
 
 
 def read_run_state(run_dir: Path) -> RunState:
-    """Read the whole log of a run folder. Raise EnvironmentProblem if it has no event."""
-    run_state = RunState()
+    """Return the state after a run folder's whole log. Raise EnvironmentProblem if it has no event."""
+    run_state, bookmark = before_tail(run_dir, RunState)
     run_state.found_in = str(run_dir)
-    RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics).read()
+    RunLog(run_dir, on_event=run_state.apply, on_metrics=run_state.apply_metrics, after=bookmark).read()
     if run_state.started_t is None:
         raise EnvironmentProblem(f"{run_dir}: the log is still empty; try again in a moment, or {_HINT}")
     return run_state

@@ -26,6 +26,9 @@ _POLL_S = 0.2
 _ATTEMPTS = 3
 """Replicas that may die in one evaluation. It is probably the cause then, as when it needs too much memory."""
 
+_REMEMBERED = 1024
+"""Outer steps. No replica's commit is read that much later than another's."""
+
 _LOADED = frozenset({"heal_finished", "caught_up"})
 _GONE = frozenset({"failure_detected", "fenced", "replica_left", "replica_finished"})
 
@@ -66,12 +69,15 @@ class EvaluationLedger:
         self._requests: Counter[int] = Counter()
         """By outer step, how many replicas were asked to make up for it."""
         self.evaluated: set[int] = set()
+        self._newest = 0
+        """Of `evaluated`."""
 
     def apply(self, event: Record) -> None:
         """Take in the next event. Those of one replica come in order, those of several in any."""
         name = event["event"]
         if name == "validated":
             self.evaluated.add(event["outer_step"])
+            self._newest = max(self._newest, event["outer_step"])
             self._turns.pop(event["outer_step"], None)
             self._lost.pop(event["outer_step"], None)
         elif name == "sync_committed":
@@ -88,8 +94,7 @@ class EvaluationLedger:
     @property
     def is_settled(self) -> bool:
         """Whether there is nothing to ask for or to report. Unmerged events may make an evaluation seem lost."""
-        newest = max(self.evaluated, default=0)
-        return not self._missed() and all(each > newest for each in self._lost) and self._stand_in() is None
+        return not self._missed() and all(each > self._newest for each in self._lost) and self._stand_in() is None
 
     def next_request(self) -> tuple[int, int] | None:
         """Return a slot to ask and the outer step that it should evaluate; None if there is nothing to ask now."""
@@ -116,8 +121,7 @@ class EvaluationLedger:
     def superseded(self) -> dict[int, int]:
         """Give up the lost evaluations that a later one has replaced. Return their slots by outer step."""
         self._take_missed()
-        newest = max(self.evaluated, default=0)
-        return {outer_step: self._lost.pop(outer_step) for outer_step in sorted(self._lost) if outer_step < newest}
+        return {each: self._lost.pop(each) for each in sorted(self._lost) if each < self._newest}
 
     def _take_missed(self) -> None:
         for outer_step in self._missed():
@@ -141,6 +145,7 @@ class EvaluationLedger:
         self._holding[slot] = _Holding(outer_step, committed=True)
         if outer_step not in self._committed:
             self._committed.add(outer_step)
+            self._committed.discard(outer_step - _REMEMBERED)
             if (turn := evaluator(self._schedule, outer_step, self._config.validation.freq, participants)) is not None:
                 self._turns[outer_step] = turn
 
@@ -154,6 +159,7 @@ class EvaluationLedger:
         self._requests.clear()
         self._asked = None
         self.evaluated = {each for each in self.evaluated if each <= outer_step}
+        self._newest = max(self.evaluated, default=0)
 
     def _begin(self, slots: Iterable[int], outer_step: int) -> None:
         self._holding = dict.fromkeys(slots, _Holding(outer_step, committed=False))

@@ -1,24 +1,31 @@
 """Generate a synthetic run log of any size, to measure and inspect the views.
 
-Replicas train, sync every interval, are sometimes killed, and heal from a donor.
+Replicas train, sync every interval, are sometimes killed, and heal from a donor. One of them logs the data read,
+evaluations and checkpoints. Now and then a step's loss spikes.
 """
 
 from __future__ import annotations
 
+import json
 import math
 import random
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
 from elastic_train.events import Record
-from elastic_train.line_file import LineFile
 
-STEP_S = 0.5
+STEP_S = 1.5
 SYNC_EVERY = 20
-_INTERVAL_S = STEP_S * SYNC_EVERY
+INTERVAL_S = STEP_S * SYNC_EVERY
 _BEGINS_S = 6.0
+STEP_TOKENS = 16_384
+"""Of one replica."""
+_EVALUATE_EVERY = 5
+_SAVE_EVERY = 25
+"""In outer steps."""
+_SPIKES = 1e-5
+_WRITTEN_AT_ONCE = 100
 
 
 @dataclass
@@ -48,28 +55,29 @@ class LongLog:
         self._all = [_Replica(slot) for slot in range(self.replicas)]
         self._members: list[int] = []
         self._quorum = 0
-        self._seq = 0
+        self._seq = self._tokens = 0
 
     def interval(self, number: int) -> None:
         """Adds what happens up to the outer step `number`, counted from 1."""
         chance = random.Random(self.seed * 1_000_003 + number)
         if number == 1:
             self._begin()
-        begins = self.start + _BEGINS_S + (number - 1) * _INTERVAL_S
-        ends = begins + _INTERVAL_S
+        begins = self.start + _BEGINS_S + (number - 1) * INTERVAL_S
+        ends = begins + INTERVAL_S
         here = [each for each in self._all if each.away_until <= ends - 1.0]
-        away = [each for each in self._all if each not in here]
+        away = [each for each in self._all if each.away_until > ends - 1.0]
         for replica in here:
             if not replica.joins and len(here) - len(away) > 2 and chance.random() < self.fails:
-                self._fail(replica, begins + chance.uniform(1.0, _INTERVAL_S - 1.0), number, chance)
+                self._fail(replica, begins + chance.uniform(1.0, INTERVAL_S - 1.0), number, chance)
                 away.append(replica)
-        members = sorted(each.slot for each in here if each not in away)
+        members = sorted({each.slot for each in here} - {each.slot for each in away})
         if members != self._members:
             self._members = members
             self._quorum += 1
             for slot in members:
                 self._add(ends, "quorum_changed", slot, quorum_id=self._quorum, participants=members)
-        loss = _loss(number * SYNC_EVERY)
+        loss = round(_loss(number * SYNC_EVERY) + chance.gauss(0, 0.01), 5)
+        self._tokens += len(members) * SYNC_EVERY * STEP_TOKENS
         for slot in members:
             self._train(slot, begins, number, chance)
             wait_s, reduce_s = abs(chance.gauss(0.1, 0.15)), abs(chance.gauss(0.35, 0.05))
@@ -84,25 +92,45 @@ class LongLog:
                 outer_step=number,
                 inner_step=number * SYNC_EVERY,
                 participants=members,
-                tokens=SYNC_EVERY * 16_384,
+                tokens=SYNC_EVERY * STEP_TOKENS,
+                all_tokens=len(members) * SYNC_EVERY * STEP_TOKENS,
                 wait_s=round(wait_s, 4),
                 reduce_s=round(reduce_s, 4),
                 bytes=int(chance.gauss(9.0e7, 1e6)),
-                loss=round(loss + chance.gauss(0, 0.01), 5),
-                anchor_hash=f"{number:x}",
+                loss=loss,
+                anchor_hash=f"{number:032x}",
             )
+        self._after_commit(ends + 1.2, members[number % len(members)], number, loss)
+
+    def extend(self, run_dir: Path, numbers: range) -> None:
+        """Append those intervals to the files of a folder."""
+        for number in numbers:
+            self.interval(number)
+            if number % _WRITTEN_AT_ONCE == 0:
+                self.write(run_dir)
+        self.write(run_dir)
 
     def write(self, run_dir: Path) -> None:
         """Appends what was added since the last call to the files of that folder."""
+        run_dir.mkdir(parents=True, exist_ok=True)
+        line = json.JSONEncoder(separators=(",", ":")).encode
         for name, records in (("events.jsonl", self.events), ("metrics.jsonl", self.metrics)):
-            lines = LineFile(run_dir / name)
-            for record in sorted(records, key=lambda each: each["t"]):
-                if name == "events.jsonl":
-                    self._seq += 1
-                    record["seq"] = self._seq
-                lines.append(record)
-            lines.close()
+            records.sort(key=lambda each: each["t"])
+            for record in records if name == "events.jsonl" else ():
+                self._seq += 1
+                record["seq"] = self._seq
+            with (run_dir / name).open("a", encoding="utf-8") as file:
+                file.write("".join(f"{line(record)}\n" for record in records))
             records.clear()
+
+    def _after_commit(self, t: float, slot: int, number: int, loss: float) -> None:
+        steps = {"outer_step": number, "inner_step": number * SYNC_EVERY}
+        source = {"name": "text", "tokens": self._tokens, "epochs": self._tokens / 1e12, "planned_epochs": 1.0}
+        self._add(t, "data_read", slot, outer_step=number, sources=[source])
+        if number % _EVALUATE_EVERY == 0:
+            self._add(t + 2, "validated", slot, **steps, loss=round(loss + 0.05, 5), tokens=1 << 20, duration_s=2.0)
+        if number % _SAVE_EVERY == 0:
+            self._add(t + 3, "checkpoint_saved", slot, **steps, path=f"checkpoint/step-{number * SYNC_EVERY}")
 
     def _begin(self) -> None:
         self.events.append(
@@ -112,6 +140,7 @@ class LongLog:
                 "replicas": self.replicas,
                 "procs_per_replica": 1,
                 "steps": self.intervals * SYNC_EVERY,
+                "tokens": self.intervals * SYNC_EVERY * self.replicas * STEP_TOKENS,
                 "name": f"{self.replicas}-replicas",
                 "run_dir": "",
                 "config_digest": "",
@@ -127,7 +156,7 @@ class LongLog:
 
     def _fail(self, replica: _Replica, t: float, number: int, chance: random.Random) -> None:
         slot, step = replica.slot, (number - 1) * SYNC_EVERY + int((t - self.start - _BEGINS_S) / STEP_S) % SYNC_EVERY
-        self._train(slot, t - _INTERVAL_S, number, chance, until=t)
+        self._train(slot, t - INTERVAL_S, number, chance, until=t)
         if chance.random() < 0.5:
             self._add(t, "fault_injected", slot, rank=0, kind="kill", point="step", spec=f"{slot}.0@{step}:kill")
         noticed = t + chance.uniform(0.1, 0.5)
@@ -173,10 +202,10 @@ class LongLog:
                     "incarnation": self._all[slot].incarnation,
                     "step": nominal,
                     "outer_step": number - 1,
-                    "loss": round(_loss(nominal) + chance.gauss(0, 0.06), 5),
+                    "loss": round(_loss(nominal) + chance.gauss(0, 0.06) + 4 * (chance.random() < _SPIKES), 5),
                     "grad_norm": round(abs(chance.gauss(1.0, 0.2)), 4),
                     "lr": 3e-4,
-                    "tokens": nominal * 16_384,
+                    "tokens": nominal * STEP_TOKENS,
                     "tps": round(chance.gauss(32_000, 600), 1),
                 }
             )
@@ -189,22 +218,6 @@ class LongLog:
         # Failure events belong to the failed incarnation, later events to the next one.
         number = self._all[slot].incarnation
         self.events.append({"t": round(t, 4), "event": name, "replica": slot, "incarnation": number, **fields})
-
-
-def written(run_dir: Path, *, replicas: int, events: int, start: float, fails: float = 0.02, spare: int = 0) -> LongLog:
-    """A run folder with about `events` events; the run may go on for `spare` intervals more."""
-    log = LongLog(replicas=replicas, intervals=max(1, events // replicas) + spare, start=start, fails=fails)
-    for number in _intervals(log, events):
-        log.interval(number)
-    log.write(run_dir)
-    return log
-
-
-def _intervals(log: LongLog, events: int) -> Iterator[int]:
-    number = 0
-    while len(log.events) < events:
-        number += 1
-        yield number
 
 
 def _loss(step: int) -> float:

@@ -7,13 +7,13 @@ import sys
 import threading
 
 from elastic_train.events import Record
+from elastic_train.observe.cache_keeper import WithCache
 from elastic_train.observe.dashboard.access import FILE
-from elastic_train.observe.live import LiveView
 
 _END_S = 5.0
 
 
-class WithDashboard(LiveView):
+class WithDashboard(WithCache):
     """A console that also starts the dashboard and prints its address."""
 
     def __init__(self, *, host: str, port: int) -> None:

@@ -15,9 +15,11 @@ from elastic_train import lineage
 from elastic_train.clock import Clock
 from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages
+from elastic_train.observe.commits import Commit
 from elastic_train.observe.dashboard.next_quorum import next_quorum
 from elastic_train.observe.dashboard.series import LANE_ACTIVITIES, LaneNews, Lanes, Rows, Series
-from elastic_train.observe.history import FIGURES, Commit, LoggedStep, RunHistory, active
+from elastic_train.observe.history import RunHistory, active
+from elastic_train.observe.logged_steps import FIGURES, LoggedStep
 from elastic_train.observe.status import Controller, as_dict, lasts_until, past, present, read_controller
 from elastic_train.timeline import BUCKETS, EVALUATE, bucket_of
 
@@ -38,12 +40,11 @@ class PageState:
     """The page's view of a run folder. Times in messages are seconds since the start of the run."""
 
     def __init__(self, run_dir: Path, clock: Clock) -> None:
-        self.history = RunHistory()
+        self.history, self._log = RunHistory.following(run_dir)
         self.version = 0
         """Increases with every change."""
         self._run_dir = run_dir
         self._clock = clock
-        self._log = self.history.log_of(run_dir)
         self.config = lineage.config_in(run_dir)
         """None if the folder has none that can be read."""
         self._controller: Controller | None = None
@@ -85,10 +86,7 @@ class PageState:
     def news(self) -> Message:
         """Return the changes since the last call."""
         start = self._start
-        for slot, steps in self.history.steps.items():
-            for step in steps[self._logged.get(slot, 0) :]:
-                _add(self._curves, slot, step, start)
-            self._logged[slot] = len(steps)
+        self._take_steps(start)
         self._take_commits(start)
         message = self._present()
         run_state = self.history.run_state
@@ -101,7 +99,7 @@ class PageState:
         if (learned_at := (run_state.outer_step, run_state.tokens_in_model, evaluated)) != self._learned_at:
             self._learned_at, self._learned = learned_at, self._learning_curves()
             message["learning"] = self._learned
-        sent, self._sent = self._sent, len(self.history.event_messages)
+        sent, self._sent = self._sent, self.history.messages_told
         if sent < self._sent:
             message["happenings"] = self._event_messages(max(sent, self._sent - SHOWN))
         # Include the stretch that began with the last event: the page extends the last piece to the present.
@@ -187,10 +185,11 @@ class PageState:
         return dataclasses.asdict(next_quorum(self.history, self.config, self.now))
 
     def _event_messages(self, first: int) -> list[Message]:
-        start = self._start
+        start, kept = self._start, list(self.history.event_messages)
+        dropped = self.history.messages_told - len(kept)
         return [
-            dataclasses.asdict(sent) | {"t": round(sent.t - start, 3)}
-            for sent in self.history.event_messages[first : self._sent]
+            sent._asdict() | {"t": round(sent.t - start, 3)}
+            for sent in kept[max(0, first - dropped) : max(0, self._sent - dropped)]
         ]
 
     def _replicas_active(self) -> Message:
@@ -198,6 +197,16 @@ class PageState:
         for t, count in self._active:
             series.add(t, {0: count})
         return _rows(series.whole())
+
+    def _take_steps(self, start: float) -> None:
+        """Update the curves of the logged steps. Make them anew if steps were thinned that they lack."""
+        logged = self.history.steps
+        if any(steps.appended - self._logged.get(slot, 0) > steps.recent for slot, steps in logged.items()):
+            self._curves, self._logged = {name: Series() for name in FIGURES}, {}
+        for slot, steps in logged.items():
+            for step in steps[max(0, len(steps) - (steps.appended - self._logged.get(slot, 0))) :]:
+                _add(self._curves, slot, step, start)
+            self._logged[slot] = steps.appended
 
     def _take_commits(self, start: float) -> None:
         """Update the series of outer steps. The latest ones change until all participants have logged them."""

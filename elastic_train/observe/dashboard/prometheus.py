@@ -14,13 +14,13 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from elastic_train.event_types import CAUSES
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.observe.commits import SYNC_BOUNDS_S, Durations
 from elastic_train.observe.dashboard.page_state import PageState
 from elastic_train.observe.data_use import source_fields
 from elastic_train.observe.headline import held_out_fields
 from elastic_train.run_records import ReplicaView
 from elastic_train.timeline import EVALUATE
 
-_SYNC_S = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _RECOVERY_S = (1.0, 2.5, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _WITHOUT_RANKS = (ReplicaState.PENDING, ReplicaState.BACKOFF)
 
@@ -140,7 +140,8 @@ class RunCollector(Collector):
 
     def _progress(self) -> Iterator[Metric]:
         history, config = self._page_state.history, self._page_state.config
-        run_state, latest = history.run_state, history.latest_commit
+        run_state, commits = history.run_state, history.commits
+        latest = commits[-1] if commits else None
         until = (run_state.started_t or 0.0) + run_state.wall_s(self._page_state.now)
         synced_t = run_state.training_t if latest is None else latest.t
         yield _gauge(
@@ -150,7 +151,7 @@ class RunCollector(Collector):
         )
         saved = 0 if run_state.checkpoint is None else run_state.checkpoint.outer_step
         saved_step = max(
-            (each.inner_step for each in history.commits if each.outer_step <= saved), default=run_state.first_step
+            (each.inner_step for each in commits if each.outer_step <= saved), default=run_state.first_step
         )
         yield _gauge(
             "unsaved_steps",
@@ -225,21 +226,16 @@ class RunCollector(Collector):
         yield CounterMetricFamily(
             "elastic_train_sync_retries", "Failed outer syncs", value=history.run_state.sync_retries
         )
-        commits = history.commits
-        yield _gauge(
-            "sync_bytes", "Bytes sent by all replicas for committed outer steps", sum(each.bytes for each in commits)
-        )
-        yield _histogram(
-            "sync_wait_seconds",
-            "Longest wait for the quorum of an outer step",
-            [each.wait_s for each in commits],
-            _SYNC_S,
-        )
-        yield _histogram(
-            "sync_reduce_seconds", "Longest reduction of an outer step", [each.reduce_s for each in commits], _SYNC_S
-        )
+        totals = history.outer_steps.totals()
+        yield _gauge("sync_bytes", "Bytes sent by all replicas for committed outer steps", totals.bytes)
+        for name, text, durations in (
+            ("sync_wait_seconds", "Longest wait for the quorum of an outer step", totals.waits),
+            ("sync_reduce_seconds", "Longest reduction of an outer step", totals.reductions),
+        ):
+            yield _histogram(name, text, durations, totals.commits, SYNC_BOUNDS_S)
         recovered = [each.recovered_s for each in history.run_state.recoveries if each.recovered_s is not None]
-        yield _histogram("recovery_seconds", "Time from a failure to the next inner step", recovered, _RECOVERY_S)
+        text, durations = "Time from a failure to the next inner step", Durations.of(recovered, _RECOVERY_S)
+        yield _histogram("recovery_seconds", text, durations, len(recovered), _RECOVERY_S)
 
 
 def _gauge(name: str, text: str, value: float | None, /, **labels: str) -> Metric:
@@ -258,8 +254,8 @@ def _by_cause(name: str, text: str, known: frozenset[str], causes: Iterable[str]
     return family
 
 
-def _histogram(name: str, text: str, values: Sequence[float], bounds: Sequence[float]) -> Metric:
-    buckets = [(str(bound), float(sum(value <= bound for value in values))) for bound in bounds]
+def _histogram(name: str, text: str, durations: Durations, count: int, bounds: Sequence[float]) -> Metric:
+    buckets = [(str(bound), float(within)) for bound, within in zip(bounds, durations.within, strict=True)]
     family = HistogramMetricFamily(f"elastic_train_{name}", text)
-    family.add_metric([], [*buckets, ("+Inf", float(len(values)))], sum_value=sum(values))
+    family.add_metric([], [*buckets, ("+Inf", float(count))], sum_value=durations.seconds)
     return family

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from elastic_train.timeline import BUCKETS, EVALUATE, Stretch
+from elastic_train.timeline import AWAY, BUCKETS, EVALUATE, Stretch
 
 CELLS = 500
 """Maximum number of cells, of up to two rows each. A line on a screen cannot show more."""
@@ -28,7 +28,6 @@ Row = list[float | None]
 
 PIECES = 20_000
 """Maximum number of pieces in all lanes together."""
-_AWAY = ("down", "heal")
 
 LANE_ACTIVITIES = (*BUCKETS, EVALUATE)
 
@@ -206,7 +205,7 @@ class Lanes:
         ends = stretches[-1].end - self._start
         pieces: list[Piece] = []
         for number, buckets in sorted(spent.items()):
-            shown = next((name for name in _AWAY if name in buckets), max(buckets, key=lambda b: buckets[b]))
+            shown = next((name for name in AWAY if name in buckets), max(buckets, key=lambda b: buckets[b]))
             piece = (LANE_ACTIVITIES.index(shown), round(min(ends, (number + 1) * self._width), 3))
             if pieces and pieces[-1][0] == piece[0]:
                 pieces.pop()
@@ -216,7 +215,7 @@ class Lanes:
 
 def _borders(stretches: Sequence[Stretch]) -> list[float]:
     """Return the times at which the replica went down or came back."""
-    return [after.start for before, after in pairwise(stretches) if (before.bucket in _AWAY) != (after.bucket in _AWAY)]
+    return [after.start for before, after in pairwise(stretches) if (before.bucket in AWAY) != (after.bucket in AWAY)]
 
 
 def _first_change(before: Sequence[Stretch], after: Sequence[Stretch]) -> int:

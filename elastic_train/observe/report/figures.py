@@ -96,11 +96,12 @@ class Figures:
 def figures_of(history: RunHistory, now: float | None = None) -> Figures:
     """Compute the figures of a run; `now` is the current time if the run is live."""
     run_state, commits = history.run_state, history.commits
+    totals = history.outer_steps.totals()
     span = training_span(history, now)
     shares = participation(history, now)
     spent = [run_state.buckets(slot, now) for slot in run_state.replicas]
-    drawn = [sum(stretch.seconds for stretch in run_state.stretches(slot, now)) for slot in run_state.replicas]
-    attempted = len(commits) + history.failed_attempts
+    drawn = [sum(stretch.seconds for stretch in run_state.lane(slot, now)) for slot in run_state.replicas]
+    attempted = totals.commits + history.failed_attempts
     tokens = run_state.tokens_committed
     waits = [wait for r in run_state.recoveries for wait in (r.survivor_wait_s, r.outage_wait_s) if wait is not None]
     return Figures(
@@ -122,16 +123,16 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
         unaccounted_s=max((abs(seconds - run_state.wall_s(now)) for seconds in drawn), default=0.0),
         participants_mean=sum(count * share for count, share in shares.items()) if shares else None,
         participants_least=min(shares, default=None),
-        syncs_committed=len(commits),
+        syncs_committed=totals.commits,
         syncs_attempted=attempted,
-        committed_share=len(commits) / attempted if attempted else None,
-        sync_participants_mean=statistics.fmean(len(c.participants) for c in commits) if commits else None,
+        committed_share=totals.commits / attempted if attempted else None,
+        sync_participants_mean=totals.participants / totals.commits if commits else None,
         tokens=tokens,
         tokens_in_model=run_state.tokens_in_model,
         tokens_planned=run_state.tokens_planned,
         tokens_per_s=run_state.tokens_per_s,
         tokens_a_minute=60 * tokens / span.seconds if span.seconds > 0 else None,
-        bytes_per_token=sum(commit.bytes for commit in commits) / tokens if tokens else None,
+        bytes_per_token=totals.bytes / tokens if tokens else None,
         recovered=spread(recovery.recovered_s for recovery in run_state.recoveries),
         phases=spreads([recovery.phases() for recovery in run_state.recoveries]),
         survivor_wait_s=max(waits, default=None),
@@ -141,9 +142,7 @@ def figures_of(history: RunHistory, now: float | None = None) -> Figures:
 def training_span(history: RunHistory, now: float | None = None) -> Span:
     """Return the span from the first inner step to the last sync, which excludes startup and shutdown."""
     run_state = history.run_state
-    trained = [
-        s for slot in run_state.replicas for s in run_state.stretches(slot, now) if s.bucket in ("train", "sync")
-    ]
+    trained = [s for slot in run_state.replicas for s in run_state.lane(slot, now) if s.bucket in ("train", "sync")]
     if not trained:
         return Span(0.0, 0.0)
     return Span(min(stretch.start for stretch in trained), max(stretch.end for stretch in trained))

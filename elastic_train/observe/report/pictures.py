@@ -25,16 +25,13 @@ from elastic_train.observe.report.reported_run import Run
 from elastic_train.observe.report.style import Picture, TimeUnit, is_narrow, legend, light, panels, picture
 from elastic_train.observe.vocabulary import ACTIVITIES, PHASES, RATE
 from elastic_train.recovery_times import Recovery
-from elastic_train.timeline import Stretch
+from elastic_train.timeline import AWAY, Stretch
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 POINTS = 800
 """About the width of a chart in pixels."""
-
-# These buckets show in a lane's column however short they were. Otherwise the longest one shows.
-_NEVER_HIDDEN = ("down", "heal")
 
 _ROUNDING_S = 1e-4
 _LABEL_PX = 32
@@ -64,7 +61,7 @@ def step_losses(history: RunHistory) -> list[Loss]:
     """Return the mean over the replicas for each logged step, at the time when the first replica logged it."""
     by_step: dict[int, list[tuple[float, float]]] = {}
     for steps in history.steps.values():
-        for logged in steps:
+        for logged in steps.evenly(POINTS // 2 - 1):
             if logged.loss is not None:
                 by_step.setdefault(logged.step, []).append((logged.t, logged.loss))
     return [
@@ -75,7 +72,8 @@ def step_losses(history: RunHistory) -> list[Loss]:
 
 def interval_losses(history: RunHistory) -> list[Loss]:
     """Return the mean over interval and participants for each outer step, at the middle of the interval."""
-    commits, first_step, first_t = history.commits, history.run_state.first_step, training_span(history).start
+    commits = history.outer_steps.evenly()
+    first_step, first_t = history.run_state.first_step, training_span(history).start
     steps, times = [first_step, *(c.inner_step for c in commits)], [first_t, *(c.t for c in commits)]
     return [
         Loss((steps[place] + c.inner_step) / 2, (times[place] + c.t) / 2, c.loss)
@@ -104,12 +102,13 @@ def interrupted(curve: Sequence[tuple[float, float]], gaps: Sequence[float]) -> 
 
 def replica_curve(run: Run, slot: int, name: str) -> list[tuple[float, float]]:
     """Return a logged figure of a replica by unix time, downsampled, with NaN where the replica was away."""
-    logged = [(each.t, value) for each in run.history.steps.get(slot, ()) if (value := getattr(each, name)) is not None]
+    steps = run.history.steps[slot].evenly(POINTS // 2 - 1) if slot in run.history.steps else ()
+    logged = [(each.t, value) for each in steps if (value := getattr(each, name)) is not None]
     long_s = max(1.0, _LONG_WAIT * run.figures.wall_s)
     gaps = [
         (each.start + each.end) / 2
         for each in run.history.run_state.lane(slot, run.now)
-        if each.bucket in _NEVER_HIDDEN or (each.bucket == "wait" and each.seconds >= long_s)
+        if each.bucket in AWAY or (each.bucket == "wait" and each.seconds >= long_s)
     ]
     size, curve = -(-len(logged) // POINTS), list[tuple[float, float]]()
     for part in interrupted(logged, gaps):
@@ -122,7 +121,12 @@ def replica_curve(run: Run, slot: int, name: str) -> list[tuple[float, float]]:
 
 def held_out_losses(history: RunHistory) -> list[Loss]:
     """Return the losses of the global model on held-out data."""
-    return [Loss(v.inner_step, v.t, v.loss) for v in history.run_state.validations if math.isfinite(v.loss)]
+    validations = history.run_state.validations
+    if history.outer_steps.is_thinned:
+        # The recent ones are denser, and would take most of the curve's points.
+        even = {point.outer_step for point in history.run_state.learning.from_the_start(None).evaluations}
+        validations = [each for each in validations if each.outer_step in even]
+    return [Loss(v.inner_step, v.t, v.loss) for v in validations if math.isfinite(v.loss)]
 
 
 def thinned(losses: Sequence[Loss], most: int = POINTS) -> list[Loss]:
@@ -155,7 +159,7 @@ def lane(stretches: Sequence[Stretch], start: float, end: float, columns: int = 
     for column, share in enumerate(shares):
         if not share:
             continue
-        bucket = next((name for name in _NEVER_HIDDEN if name in share), max(share, key=share.__getitem__))
+        bucket = next((name for name in AWAY if name in share), max(share, key=share.__getitem__))
         left = start + column * width
         if shown and shown[-1].bucket == bucket:
             left = shown.pop().start
@@ -413,7 +417,7 @@ def _draw_shares(axes: Axes, runs: Sequence[Run]) -> None:
             share = spent[bucket] / total
             axes.barh(place, share, left=left, height=0.5, color=light(bucket), lw=0)
             if share * axes.bbox.width > _LABEL_PX:
-                colour = light("paper" if bucket == "sync" else "on-deep" if bucket in _NEVER_HIDDEN else "on-pale")
+                colour = light("paper" if bucket == "sync" else "on-deep" if bucket in AWAY else "on-pale")
                 axes.text(left + share / 2, place, f"{share:.0%}", ha="center", va="center_baseline", color=colour)
             left += share
         axes.text(0, place - 0.32, run.name, color=light("muted"), va="bottom")

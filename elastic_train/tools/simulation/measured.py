@@ -5,16 +5,25 @@ The effect of failures on other replicas is excluded, because the simulation com
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.events import Record
-from elastic_train.observe.run_log import RunLog
 from elastic_train.observe.status import find_run
 from elastic_train.recovery_times import Recovery
+from elastic_train.run_log import RunLog
 from elastic_train.run_state import RunState
 from elastic_train.tools.simulation.inputs import Duration
+
+_SYNC_EVENTS = 20_000
+"""Of a long run, the latest intervals are measured."""
+_OF_SYNCS = ("sync_committed", "sync_retried", "caught_up", "fenced")
+_OF_STARTS = (
+    *("run_started", "allocation_requested", "allocation_granted", "replica_state", "replica_ready", "first_step"),
+    *("standby_ready", "failure_detected", "restart_scheduled"),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,15 +39,18 @@ class _Interval:
 def measured(run_dir: Path) -> dict[str, Duration]:
     """Return every input that this run measured. Raises EnvironmentProblem."""
     folder = find_run(run_dir)
-    run_state, events = RunState(), list[Record]()
+    run_state, events, syncs = RunState(), list[Record](), deque[Record](maxlen=_SYNC_EVENTS)
 
     def take(event: Record) -> None:
         run_state.apply(event)
-        events.append(event)
+        if event["event"] in _OF_SYNCS:
+            syncs.append(event)
+        elif event["event"] in _OF_STARTS:
+            events.append(event)
 
-    RunLog(folder, on_event=take, on_metrics=lambda _: None).read()
+    RunLog(folder, on_event=take, on_metrics=None).read()
     recoveries = run_state.recoveries
-    intervals = list(_intervals(events))
+    intervals = list(_intervals(syncs))
     calm = [interval for interval in intervals if not any(_disturbs(recovery, interval) for recovery in recoveries)]
     step_s = sum(interval.step_s for interval in intervals) / len(intervals) if intervals else 0.0
     warm = _warm(events)
@@ -78,9 +90,8 @@ def _intervals(events: Iterable[Record]) -> Iterator[_Interval]:
     last: dict[tuple[int, int], Record] = {}
     for event in events:
         life = (event.get("replica", -1), event.get("incarnation", 0))
-        if event["event"] in ("sync_retried", "caught_up", "fenced"):
-            last.pop(life, None)
         if event["event"] != "sync_committed":
+            last.pop(life, None)
             continue
         before, last[life] = last.get(life), event
         if before is None or (steps := event["inner_step"] - before["inner_step"]) <= 0:

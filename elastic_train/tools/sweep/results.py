@@ -28,9 +28,10 @@ from filelock import FileLock, Timeout
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.config import EnvironmentProblem, to_toml
-from elastic_train.events import read_all
+from elastic_train.events import each_record
 from elastic_train.observe.history import RunHistory
 from elastic_train.orchestrator.run_folder import point_latest
+from elastic_train.run_log import RunLog
 from elastic_train.timeline import BUCKETS
 from elastic_train.tools.sweep.grid import Grid, Point
 
@@ -119,7 +120,10 @@ class TrialFigures:
 
 def read_trial(run_dir: Path) -> Trial | None:
     """Read a run folder. Return None if the run committed no tokens."""
-    return trial_of(RunHistory.of(run_dir))
+    # The loss is averaged over every interval of a part of the tokens.
+    history = RunHistory(thins=False)
+    RunLog(run_dir, on_event=history.apply, on_metrics=history.apply_metrics).read()
+    return trial_of(history)
 
 
 def trial_of(history: RunHistory) -> Trial | None:
@@ -285,5 +289,5 @@ class SweepFolder:
 
 
 def _has_succeeded(run_dir: Path) -> bool:
-    ends = [event for event in read_all(run_dir / "events.jsonl") if event.get("event") == "run_finished"]
+    ends = [event for event in each_record(run_dir / "events.jsonl") if event.get("event") == "run_finished"]
     return bool(ends) and ends[-1]["status"] == "succeeded"

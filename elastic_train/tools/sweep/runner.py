@@ -23,8 +23,8 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.text import Text
 
 from elastic_train.config import EnvironmentProblem, RunConfig
-from elastic_train.observe.run_log import RunLog
 from elastic_train.orchestrator.visible_devices import Accelerators
+from elastic_train.run_log import RunLog
 from elastic_train.run_state import RunState
 from elastic_train.tools.planning.memory import memory_of
 from elastic_train.tools.sweep.grid import Grid, Point

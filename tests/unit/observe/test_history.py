@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from elastic_train.observe.history import LoggedStep, LoggedSteps, RunHistory, active
+from elastic_train.observe.history import RunHistory, active
+from elastic_train.observe.logged_steps import LoggedStep, LoggedSteps
 from tests.support import walkthrough
 from tests.support.walkthrough import START, event, sync
 
@@ -73,8 +74,7 @@ def test_a_damaged_step_leaves_no_trace(damaged: dict[str, Any]) -> None:
 
 
 def test_a_living_run_is_read_on(tmp_path: Path) -> None:
-    history = RunHistory()
-    log = history.log_of(tmp_path)
+    history, log = RunHistory.following(tmp_path)
     assert not log.read()
     walkthrough.write(tmp_path)
     assert log.read()

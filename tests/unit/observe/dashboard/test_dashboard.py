@@ -21,7 +21,8 @@ from elastic_train.observe.dashboard import app as app_module
 from elastic_train.observe.dashboard.access import FILE, Access
 from elastic_train.observe.dashboard.app import make_app
 from elastic_train.observe.dashboard.page_state import COMMIT_COLUMNS, PageState
-from elastic_train.observe.history import FIGURES, RunHistory
+from elastic_train.observe.history import RunHistory
+from elastic_train.observe.logged_steps import FIGURES
 from elastic_train.observe.status import as_dict, read_run_state
 from elastic_train.timeline import BUCKETS
 from tests.support import walkthrough

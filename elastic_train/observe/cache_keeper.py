@@ -1,0 +1,88 @@
+"""Keeps the saved states of a live run close to the end of its log, so that they are there however the run ends.
+
+A short-lived process does the work. So the controller spends no memory on it, and never waits for the disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+from elastic_train.events import Record
+from elastic_train.observe.history import RunHistory
+from elastic_train.observe.live import LiveView
+from elastic_train.run_log import before_tail
+from elastic_train.run_state import RunState
+
+logger = logging.getLogger(__name__)
+
+RECORDS = 10_000
+"""Between two renewals: some megabytes, and about an hour of 32 replicas."""
+_NICE = 10
+
+
+class WithCache(LiveView):
+    """The console of a run, which also has its saved states renewed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._unsaved = 0
+        self._renewal: threading.Thread | None = None
+
+    def on_event(self, event: Record) -> None:
+        super().on_event(event)
+        self._guarded(self._count)
+
+    def on_metrics(self, record: Record) -> None:
+        super().on_metrics(record)
+        self._guarded(self._count)
+
+    def _count(self) -> None:
+        self._unsaved += 1
+        if self._unsaved >= RECORDS and not (self._renewal is not None and self._renewal.is_alive()):
+            self._unsaved = 0
+            # Even the start of a process may wait for a disk.
+            self._renewal = threading.Thread(
+                target=_renew_apart, args=(self.run_state.run_dir,), name="cache", daemon=True
+            )
+            self._renewal.start()
+
+
+def _renew_apart(run_dir: str) -> None:
+    command = [sys.executable, "-P", "-m", __name__, run_dir]
+    try:
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
+            process.wait()
+    except OSError as error:
+        logger.warning("the saved state of the log is not renewed: %s", error)
+
+
+def renew(run_dir: Path) -> None:
+    """Bring the saved states of a run folder up to the tail of its log."""
+    before_tail(run_dir, RunState)
+    before_tail(run_dir, RunHistory)
+
+
+def _end_with_input() -> None:
+    os.read(sys.stdin.fileno(), 1)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _main(run_dir: Path) -> None:
+    os.nice(_NICE)
+    # An exception removes a file that is half written.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with contextlib.suppress(KeyboardInterrupt):
+        # Only the controller holds the pipe, so this process never outlives it.
+        threading.Thread(target=_end_with_input, daemon=True).start()
+        renew(run_dir)
+
+
+if __name__ == "__main__":
+    _main(Path(sys.argv[1]))

@@ -1,0 +1,67 @@
+"""Objects come back from JSON as they were, and no JSON makes an object of another class."""
+
+import contextlib
+import json
+from array import array
+from collections import deque
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elastic_train.lifecycle import ReplicaState
+from elastic_train.object_json import from_json, to_json
+from elastic_train.run_records import Waited
+from elastic_train.timeline import Stretch
+from tests.support.mutations import fuzz
+
+CLASSES = (ReplicaState, Stretch, Waited)
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3)
+OBJECTS = st.recursive(
+    SCALARS | st.sampled_from(ReplicaState) | st.lists(st.floats()).map(lambda floats: array("d", floats)),
+    lambda inner: (
+        st.lists(inner)
+        | st.tuples(inner, inner)
+        | st.sets(st.tuples(st.integers()), max_size=1)
+        | st.dictionaries(st.tuples(st.integers(), st.text(max_size=2)) | st.integers(), inner)
+        | st.builds(deque, st.lists(inner), st.none() | st.integers(0, 3))
+        | st.builds(Stretch, inner, inner, inner)
+        | st.builds(Waited, times=inner)
+    ),
+    max_leaves=12,
+)
+NAMES = st.sampled_from(["same", "dict", "deque", "array", "set", "list", "d", "Stretch", "Waited", "ReplicaState"])
+
+
+def stored_and_read(value: object) -> Any:
+    return from_json(json.loads(json.dumps(to_json(value, CLASSES))), CLASSES)
+
+
+@fuzz()
+@given(value=OBJECTS)
+def test_an_object_comes_back_with_its_types(value: object) -> None:
+    assert repr(stored_and_read(value)) == repr(value)
+
+
+def test_one_object_stays_one_and_equal_ones_stay_two() -> None:
+    shared = Stretch("train", 0.0, 1.0)
+    first, same, equal = stored_and_read([shared, Waited(times=shared), Stretch(*shared)])  # type: ignore[arg-type]
+    assert first is same.times
+    assert first is not equal
+
+
+def test_other_classes_are_refused() -> None:
+    with pytest.raises(TypeError, match="Waited cannot be stored"):
+        to_json([Waited()], [Stretch])
+    with pytest.raises(ValueError, match="no stored object"):
+        from_json(to_json([Waited()], CLASSES), [Stretch])
+
+
+@fuzz()
+@given(
+    value=st.recursive(SCALARS | NAMES, lambda inner: st.tuples(NAMES, st.lists(inner)).map(lambda x: [x[0], *x[1]]))
+)
+def test_any_json_gives_an_object_or_a_value_error(value: Any) -> None:
+    with contextlib.suppress(ValueError):
+        from_json(value, CLASSES)
