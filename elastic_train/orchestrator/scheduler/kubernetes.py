@@ -10,6 +10,7 @@ import logging
 import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -30,8 +31,12 @@ from elastic_train.orchestrator.scheduler.queue import (
     JobRequest,
     QueueUnreachable,
 )
+from elastic_train.relay import Relay
 
 logger = logging.getLogger(__name__)
+
+_LOG_WAIT_S = 2.0
+"""A stalled disk gets a pod's log later: the next pod must not wait for it."""
 
 Pod = Mapping[str, Any]
 
@@ -277,10 +282,11 @@ class KubernetesQueue(BatchQueue):
     def _keep_log(self, pod: str, folder: Path) -> None:
         try:
             printed = self._api.log_of(pod)
-            folder.mkdir(parents=True, exist_ok=True)
-            (folder / f"{pod}.log").write_text(printed, encoding="utf-8")
+            with closing(Relay(folder / f"{pod}.log", "new text")) as log:
+                log.write(printed.encode())
+            log.wait(_LOG_WAIT_S)
         except (ApiFailed, OSError) as error:
-            # The pod has not started, its node is gone, or the disk is full. Delete it anyway.
+            # The pod has not started, or its node is gone. Delete it anyway.
             logger.info("cannot save the log of pod %s: %s", pod, error)
 
 
