@@ -13,7 +13,7 @@ from dataclasses import astuple, dataclass
 from itertools import pairwise
 from typing import Any, Self
 
-from elastic_train.diloco.votes_and_weights import MemberReport, is_excused, scaled_up, size_of_peers, weighted_mean
+from elastic_train.diloco.votes_and_weights import MemberReport, PeerSizes, is_excused, scaled_up, weighted_mean
 
 WINDOW = 16
 """Syncs of each fragment that are remembered."""
@@ -100,7 +100,8 @@ class RecentSyncs:
         is_known = any(entry.spiked for entry in self._entries[-WINDOW:])
         # A replica that stays sick must not make its own updates the usual ones.
         sound = [row for row in participants if not is_excused(row, participants)]
-        sizes = [_recorded_size(row, participants) for row in sound]
+        peer_sizes = PeerSizes(participants)
+        sizes = [_recorded_size(row, peer_sizes) for row in sound]
         entry = _Entry(
             outer_step,
             max((norm for norm, _ in sizes), default=0.0),
@@ -131,6 +132,6 @@ class RecentSyncs:
         return LossSpike(loss=loss, usual_loss=usual, good_outer_step=calm - 1)
 
 
-def _recorded_size(row: MemberReport, participants: Sequence[MemberReport]) -> tuple[float, float]:
-    norm, largest = size_of_peers(row, participants) or (math.inf, math.inf)
+def _recorded_size(row: MemberReport, peer_sizes: PeerSizes) -> tuple[float, float]:
+    norm, largest = peer_sizes.of_peers(row) or (math.inf, math.inf)
     return min(row.norm, _ABOVE_PEERS * norm), min(row.largest, _ABOVE_PEERS * largest)

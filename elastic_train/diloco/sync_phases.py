@@ -89,6 +89,7 @@ class SyncPhases:
         self._interval = interval
         self._committed_state = committed_state
         self._control = control
+        self._group = group
         self._peers = peers
         self._peer_endpoint = peer_endpoint
         self._guard = guard
@@ -257,7 +258,8 @@ class SyncPhases:
             and (feedback := self._feedback[mine.fragment]) is not None
         ):
             feedback.abort()
-        self.request.rebuild_group(broken=not (decided.unbroken and decided.commit_outcome is CommitOutcome.COMMITTED))
+        is_intact = decided.unbroken and decided.commit_outcome is CommitOutcome.COMMITTED
+        self.request.rebuild_group(broken=not is_intact or self._control.any(self._group.is_worn))
         return decided
 
     def commit(self, attempted: AttemptResult, decided: CommitResult) -> Sync:

@@ -6,7 +6,6 @@ Every member receives the same reports and votes in the same order. So each deci
 from __future__ import annotations
 
 import math
-import statistics
 import struct
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
@@ -174,26 +173,48 @@ def scaled_up(size: float, lr_sum: float, to_lr_sum: float) -> float:
     return size * max(1.0, to_lr_sum / lr_sum) if lr_sum else size
 
 
+class PeerSizes:
+    """The sizes of the members' updates. They are sorted once for each ``lr_sum``, not once for each member."""
+
+    def __init__(self, members: Sequence[MemberReport]) -> None:
+        self._trained = {row.slot: row for row in members if row.lr_sum}
+        self._sorted: dict[float, tuple[list[float], list[float]]] = {}
+
+    def of_peers(self, row: MemberReport) -> tuple[float, float] | None:
+        """Return the median norm and largest element of the other members' updates; None if none has trained."""
+        own = self._trained.get(row.slot)
+        count = len(self._trained) - (own is not None)
+        if not count:
+            return None
+        if row.lr_sum not in self._sorted:
+            norms, elements = zip(*(_scaled_sizes(peer, row.lr_sum) for peer in self._trained.values()), strict=True)
+            self._sorted[row.lr_sum] = sorted(norms), sorted(elements)
+        # The lower median: of two peers, a sick one must not cover for this one.
+        middle = (count - 1) // 2
+        own_sizes = (math.nan, math.nan) if own is None else _scaled_sizes(own, row.lr_sum)
+        norm, largest = (
+            sizes[middle + (own_size <= sizes[middle])]
+            for sizes, own_size in zip(self._sorted[row.lr_sum], own_sizes, strict=True)
+        )
+        return norm, largest
+
+    def excess(self, row: MemberReport) -> Excess:
+        """Compare an update with the last syncs and with the median of the other members, whichever is larger."""
+        norm, largest = self.of_peers(row) or (0.0, 0.0)
+        return max(
+            Excess(row.norm, max(row.usual_norm, norm)),
+            Excess(row.largest, max(row.usual_largest, largest)),
+            key=lambda found: found.ratio,
+        )
+
+
+def _scaled_sizes(row: MemberReport, lr_sum: float) -> tuple[float, float]:
+    return scaled_up(row.norm, row.lr_sum, lr_sum), scaled_up(row.largest, row.lr_sum, lr_sum)
+
+
 def excess(row: MemberReport, members: Sequence[MemberReport]) -> Excess:
-    """Compare an update with the last syncs and with the median of the other ``members``, whichever is larger."""
-    norm, largest = size_of_peers(row, members) or (0.0, 0.0)
-    return max(
-        Excess(row.norm, max(row.usual_norm, norm)),
-        Excess(row.largest, max(row.usual_largest, largest)),
-        key=lambda found: found.ratio,
-    )
-
-
-def size_of_peers(row: MemberReport, members: Sequence[MemberReport]) -> tuple[float, float] | None:
-    """Return the median norm and largest element of the other members' updates; None if none has trained."""
-    peers = _peers_of(row, members)
-    if not peers:
-        return None
-    # The lower median: of two peers, a sick one must not cover for this one.
-    return (
-        statistics.median_low(scaled_up(peer.norm, peer.lr_sum, row.lr_sum) for peer in peers),
-        statistics.median_low(scaled_up(peer.largest, peer.lr_sum, row.lr_sum) for peer in peers),
-    )
+    """As ``PeerSizes.excess``, for one member."""
+    return PeerSizes(members).excess(row)
 
 
 def is_excused(row: MemberReport, participants: Sequence[MemberReport]) -> bool:
@@ -201,21 +222,17 @@ def is_excused(row: MemberReport, participants: Sequence[MemberReport]) -> bool:
     return row.rereads and excess(row, participants).ratio > OUTLIER_RATIO
 
 
-def _peers_of(row: MemberReport, members: Sequence[MemberReport]) -> list[MemberReport]:
-    """Return the other members that have trained."""
-    return [peer for peer in members if peer.slot != row.slot and peer.lr_sum]
-
-
-def _limit(row: MemberReport, members: Sequence[MemberReport]) -> float:
-    if row.lenient and not _peers_of(row, members):
+def _limit(row: MemberReport, sizes: PeerSizes) -> float:
+    if row.lenient and sizes.of_peers(row) is None:
         return _LENIENT_RATIO
     return _REREAD_RATIO if row.rereads else OUTLIER_RATIO
 
 
 def _outliers(members: Sequence[MemberReport]) -> set[int]:
     """Return the slots whose updates are outliers. Of several members, at least one is none."""
-    ratios = {row.slot: excess(row, members).ratio for row in members}
-    found = {row.slot for row in members if ratios[row.slot] > _limit(row, members)}
+    sizes = PeerSizes(members)
+    ratios = {row.slot: sizes.excess(row).ratio for row in members}
+    found = {row.slot for row in members if ratios[row.slot] > _limit(row, sizes)}
     if len(found) == len(members) > 1:
         found.remove(min(found, key=lambda slot: (ratios[slot], slot)))
     return found

@@ -121,6 +121,8 @@ class GlooCommunicator:
     def __init__(self) -> None:
         self._backend: Any = None
         self._peers: list[int] = []
+        self.checks = 0
+        """Receives that ``closed_peer`` has posted. gloo keeps about 100 bytes of each until the connections close."""
 
     def connect(self, setup: Setup) -> None:
         self._setup = setup
@@ -150,6 +152,7 @@ class GlooCommunicator:
         """
         backend = self._backend
         for peer in islice(self._to_check, min(_CHECKED, len(self._peers))) if backend is not None else ():
+            self.checks += 1
             try:
                 backend.recv([torch.empty(1)], peer, _UNUSED_TAG)
             except RuntimeError:

@@ -38,6 +38,8 @@ _HOST = torch.device("cpu")
 _POLL_S = 0.1
 _DEATH_POLL_S = 0.5
 """Seconds before each call of ``ended``. Most operations finish before the first."""
+_MOST_CHECKS = 200_000
+"""Checks for closed connections in one set-up: 20 MB, after two hours or more of waiting in operations."""
 _PATIENCE = 4
 """A set-up may take this many times as long as the one before."""
 
@@ -121,6 +123,11 @@ class Group:
         if self._session is not None:
             self._session.fail("the group was aborted")
 
+    @property
+    def is_worn(self) -> bool:
+        """Whether long waits have left so much memory in the present set-up that it should be replaced."""
+        return self._session is not None and self._session.gloo.checks > _MOST_CHECKS
+
     def errored(self) -> Exception | None:
         """Return the failure of the present set-up, if it had one."""
         failure = self._session.failure if self._session is not None else None
@@ -178,7 +185,7 @@ class _Session:
         self._setup = setup
         self._library = library
         self._ended = ended
-        self._gloo = GlooCommunicator()
+        self.gloo = GlooCommunicator()
         self._data: Communicator | None = None
         self._queue: SimpleQueue[tuple[Pending, Callable[[], None]] | None] = SimpleQueue()
         self._changed = threading.Condition()
@@ -189,10 +196,10 @@ class _Session:
         threading.Thread(target=self._work, args=(device,), name="exchange", daemon=True).start()
 
     def connect(self) -> Pending:
-        return self._submit("set-up", partial(self._gloo.connect, self._setup), self._setup.connect_s)
+        return self._submit("set-up", partial(self.gloo.connect, self._setup), self._setup.connect_s)
 
     def start(self, operation: Operation, metadata: bool) -> Pending:
-        run = self._gloo.run if metadata or self._library is None else self._run_on_library
+        run = self.gloo.run if metadata or self._library is None else self._run_on_library
         return self._submit(operation.kind, partial(run, operation), self._setup.timeout_s)
 
     def wait_for(self, pending: Pending) -> None:
@@ -210,7 +217,7 @@ class _Session:
             self.failure = self.failure or reason
             self._changed.notify_all()
         with self._closing:
-            self._gloo.abort()
+            self.gloo.abort()
             if self._data is not None:
                 self._data.abort()
         self._queue.put(None)
@@ -228,7 +235,7 @@ class _Session:
             return
         if now - running.began > running.timeout_s:
             self.fail(f"timed out after {running.timeout_s:g} s")
-        elif (peer := self._gloo.closed_peer()) is not None:
+        elif (peer := self.gloo.closed_peer()) is not None:
             self.fail(f"rank {peer} has died or aborted")
         elif now - max(running.began, self._checked_at) > _DEATH_POLL_S and not (
             self._death_check and self._death_check.is_alive()

@@ -70,20 +70,8 @@ class LighthouseActor(Actor):
             page_token: required to end a replica from the Lighthouse's page, if there is a gate.
         """
         redirect_output(log)
-        # Each replica takes up to four descriptors, and the usual soft limit is 1024.
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        self._config = config.lighthouse
-        self._timeout_ms = config.known_death_ms
-        self._relay: HeartbeatRelay | None = None
-        self._token = token
-        self._tls = tls
-        self._gate_tls = gate_tls(config.lighthouse)
-        self._page_token = page_token
-        self._gate: Gate | None = None
+        self._services = LighthouseServices(config, token, tls, page_token)
         self._strangers: asyncio.Queue[str] = asyncio.Queue()
-        self._server: Any = None
-        self._registry: RegistryServer | None = None
 
     @concurrent_endpoint
     async def process(self) -> tuple[int, float]:
@@ -101,27 +89,10 @@ class LighthouseActor(Actor):
             OSError: the host is not one of this machine's.
             RuntimeError: the port is taken.
         """
-        config = self._config
-        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
-        if self._gate_tls is None:
-            lighthouse = direct = config.address or _url(
-                config.host, self._start_lighthouse(config.host, ports.lighthouse)
-            )
-        else:
-            inner = self._start_lighthouse(LOOPBACK, 0)
-            loop = asyncio.get_running_loop()
-            self._gate = Gate(
-                config.host,
-                ports.lighthouse,
-                lighthouse_port=inner,
-                tls=self._gate_tls,
-                token=self._page_token,
-                on_stranger=lambda address: loop.call_soon_threadsafe(self._strangers.put_nowait, address),
-            )
-            lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
-        if self._timeout_ms < config.heartbeat_timeout_ms:
-            self._relay = HeartbeatRelay(direct, self._registry.alive, self._timeout_ms)
-        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=_this_process())
+        loop = asyncio.get_running_loop()
+        return self._services.start(
+            ports, roll, lambda address: loop.call_soon_threadsafe(self._strangers.put_nowait, address)
+        )
 
     @concurrent_endpoint
     async def serve(self) -> None:
@@ -135,6 +106,52 @@ class LighthouseActor(Actor):
 
     @concurrent_endpoint
     async def shut_down(self) -> None:
+        """Stop listening."""
+        self._services.close()
+
+
+class LighthouseServices:
+    """What ``LighthouseActor`` runs, with the same arguments and errors."""
+
+    def __init__(self, config: RunConfig, token: str, tls: Tls | None, page_token: str = "") -> None:
+        # Each replica takes up to four descriptors, and the usual soft limit is 1024.
+        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        self._config = config.lighthouse
+        self._timeout_ms = config.known_death_ms
+        self._token = token
+        self._tls = tls
+        self._gate_tls = gate_tls(config.lighthouse)
+        self._page_token = page_token
+        self._relay: HeartbeatRelay | None = None
+        self._gate: Gate | None = None
+        self._server: Any = None
+        self._registry: RegistryServer | None = None
+
+    def start(self, ports: Ports, roll: Membership, on_stranger: Callable[[str], object]) -> Listening:
+        """Start the servers. ``on_stranger`` is the gate's."""
+        config = self._config
+        self._registry = RegistryServer(config.host, ports.registry, self._token, tls=self._tls, roll=roll)
+        if self._gate_tls is None:
+            lighthouse = direct = config.address or _url(
+                config.host, self._start_lighthouse(config.host, ports.lighthouse)
+            )
+        else:
+            inner = self._start_lighthouse(LOOPBACK, 0)
+            self._gate = Gate(
+                config.host,
+                ports.lighthouse,
+                lighthouse_port=inner,
+                tls=self._gate_tls,
+                token=self._page_token,
+                on_stranger=on_stranger,
+            )
+            lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
+        if self._timeout_ms < config.heartbeat_timeout_ms:
+            self._relay = HeartbeatRelay(direct, self._registry.alive, self._timeout_ms)
+        return Listening(lighthouse=lighthouse, registry=self._registry.url, process=_this_process())
+
+    def close(self) -> None:
         """Stop listening."""
         if self._gate is not None:
             self._gate.close()

@@ -299,6 +299,20 @@ def world(replicas: int, config: DilocoConfig = CONFIG, *, steps: int = 100) -> 
             made.close()
 
 
+def test_a_group_that_has_waited_for_long_is_set_up_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_train.exchange.group._MOST_CHECKS", 0)
+    with world(2) as run:
+        waiting, slow = run.replicas
+        rebuilds: list[bool] = []
+        monkeypatch.setattr(waiting.seat, "rebuild_group", lambda *, broken: rebuilds.append(broken))
+        slow.strike = lambda point: point == "vote" and wait_until(lambda: waiting.group.is_worn)
+        run.interval()
+        monkeypatch.setattr("elastic_train.exchange.group._MOST_CHECKS", 10**9)
+        slow.strike = lambda point: None
+        run.interval()
+    assert rebuilds == [True, False]
+
+
 def test_replicas_commit_the_mean_of_what_they_learned_by_their_tokens() -> None:
     with world(2) as run:
         one, two = run.replicas

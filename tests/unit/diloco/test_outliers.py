@@ -1,17 +1,21 @@
 """Which updates are outliers, and which losses are spikes: the decisions, without a group."""
 
+import dataclasses
 import json
 import math
 import random
+import statistics
 from dataclasses import replace
 
 import pytest
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
 from torch import nn
 
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.recent_syncs import WINDOW, LossSpike, RecentSyncs
-from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, PeerSizes, classify, scaled_up
 from elastic_train.replica.titan.muon import Muon
 from tests.support.reports import ROW
 
@@ -236,3 +240,21 @@ def test_a_noisy_loss_and_an_unknown_one_are_no_spikes():
 
     assert spikes(*(chance.gauss(2.0, 0.3) for _ in range(500))) == {}
     assert spikes(*[3.0] * 5, math.nan, (math.nan, 3.0)) == {}
+
+
+@given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5), st.sampled_from([0.0, 1.0, 2.5])), max_size=9))
+def test_the_peers_size_is_the_lower_median_of_the_others(updates: list[tuple[int, int, float]]) -> None:
+    blank = MemberReport.from_ints([0] * len(dataclasses.fields(MemberReport)))
+    rows = [
+        dataclasses.replace(blank, slot=slot, norm=norm, largest=largest, lr_sum=lr_sum)
+        for slot, (norm, largest, lr_sum) in enumerate(updates)
+    ]
+    # The first is no member.
+    sizes = PeerSizes(rows[1:])
+    for row in rows:
+        peers = [peer for peer in rows[1:] if peer is not row and peer.lr_sum]
+        medians = (
+            statistics.median_low(scaled_up(getattr(peer, name), peer.lr_sum, row.lr_sum) for peer in peers)
+            for name in ("norm", "largest")
+        )
+        assert sizes.of_peers(row) == (tuple(medians) if peers else None)

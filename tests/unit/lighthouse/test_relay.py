@@ -1,16 +1,18 @@
 """How long the Lighthouse counts a replica as alive, with the registry's heartbeats passed on to it."""
 
 from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 from torchft.coordination import LighthouseClient
 
 from elastic_train.clock import ManualClock
+from elastic_train.config import LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import HeartbeatRelay
 from elastic_train.lighthouse.registry import Registry, RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
-from elastic_train.replica.torchft_manager import ManagerAddress, RegistryHeartbeat
+from elastic_train.replica.torchft_manager import ManagerAddress, RegistryHeartbeat, heartbeat_period_s
 from tests.support.outer import HOST, lighthouse
 from tests.support.waiting import wait_until
 
@@ -54,3 +56,13 @@ def test_a_quorum_waits_for_a_silent_replica_as_long_as_it_counts_as_alive():
             client.quorum("asks", timedelta(seconds=1.5))
         alive.remove("silent")
         assert [member.replica_id for member in client.quorum("asks", timedelta(seconds=30)).participants] == ["asks"]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "known_death_ms", "period_s"),
+    [(4, 300, 0.1), (15, 300, 0.1), (64, 1280, 0.256), (125, 2500, 0.5), (126, 5000, 1.0), (1024, 5000, 1.0)],
+)
+def test_heartbeats_get_rarer_as_the_replicas_get_more(replicas, known_death_ms, period_s):
+    config = RunConfig(orchestrator=OrchestratorConfig(replicas=replicas))
+    assert (config.known_death_ms, heartbeat_period_s(config)) == (known_death_ms, period_s)
+    assert heartbeat_period_s(replace(config, lighthouse=LighthouseConfig(address="http://other:1"))) == 0.1
