@@ -21,6 +21,10 @@
 - ``lifecycle``: the state machine of a replica
 - ``run_state``: the state of a run, computed from its log
 - ``run_records``: the parts of that state: replicas, syncs, quorums, waits
+- ``outer_steps``: its tokens and losses by outer step, thinned in a long run
+- ``run_log``: reading a run folder's log, from a saved state on
+- ``log_cache``: the files of those saved states
+- ``object_json``: objects as JSON and back
 - ``recovery_times``: each failure in the log, and the phases of its recovery
 - ``learning``: the held-out loss from the start on, fences, and spikes of the loss
 - ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint
