@@ -1,23 +1,23 @@
 """The runs that led to a checkpoint, read from the log beside it, or from that of its folder's owner.
 
 That log has a digest of the runs before its own. Logs of older releases have none, so their checkpoints are followed
-from folder to folder, as far as those are still there. A log is read in pieces, and one at a time.
+from folder to folder, as far as those are still there. A log is read from its saved state on.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import os
 import tomllib
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from elastic_train.config import ConfigError, RunConfig, load_config
-from elastic_train.events import each_record
 from elastic_train.learning import Earlier, Subject
+from elastic_train.run_log import after_events
 from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
@@ -71,22 +71,22 @@ def owning_run(folder: Path) -> Path | None:
         return None
 
 
-def state_beside(checkpoint: Path) -> RunState | None:
-    """Return the state after the events of the run that wrote a checkpoint; None if they cannot be read."""
+def state_beside(checkpoint: Path, say: Callable[[str], None] = logger.warning) -> RunState | None:
+    """Return the state after the events of the run that wrote a checkpoint; None if they cannot be read.
+
+    Args:
+        say: gets the reason if reading takes long.
+    """
     folders = filter(None, (owning_run(checkpoint.parent), *checkpoint.parents))
     folder = next((folder for folder in folders if os.path.isfile(folder / "events.jsonl")), None)
     if folder is None:
         return None
-    run_state = RunState()
-    run_state.found_in = str(folder)
     try:
-        for event in each_record(folder / "events.jsonl"):
-            # A damaged event must not hide all that follow.
-            with contextlib.suppress(LookupError, TypeError, ValueError):
-                run_state.apply(event)
+        run_state = after_events(folder, RunState, say)
     except OSError as error:
         logger.warning("the run before %s is left out of the figures: %s", checkpoint, error)
         return None
+    run_state.found_in = str(folder)
     return run_state
 
 

@@ -157,18 +157,15 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
 
 def _has_finished(run_dir: Path, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
-    from elastic_train.events import read_all
     from elastic_train.orchestrator.checkpoint_history import checkpoint_folder
-    from elastic_train.orchestrator.run_folder import RunFolder
     from elastic_train.replica.checkpoint.storage import valid_checkpoints
+    from elastic_train.run_log import after_events
+    from elastic_train.run_state import RunState
 
-    last_step = 0
-    for event in read_all(RunFolder(run_dir).events):
-        if event["event"] == "run_finished" and event["status"] == "succeeded":
-            return True
-        if event["event"] == "sync_committed":
-            last_step = max(last_step, event["inner_step"])
-    if last_step < config.training.steps:
+    run_state = after_events(run_dir, RunState)
+    if run_state.status == "succeeded":
+        return True
+    if run_state.committed_step < config.training.steps:
         return False
     # The controller was stopped at the very end. No run can resume from a checkpoint of the last step.
     newest = next(valid_checkpoints(checkpoint_folder(run_dir, config.checkpoint.folder), []), None)
@@ -212,9 +209,9 @@ def _view(config: RunConfig) -> LiveView:
 
         return WithDashboard(host=config.dashboard.host, port=config.dashboard.port)
 
-    from elastic_train.observe.live import LiveView
+    from elastic_train.observe.cache_keeper import WithCache
 
-    return LiveView()
+    return WithCache()
 
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int:

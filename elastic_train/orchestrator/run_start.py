@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -14,6 +16,8 @@ from elastic_train.learning import Earlier, Subject
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.run_state import RunState
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +35,12 @@ class Beginning:
 async def log_start(run: RunContext, name: str) -> None:
     """Write run_started, and run_resumed if the run goes on from a checkpoint."""
     config, checkpoint = run.config, run.run_attempt.checkpoint
-    begins = await asyncio.to_thread(beginning, config, checkpoint)
+    loop = asyncio.get_running_loop()
+
+    def say(text: str) -> None:
+        loop.call_soon_threadsafe(lambda: run.log.emit("note", text=text))
+
+    begins = await asyncio.to_thread(beginning, config, checkpoint, say)
     subject = replace(begins.subject, held_out_key=_held_out_key(config, run.data))
     run.log.emit(
         "run_started",
@@ -56,12 +65,14 @@ async def log_start(run: RunContext, name: str) -> None:
         )
 
 
-def beginning(config: RunConfig, checkpoint: Checkpoint | None) -> Beginning:
+def beginning(
+    config: RunConfig, checkpoint: Checkpoint | None, say: Callable[[str], None] = logger.warning
+) -> Beginning:
     """Return what a run begins with. A checkpoint has neither a plan nor losses, so read the log beside it."""
     subject = Subject.of_config(config)
     if checkpoint is None:
         return Beginning(tokens=_step_tokens(config) * config.training.steps, subject=subject)
-    facts, before = checkpoint.facts, lineage.state_beside(checkpoint.path)
+    facts, before = checkpoint.facts, lineage.state_beside(checkpoint.path, say)
     earlier, weights = lineage.led_to(before, facts.outer_step)
     trained, planned = facts.tokens, 0
     if before is not None and before.outer_step >= facts.outer_step and before.tokens_before is not None:
