@@ -155,7 +155,9 @@ def test_each_port_is_in_the_table_and_answers_a_stranger_as_it_says(
         ports = [(row_of(run, listener, rows), listener) for listener in found]
         assert {row for row, _ in ports} == set(rows)
         counts = Counter((row.what, listener.pid) for row, listener in ports if row.what not in THREADS)
-        assert max(counts.values()) == 1, f"a process has a port more than docs/security.md says: {counts}"
+        # A row lists the ports of one process with commas.
+        surplus = [(what, count) for (what, _), count in counts.items() if count > len(what.split(", "))]
+        assert not surplus, f"a process has a port more than docs/security.md says: {surplus}"
 
         # A port on loopback is tried at its machine's address.
         attempts = [(CLIENTS.get(row.what, "tcp"), listener.node.host, listener.port) for row, listener in ports]
