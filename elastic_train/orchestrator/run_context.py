@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from elastic_train.data.run_data import RunData
 from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.line_file import Lines
+from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import (
     Failure,
@@ -51,6 +53,8 @@ class RunContext:
     """Authenticates requests to the registry and to replicas. Unique to this run, and never stored."""
     standby_gate: StandbyGate = field(default_factory=StandbyGate)
     """Decides when a standby may start."""
+    local_starts: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(4 * usable_cores()))
+    """Limits the replicas that start on this machine at once. Monarch gives up on a process that needs 30 s."""
     draining: bool = False
     """Whether the run is interrupted. No replica is restarted then."""
     retries_last_state: bool = False

@@ -289,18 +289,20 @@ class ReplicaSlot:
             return self._logged(self._hosts.abandon_actor_group(lost))
 
     async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainResult | ReplicaFailure:
-        actor_group = self._hosts.ensure_actor_group(self._number, self._emit)
-        if not self._hosts.has_data and (data := self._run.data) is not None:
-            run_attempt.barrier.hold_up(self.slot)
-            if (unprepared := await actor_group.prepare_data(incarnation, data)) is not None:
-                return unprepared
-            self._hosts.has_data = True
-            # Others may have been released meanwhile.
-            self._hosts.segments.incarnation = incarnation = replace(incarnation, joining=run_attempt.barrier.released)
-        run_attempt.barrier.let_start(self.slot)
-        self._run.standby_gate.starts(self.slot)
-        if (failure := await actor_group.start(incarnation)) is not None:
-            return failure
+        async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():
+            actor_group = self._hosts.ensure_actor_group(self._number, self._emit)
+            if not self._hosts.has_data and (data := self._run.data) is not None:
+                run_attempt.barrier.hold_up(self.slot)
+                if (unprepared := await actor_group.prepare_data(incarnation, data)) is not None:
+                    return unprepared
+                self._hosts.has_data = True
+                # Others may have been released meanwhile.
+                incarnation = replace(incarnation, joining=run_attempt.barrier.released)
+                self._hosts.segments.incarnation = incarnation
+            run_attempt.barrier.let_start(self.slot)
+            self._run.standby_gate.starts(self.slot)
+            if (failure := await actor_group.start(incarnation)) is not None:
+                return failure
         self.apply(Trigger.READY)
         if incarnation.joining:
             return await actor_group.train()
