@@ -130,7 +130,16 @@ class ProcessWatch:
         except OSError:
             return None
         has_status = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
-        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if has_status else None
+        return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if has_status else self._held_up_status()
+
+    def _held_up_status(self) -> int | None:
+        """Return the status of a process whose exit waits for a file system. Its parent is told only afterwards."""
+        folder = Path(f"/proc/{self.process[0]}")
+        with suppress(OSError):
+            if self.ended and any(_STORAGE_WAITS.search(path.read_bytes()) for path in folder.glob("task/*/wchan")):
+                # exit_code of proc(5), which is 0 until the main thread has come that far.
+                return int((folder / "stat").read_bytes().rpartition(b")")[2].split()[49]) or signal.SIGKILL.value
+        return None
 
     def close(self) -> None:
         """Stop watching; a second call does nothing."""

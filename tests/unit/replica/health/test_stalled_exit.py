@@ -1,10 +1,12 @@
 import asyncio
+import signal
+from contextlib import closing
 from pathlib import Path
 
 import psutil
 import pytest
 
-from elastic_train.replica.health.process_watch import end_all, is_alive
+from elastic_train.replica.health.process_watch import ProcessWatch, end_all, is_alive
 from tests.support.disks import disk_or_skip
 from tests.support.programs import running
 from tests.support.waiting import wait_until
@@ -27,4 +29,6 @@ def test_a_killed_process_that_waits_for_a_stalled_disk_counts_as_ended(tmp_path
         with disk.stalled():
             wait_until(lambda: process.status() != psutil.STATUS_RUNNING)
             assert is_alive((child.pid, process.create_time()))
-            asyncio.run(end_all([(child.pid, process.create_time())]))
+            with closing(ProcessWatch((child.pid, process.create_time()))) as watch:
+                asyncio.run(end_all([watch.process]))
+                assert wait_until(watch.status, within_s=10) == signal.SIGKILL
