@@ -19,6 +19,13 @@ from elastic_train.config import ConfigError, RunConfig, load_config
 from elastic_train.learning import Earlier, Subject
 from elastic_train.run_log import after_events
 from elastic_train.run_state import RunState
+from elastic_train.store_path import (
+    Location,
+    StorePath,
+    is_same_place,
+    is_url,
+    location,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -34,30 +41,41 @@ class FolderOwner(NamedTuple):
     run_dir: str
     job: str
     """The id in its ``job.json``; empty if it has none."""
+    base: str = ""
+    """On a store, as the fields that follow: the URL at which the run was started."""
+    t: float = 0.0
+    """When it took the folder. This tells runs apart that have one path on different machines."""
+    began_from: str = ""
+    """The checkpoint that it resumed; empty: none."""
+    began_step: int = 0
 
 
-def take_folder(folder: Path, owner: FolderOwner) -> bool:
+def take_folder(folder: Location, owner: FolderOwner) -> bool:
     """Create a folder if need be, and mark it. Return False if another run has done so before."""
+    if isinstance(folder, StorePath):
+        return (folder / _OWNER_FILE).create(json.dumps(owner._asdict(), indent=1).encode())
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / _OWNER_FILE).open("x", encoding="utf-8") as file:
-            json.dump(owner._asdict(), file, indent=1)
+            json.dump({"run_dir": owner.run_dir, "job": owner.job}, file, indent=1)
     except OSError:
         # A folder that cannot be written is reported by the first save.
         return not os.path.lexists(folder / _OWNER_FILE)
     return True
 
 
-def owner_of(folder: Path) -> FolderOwner | None:
+def owner_of(folder: Location) -> FolderOwner | None:
     """Return the owner of a checkpoint folder; None if it names none, as those of earlier releases."""
     try:
         content = json.loads((folder / _OWNER_FILE).read_bytes())
-        return FolderOwner(run_dir=str(content["run_dir"]), job=str(content["job"]))
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        defaults = FolderOwner._field_defaults
+        further = {name: type(default)(content.get(name, default)) for name, default in defaults.items()}
+        return FolderOwner(run_dir=str(content["run_dir"]), job=str(content["job"]), **further)
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
         return None
 
 
-def owning_run(folder: Path) -> Path | None:
+def owning_run(folder: Location) -> Path | None:
     """Return the folder of the run that owns a checkpoint folder; None if it is unknown or gone."""
     owner = owner_of(folder)
     if owner is None:
@@ -66,18 +84,19 @@ def owning_run(folder: Path) -> Path | None:
     try:
         # The run may have been deleted, and a newer one have its path.
         config = tomllib.loads((run_dir / "config.toml").read_text(encoding="utf-8"))
-        return run_dir if folder.samefile(run_dir / config["checkpoint"]["folder"]) else None
+        return run_dir if is_same_place(folder, location(config["checkpoint"]["folder"], run_dir)) else None
     except (OSError, ValueError, LookupError, TypeError):
         return None
 
 
-def state_beside(checkpoint: Path, say: Callable[[str], None] = logger.warning) -> RunState | None:
+def state_beside(checkpoint: Location, say: Callable[[str], None] = logger.warning) -> RunState | None:
     """Return the state after the events of the run that wrote a checkpoint; None if they cannot be read.
 
     Args:
         say: gets the reason if reading takes long.
     """
-    folders = filter(None, (owning_run(checkpoint.parent), *checkpoint.parents))
+    above = checkpoint.parents if isinstance(checkpoint, Path) else ()
+    folders = filter(None, (owning_run(checkpoint.parent), *above))
     folder = next((folder for folder in folders if os.path.isfile(folder / "events.jsonl")), None)
     if folder is None:
         return None
@@ -90,7 +109,7 @@ def state_beside(checkpoint: Path, say: Callable[[str], None] = logger.warning) 
     return run_state
 
 
-def config_in(run_dir: Path) -> RunConfig | None:
+def config_in(run_dir: Location) -> RunConfig | None:
     """Return a run's config; None if the folder has none that can be read."""
     try:
         return load_config(run_dir / "config.toml", {}, {}).config
@@ -110,7 +129,7 @@ def led_to(run_state: RunState | None, outer_step: int) -> tuple[Earlier, str]:
             return earlier, _subject(run_state).weights
         if learning.earlier is not None:
             return learning.earlier.then(earlier), learning.subject.weights
-        run_state, outer_step = state_beside(Path(checkpoint.path)), checkpoint.outer_step
+        run_state, outer_step = _state_before(checkpoint.path), checkpoint.outer_step
     return earlier, ""
 
 
@@ -119,9 +138,14 @@ def complete(run_state: RunState) -> None:
     learning, checkpoint = run_state.learning, run_state.resumed_from
     learning.subject = _subject(run_state)
     if checkpoint is not None and learning.earlier is None:
-        earlier, weights = led_to(state_beside(Path(checkpoint.path)), checkpoint.outer_step)
+        earlier, weights = led_to(_state_before(checkpoint.path), checkpoint.outer_step)
         learning.go_on_from(earlier)
         learning.subject = replace(learning.subject, weights=weights)
+
+
+def _state_before(checkpoint: str) -> RunState | None:
+    # A log that names a store has its own digest, and a reader of logs must not wait for a store.
+    return None if is_url(checkpoint) else state_beside(Path(checkpoint))
 
 
 def _subject(run_state: RunState) -> Subject:

@@ -18,6 +18,8 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import cache
+from itertools import count
 from pathlib import Path
 from typing import IO, Any, Literal, TypeVar
 
@@ -43,6 +45,7 @@ _PAUSE_S = 2.0
 _FIRST_ANSWER_S = 20.0
 _READ_AHEAD = 1 << 20
 _LARGEST_READ = 64 << 20
+_CLIENTS_LOCK = threading.Lock()
 
 
 class StoreRefused(RuntimeError):
@@ -68,15 +71,16 @@ class StorePath:
         return self.key.rpartition("/")[2]
 
     @property
+    def suffix(self) -> str:
+        return Path(self.name).suffix
+
+    @property
     def parent(self) -> StorePath:
         """A bucket is its own parent."""
         return StorePath(self.scheme, self.key.rpartition("/")[0] or self.key)
 
     def resolve(self) -> StorePath:
         return self
-
-    def samefile(self, other: Location) -> bool:
-        return self == other
 
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
         """Do nothing: a prefix exists once it has an object."""
@@ -134,7 +138,11 @@ class StorePath:
     def upload(self, fill: Callable[[IO[bytes]], T]) -> T:
         """Write a large object, which appears only when it is complete. After an outage ``fill`` begins anew."""
 
+        attempts = count()
+
         def attempt(client: Any) -> T:
+            if next(attempts):
+                self.parent.abort_uploads(self.__eq__)
             file = client.open(self.key, "wb")
             try:
                 result = fill(file)
@@ -161,12 +169,18 @@ class StorePath:
                 page = client.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix, **after)
                 for upload in page.get("Uploads", ()):
                     if is_dead(StorePath(self.scheme, f"{bucket}/{upload['Key']}")):
-                        client.abort_mpu(bucket, upload["Key"], upload["UploadId"])
+                        # Its writer may have just ended it.
+                        with contextlib.suppress(FileNotFoundError):
+                            client.abort_mpu(bucket, upload["Key"], upload["UploadId"])
                 if not page.get("IsTruncated"):
                     return
                 after = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
 
-        self._ask(abort)
+        try:
+            self._ask(abort)
+        except StoreRefused as refusal:
+            # This takes permissions of its own, without which checkpoints work all the same.
+            logger.warning("unfinished uploads stay, unless the bucket has a lifecycle rule for them: %s", refusal)
 
     def unlink(self, missing_ok: Literal[True]) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -264,8 +278,8 @@ class _Download(io.RawIOBase):
         view[: len(piece)] = piece
         return len(piece)
 
-    def _next(self, count: int) -> bytes:
-        end = min(self._offset + count, self._size)
+    def _next(self, most: int) -> bytes:
+        end = min(self._offset + most, self._size)
         piece = self._path.read_bytes(self._offset, end) if end > self._offset else b""
         self._offset += len(piece)
         return piece
@@ -303,17 +317,28 @@ def location(text: str, below: Path | None = None) -> Location:
     return Path(text) if below is None else below / text
 
 
+def is_same_place(one: Location, other: Location) -> bool:
+    """Return whether two paths lead to one place. On disks, raise OSError if either is missing."""
+    return one.samefile(other) if isinstance(one, Path) and isinstance(other, Path) else one == other
+
+
 def without_secrets(text: str) -> str:
     """Return a text without the user, password and query of the URLs in it."""
     return _SECRETS.sub("...", text) if "://" in text else text
 
 
 def _client(scheme: str) -> Any:
-    """Return fsspec's file system, of which it keeps one for each thread."""
+    """Return fsspec's file system. Its own cache would keep one for each thread that ever asked."""
+    with _CLIENTS_LOCK:
+        return _client_of(scheme, os.getpid())
+
+
+@cache
+def _client_of(scheme: str, process: int) -> Any:
     import fsspec
 
     try:
-        return fsspec.filesystem(scheme, use_listings_cache=False)
+        return fsspec.filesystem(scheme, use_listings_cache=False, skip_instance_cache=True)
     except ImportError as error:
         extra = _EXTRAS[scheme]
         raise StoreRefused(

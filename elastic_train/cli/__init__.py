@@ -37,6 +37,7 @@ from elastic_train.cli.repeated_flags import refuse_repeated
 from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.store_path import StoreRefused
 
 WRONG_CONFIG = 2
 
@@ -108,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         code = _refuse(error.format_message())
     except ConfigError as error:
         code = _refuse(*str(error).split("\n"))
-    except EnvironmentProblem as error:
+    except (EnvironmentProblem, StoreRefused) as error:
         code = _refuse(str(error))
     except OSError as error:
         if error.filename is None and error.errno != errno.ENOSPC:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import click
@@ -15,6 +14,7 @@ from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.key_conditions import notes_on_cpu, remark
 from elastic_train.config.keys import Key, keys, sections, value_text
+from elastic_train.store_path import Location
 
 USUAL_KEYS = (
     "model.flavor",
@@ -151,7 +151,7 @@ def _is_value(word: str) -> bool:
 
 
 def load(
-    config: Path, flags: Mapping[str, str | None], *, is_users: bool = True, resumed: Path | None = None
+    config: Location, flags: Mapping[str, str | None], *, is_users: bool = True, resumed: Location | None = None
 ) -> Loaded:
     """Load a config file with the flags applied, and add the notes on this machine's device and the outer optimizer.
 

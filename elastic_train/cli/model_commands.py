@@ -7,12 +7,13 @@ from pathlib import Path
 import click
 
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.path_arguments import FOLDER, LATEST
+from elastic_train.cli.path_arguments import FOLDER, FOLDER_OR_URL, LATEST
 from elastic_train.number_flags import FiniteFloat
+from elastic_train.store_path import Location, StorePath
 
 
 @click.command("export", short_help="Export a run's model in Hugging Face's format.")
-@click.argument("run_dir", type=FOLDER, default=LATEST)
+@click.argument("run_dir", type=FOLDER_OR_URL, default=LATEST)
 @click.option("--to", type=click.Choice(["hf"]), default="hf", show_default=True, help="Format: Hugging Face's.")
 @click.option("--out", type=FOLDER, required=True, metavar="DIR", help="Output folder, new or empty.")
 @click.option("--step", type=click.IntRange(min=0), help="Step of the checkpoint. [default: the newest valid one]")
@@ -21,21 +22,20 @@ from elastic_train.number_flags import FiniteFloat
     type=click.Choice(["float32", "bfloat16", "float16"]),
     help="Type of the weights. [default: the checkpoint's]",
 )
-def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str | None) -> int:
+def export_model(run_dir: Location, to: str, out: Path, step: int | None, dtype: str | None) -> int:
     """Export the model of the run in RUN_DIR (outputs/latest): weights, config and tokenizer.
 
-    The run may still be training.
+    RUN_DIR may be the URL of its checkpoints. The run may still be training.
     """
-    from elastic_train.observe.status import find_run
-
     ignore_write_errors()
-    for line in write_weights(find_run(run_dir), out, step, dtype):
+    run, step = _run_and_step(run_dir, step)
+    for line in write_weights(run, out, step, dtype):
         click.echo(line)
     return 0
 
 
 @click.command(short_help="Generate text with a trained model.")
-@click.argument("model", type=FOLDER, default=LATEST)
+@click.argument("model", type=FOLDER_OR_URL, default=LATEST)
 @click.option("--prompt", default="", help="Text to continue, or with --chat the user's message. [default: empty]")
 @click.option(
     "--chat", is_flag=True, help="Put the prompt into the model's chat template, and print the answer to its end."
@@ -61,11 +61,11 @@ def export_model(run_dir: Path, to: str, out: Path, step: int | None, dtype: str
     "--seed", type=click.IntRange(0, 2**32 - 1), default=0, show_default=True, help="Random seed for sampling."
 )
 def generate(
-    model: Path, prompt: str, chat: bool, max_new_tokens: int, temperature: float, top_k: int, seed: int
+    model: Location, prompt: str, chat: bool, max_new_tokens: int, temperature: float, top_k: int, seed: int
 ) -> int:
     """Generate text with MODEL, as a quick check.
 
-    MODEL is a run's folder (outputs/latest), or a model in Hugging Face's format.
+    MODEL is a run's folder (outputs/latest), the URL of its checkpoints, or a model in Hugging Face's format.
     """
     if chat and not prompt:
         raise click.UsageError("--chat needs the user's message: give it with --prompt")
@@ -73,16 +73,16 @@ def generate(
     from contextlib import ExitStack
     from tempfile import TemporaryDirectory
 
-    from elastic_train.observe.status import find_run
     from elastic_train.replica.weights import generate as generation
 
     with ExitStack() as stack:
-        if not (model / "config.json").is_file():
-            run_dir, model = find_run(model), Path(stack.enter_context(TemporaryDirectory(prefix="elastic-train-")))
+        if isinstance(model, StorePath) or not (model / "config.json").is_file():
+            run, step = _run_and_step(model, None)
+            model = Path(stack.enter_context(TemporaryDirectory(prefix="elastic-train-")))
 
             from elastic_train.replica.weights.export import export
 
-            for note in export(run_dir, model).inexact:
+            for note in export(run, model, step=step).inexact:
                 click.echo(f"note: {note}", err=True)
         generation.generate(
             model, prompt, chat=chat, max_new_tokens=max_new_tokens, temperature=temperature, top_k=top_k, seed=seed
@@ -90,7 +90,7 @@ def generate(
     return 0
 
 
-def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str | None = None) -> list[str]:
+def write_weights(run_dir: Location, out: Path, step: int | None = None, dtype: str | None = None) -> list[str]:
     """Export the model of a run to `out` in Hugging Face's format, and return a summary."""
     from elastic_train.observe.messages import size
     from elastic_train.replica.weights.export import export
@@ -98,6 +98,27 @@ def write_weights(run_dir: Path, out: Path, step: int | None = None, dtype: str 
     exported = export(run_dir, out, step=step, dtype=dtype)
     what = f"the model of step {exported.checkpoint.facts.step}, {size(exported.size)} in {exported.dtype}"
     return [*(f"note: {note}" for note in (*exported.passed, *exported.inexact)), f"{out}: {what}"]
+
+
+def _run_and_step(named: Location, step: int | None) -> tuple[Location, int | None]:
+    """Return the folder of the run that an argument names, and the step, which the URL of a checkpoint gives too."""
+    if isinstance(named, Path):
+        from elastic_train.observe.status import find_run
+
+        return find_run(named), step
+
+    from elastic_train.orchestrator.store_runs import continuations
+    from elastic_train.replica.checkpoint.storage import RUN_FILES, checkpoint_path, step_folders, step_in_name
+
+    named.require()
+    if (its_step := step_in_name(named)) is not None:
+        return named.parent / RUN_FILES, its_step if step is None else step
+
+    def has_it(folder: StorePath) -> bool:
+        found = step_folders(folder)
+        return bool(found) if step is None else checkpoint_path(folder, step) in found
+
+    return next(filter(has_it, continuations(named)), named) / RUN_FILES, step
 
 
 COMMANDS = (export_model, generate)

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from elastic_train.config import ConfigError
+from elastic_train.store_path import Location, is_url, parse_url, without_secrets
 
 OUTPUTS = "outputs"
 """The default of job.dump_folder."""
@@ -60,6 +61,21 @@ class SettledPath(click.ParamType[Path]):
         return settled(value)
 
 
+class PathOrUrl(click.ParamType[Location]):
+    """A folder, or a URL on an object store."""
+
+    name = "path"
+
+    def convert(self, value: str | Location, param: click.Parameter | None, ctx: click.Context | None) -> Location:
+        text = str(value)
+        if not is_url(text):
+            return settled(text)
+        try:
+            return parse_url(text)
+        except ValueError as error:
+            raise click.UsageError(f"{without_secrets(text)} {error}") from None
+
+
 class ConfigFile(click.ParamType[Path]):
     """A config file, or the name of an example."""
 
@@ -70,4 +86,5 @@ class ConfigFile(click.ParamType[Path]):
 
 
 FOLDER = SettledPath()
+FOLDER_OR_URL = PathOrUrl()
 CONFIG = ConfigFile()

@@ -10,9 +10,10 @@ import click
 
 from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
-from elastic_train.cli.path_arguments import CONFIG, FOLDER, settled
+from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, settled
 from elastic_train.cli.train_commands import inherited_keys, load_named
 from elastic_train.number_flags import FiniteFloat
+from elastic_train.store_path import is_url, location
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
 
@@ -65,7 +66,9 @@ def _manifests(
 
     With --resume and without CONFIG, continue with that run's own config, which this machine must see.
     """
-    loaded, name = load_named(config, None if resume is None else Path(resume), flags)
+    if resume is not None and is_url(resume):
+        resume = str(FOLDER_OR_URL.convert(resume, None, None))
+    loaded, name = load_named(config, None if resume is None else location(resume), flags)
 
     from elastic_train.orchestrator.manifests import manifest_notes, manifests, write
     from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml

@@ -12,7 +12,7 @@ import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from typing import Any
 
 from pydantic import ValidationError
@@ -46,6 +46,7 @@ from elastic_train.config.torchtitan_names import (
     answer,
 )
 from elastic_train.config.validation_checks import names_dataset
+from elastic_train.store_path import Location, StorePath
 
 MAX_PROBLEMS = 30
 """Problems that one error lists."""
@@ -90,12 +91,12 @@ class Loaded:
 
 
 def load_config(
-    path: Path,
+    path: Location,
     overrides: Mapping[str, str],
     environ: Mapping[str, str],
     *,
     is_users: bool = True,
-    resumed: Path | None = None,
+    resumed: Location | None = None,
 ) -> Loaded:
     """Load and check a config.
 
@@ -114,7 +115,7 @@ def load_config(
     named = frozenset(keys().keys() & (file.given | flags.given))
     stored: dict[str, Any] | None = None if resumed is None else {}
     holdout_notes: list[str] = []
-    if resumed is not None and os.path.exists(resumed):
+    if resumed is not None and (resumed.exists() if isinstance(resumed, StorePath) else os.path.exists(resumed)):
         stored = {key: one.value for key, one in read_file(resumed).given.items()}
         file, holdout_notes = _with_holdout(file, flags, stored)
     configured = file.given | flags.given
@@ -209,7 +210,7 @@ def _visible(problem: str) -> str:
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in problem)
 
 
-def read_file(path: Path) -> Layer:
+def read_file(path: Location) -> Layer:
     """Read the settings of a TOML file. Raise ConfigError if it is unreadable or not TOML."""
     try:
         tables, lines = toml_text.read_toml(path)

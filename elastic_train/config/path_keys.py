@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -17,6 +17,7 @@ from elastic_train.config.keys import Problem, keys, value_of, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
+from elastic_train.store_path import is_url, parse_url, without_secrets
 
 MAX_PATH = 4096
 
@@ -26,7 +27,8 @@ _SAME_PATHS = (*_HERE, "ssh", "slurm")
 _ALL = (*_SAME_PATHS, "kubernetes", "skypilot")
 
 _TORCHTITAN_DATASETS = ("c4", "c4_test", "c4_validation")
-_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
+_ON_STORES = ("checkpoint.folder", "checkpoint.initial_load_path")
+_SECRET_VARIABLES = ("AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _VARIABLE = re.compile(r"\$[A-Za-z_{]")
 
 
@@ -73,7 +75,7 @@ def settled_paths(config: RunConfig) -> tuple[dict[str, Any], list[Problem]]:
         try:
             return _settled(key, written, config.scheduler.kind)
         except ConfigError as error:
-            problems.append(Problem((name,), f"{name} = {value_text(written)} {error}"))
+            problems.append(Problem((name,), f"{name} = {value_text(without_secrets(written))} {error}"))
             return written
 
     values: dict[str, Any] = {key: settle(key, value_of(config, key), key) for key in _RULES}
@@ -85,7 +87,27 @@ def settled_paths(config: RunConfig) -> tuple[dict[str, Any], list[Problem]]:
         )
         for number, source in enumerate(config.training.sources)
     )
-    return {key: value for key, value in values.items() if value != value_of(config, key)}, problems
+    return {key: value for key, value in values.items() if value != value_of(config, key)}, [
+        *problems,
+        *_store_problems(config),
+    ]
+
+
+def _store_problems(config: RunConfig) -> Iterator[Problem]:
+    checkpoint = config.checkpoint
+    if checkpoint.initial_load_in_hf and is_url(checkpoint.initial_load_path or ""):
+        yield Problem(
+            ("checkpoint.initial_load_in_hf", "checkpoint.initial_load_path"),
+            "weights in Hugging Face's format are read from folders only: download them, and write that path",
+        )
+    if any(is_url(value_of(config, key) or "") for key in _ON_STORES):
+        for name, has_value, _ in (entry.partition("=") for entry in config.scheduler.environment):
+            if has_value and name in _SECRET_VARIABLES:
+                yield Problem(
+                    ("scheduler.environment",),
+                    f"scheduler.environment has a value for {name}, and every checkpoint holds the config: write "
+                    f'"{name}" alone, and export the variable',
+                )
 
 
 def is_same_value(config: RunConfig, key: str, stored: object) -> bool:
@@ -104,6 +126,11 @@ def _settled(key: str, written: str, scheduler: str) -> str:
     is_name = key.endswith(".dataset") and (written == "stdlib" or written.lower() in _TORCHTITAN_DATASETS)
     if not written or written == keys()[key].default or is_name:
         return written
+    if key in _ON_STORES and is_url(written):
+        try:
+            return str(parse_url(written))
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
     _check_spelling(written, rule)
     if scheduler not in rule.schedulers:
         # The readers of data expand ~ where they run.
@@ -152,5 +179,5 @@ def _check_spelling(written: str, rule: _Rule) -> None:
         raise ConfigError("has a backslash, or a control character that one stood for: write / between folders")
     if _VARIABLE.search(written):
         raise ConfigError("has a variable, which a config does not expand: write its value, or pass the key as a flag")
-    if _URL.match(written) and rule.role != "data":
+    if is_url(written) and rule.role != "data":
         raise ConfigError("is a URL, but only files and folders are supported: mount it, and write that path")

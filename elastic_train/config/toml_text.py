@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config.errors import ConfigError
+from elastic_train.store_path import Location
 
 MAX_BYTES = 1 << 20
 MAX_DEPTH = 16
@@ -64,7 +65,7 @@ def boolean(text: str) -> bool | None:
     return _BOOLEANS.get(text.strip().lower())
 
 
-def read_toml(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
+def read_toml(path: Location) -> tuple[dict[str, Any], dict[str, int]]:
     """Return the tables of a file, and the line of each name. Raise ConfigError if it is unreadable or not TOML."""
     text = _decoded(path, _content(path))
     try:
@@ -136,7 +137,7 @@ def _plain(dotted: str) -> str:
     return ".".join(part.strip().strip("\"'") for part in dotted[:MAX_WORD].split(".")[:MAX_DEPTH])
 
 
-def _content(path: Path) -> bytes:
+def _content(path: Location) -> bytes:
     if path.suffix == ".py":
         raise ConfigError(f"{path}: {_PYTHON}")
     try:
@@ -145,7 +146,7 @@ def _content(path: Path) -> bytes:
     except FileNotFoundError:
         raise ConfigError(f"{path}: there is no such file; name a TOML config, or {_INIT}") from None
     except IsADirectoryError:
-        inside = next(iter(sorted(path.glob("*.toml"))), None)
+        inside = next(iter(sorted(Path(str(path)).glob("*.toml"))), None)
         raise ConfigError(
             f"{path}: this is a folder; name a TOML config{f', such as {inside}' if inside else ''}"
         ) from None
@@ -161,7 +162,7 @@ def _content(path: Path) -> bytes:
     return content
 
 
-def _decoded(path: Path, content: bytes) -> str:
+def _decoded(path: Location, content: bytes) -> str:
     encoding = next((name for mark, name in _MARKS.items() if content.startswith(mark)), "utf-8")
     if encoding == "utf-8" and content[:2].count(0) == 1:
         # UTF-16 without a mark: a TOML file begins with an ASCII character, so one of its two bytes is zero.
@@ -180,7 +181,7 @@ def _decoded(path: Path, content: bytes) -> str:
     return text.lstrip("\ufeff").removesuffix("\x1a").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _not_toml(path: Path, text: str, complaint: str) -> str:
+def _not_toml(path: Location, text: str, complaint: str) -> str:
     if other := _other_format(path, text):
         return f"{path}: {other}"
     at = _AT.search(complaint)
@@ -190,7 +191,7 @@ def _not_toml(path: Path, text: str, complaint: str) -> str:
     return f"{path}:{at[1]}:{at[2]}: this is not valid TOML: {cause or _AT.sub('', complaint)}"
 
 
-def _other_format(path: Path, text: str) -> str:
+def _other_format(path: Location, text: str) -> str:
     """Return what to do with a file that is in another language; empty if it seems to be meant as TOML."""
     first = next((line for line in map(str.strip, text.split("\n")) if line and not line.startswith("#")), "")
     if first.startswith(("import ", "from ", "def ")):

@@ -228,8 +228,8 @@ class ParallelismConfig:
 
 @section
 class CheckpointConfig:
-    """Checkpoints on disk, for ``elastic-train run --resume``. A restarted replica does not read them: it gets its
-    state from a peer."""
+    """Checkpoints on a disk or an object store, for ``elastic-train run --resume``. A restarted replica does not read
+    them: it gets its state from a peer."""
 
     enable: bool = False
     """Write a checkpoint every checkpoint.interval steps. The final state is always written."""
@@ -238,7 +238,8 @@ class CheckpointConfig:
     """Save the positions in the data as well."""
 
     folder: Name = "checkpoint"
-    """Folder for checkpoints, under the run's folder."""
+    """Folder for checkpoints, under the run's folder, or an s3:// or gs:// URL, with which hosts need share no
+    folder."""
 
     interval: PositiveInt = 500
     """Inner steps between checkpoints. The lowest-numbered replica in the quorum takes each at the next outer sync, and
@@ -246,7 +247,7 @@ class CheckpointConfig:
 
     initial_load_path: str | None = None
     """Initial weights of a new run, as for fine-tuning, regardless of checkpoint.enable: checkpoint/step-<n> in a run's
-    folder, or with checkpoint.initial_load_in_hf a folder in Hugging Face's format."""
+    folder or at a URL, or with checkpoint.initial_load_in_hf a folder in Hugging Face's format."""
 
     initial_load_model_only: bool = True
     """Load only the parameters from checkpoint.initial_load_path."""

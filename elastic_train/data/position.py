@@ -12,13 +12,16 @@ from __future__ import annotations
 import warnings
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple, dataclass, fields
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import xxhash
 
 from elastic_train.config import ConfigError
+from elastic_train.store_path import Location
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint import StorageReader
 
 # Columns that the first release stored. In its states the later columns are 0, which means the same position.
 _FIRST_COLUMNS = 4
@@ -172,8 +175,8 @@ class PositionTable:
             )
 
 
-def stored_samples(checkpoint: Path) -> list[int]:
-    """Return the samples of each virtual shard that are in the checkpoint in a folder.
+def stored_samples(checkpoint: Location, reader: StorageReader) -> list[int]:
+    """Return the samples of each virtual shard that are in a checkpoint, which ``reader`` reads.
 
     Raises:
         ConfigError: it has no positions that can be read.
@@ -183,7 +186,6 @@ def stored_samples(checkpoint: Path) -> list[int]:
 
     key = f"dataloader.{POSITIONS}"
     try:
-        reader = dcp.FileSystemReader(checkpoint)
         stored: Mapping[str, Any] = reader.read_metadata().state_dict_metadata
         rows = torch.zeros(stored[key].size, dtype=torch.int64)
         # torch warns that it assumes a single process, which is intended.

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.data.folder_listing import DataFile, sampled
@@ -15,6 +15,10 @@ from elastic_train.data.run_data import DATA_FILE, RunData, data_of, readers_of,
 from elastic_train.data.selection import Selection
 from elastic_train.data.sources import Source, find_source, listed_files
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
+from elastic_train.store_path import Location
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint import StorageReader
 
 _NAMED = 3
 """How many files a message names."""
@@ -23,7 +27,7 @@ _NOTED_MISS = 0.02
 
 
 def continued(
-    config: RunConfig, data: RunData, checkpoint: Path, origin: Mapping[str, Any]
+    config: RunConfig, data: RunData, checkpoint: Location, origin: Mapping[str, Any]
 ) -> tuple[RunData, list[str]]:
     """Return the data of a resumed run, and remarks. A source has only the files that the checkpoint's positions count.
 
@@ -67,8 +71,11 @@ def continued(
     return replace(data, training=(*kept, *added), validation=validation), notes
 
 
-def tokens_read(config: RunConfig, data: RunData, checkpoint: Path) -> dict[str, int]:
+def tokens_read(config: RunConfig, data: RunData, checkpoint: Location, reader: StorageReader) -> dict[str, int]:
     """Return the tokens that a checkpoint has of each source of the ``continued`` data, by its section.
+
+    Args:
+        reader: of that checkpoint.
 
     Raises:
         ConfigError: its positions cannot be read.
@@ -76,7 +83,7 @@ def tokens_read(config: RunConfig, data: RunData, checkpoint: Path) -> dict[str,
     # The import takes seconds, and only a dry run needs this.
     from elastic_train.data.position import stored_samples
 
-    samples, usual = iter(stored_samples(checkpoint)), config.training.dataloader.virtual_shards
+    samples, usual = iter(stored_samples(checkpoint, reader)), config.training.dataloader.virtual_shards
     return {
         source.selection.section: sum(islice(samples, source.shards or usual)) * config.training.seq_len
         for source in data.training
@@ -176,7 +183,7 @@ def _missing(refusal: str, name: str) -> ConfigError:
     )
 
 
-def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tuple[Source, list[str]]:
+def _as_it_began(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
     """Return a source with the documents, the order and the tokens that it had, and remarks."""
     if before.kind == now.kind and (keys := selection_changes(before, now)):
         raise ConfigError(f"{refusal} other data: {', '.join(keys)}; give it the same data")
@@ -201,7 +208,7 @@ def _as_it_began(before: Source, now: Source, refusal: str, listing: Path) -> tu
     return now, []
 
 
-def _with_stored_files(before: Source, now: Source, refusal: str, listing: Path) -> tuple[Source, list[str]]:
+def _with_stored_files(before: Source, now: Source, refusal: str, listing: Location) -> tuple[Source, list[str]]:
     found = {file.name: file for file in now.files}
     if left_out := {file.name for file in before.files}.difference(found):
         if keys := _changed_keys(before, now):

@@ -20,6 +20,7 @@ from elastic_train.data.folder_listing import DataFile, sampled, size_text
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import Source, source_of, training_sources_found
 from elastic_train.data.tokenizer import Tokenizer, stored_template
+from elastic_train.store_path import Location
 
 DATA_FILE = "data.json"
 """In the folders of runs and checkpoints."""
@@ -159,7 +160,7 @@ def to_json(data: RunData) -> str:
     return f'{head[:-1]},\n"datasets": [{listed}]}}\n'
 
 
-def data_of(folder: Path) -> RunData | None:
+def data_of(folder: Location) -> RunData | None:
     """Return the data of the run or checkpoint in a folder; None if it is of the first release, which kept no list.
 
     Raises:

@@ -16,15 +16,18 @@ from typing import Any
 from elastic_train.events import read_records
 from elastic_train.lineage import owner_of, owning_run
 from elastic_train.orchestrator.run_folder import RunFolder, holds_run
+from elastic_train.orchestrator.store_runs import continuations
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
     MANIFEST,
+    RUN_FILES,
     Checkpoint,
     checkpoints_in,
     step_folders,
     step_in_name,
     step_of,
 )
+from elastic_train.store_path import Location, StorePath, is_url, location
 
 _LISTED = 20
 """How many steps a message lists."""
@@ -36,24 +39,35 @@ class RunStart:
 
     name: str = ""
     t: float = 0.0
-    checkpoint: Path | None = None
+    checkpoint: Location | None = None
     step: int = 0
     """That of the checkpoint."""
 
 
-def is_checkpoint(resume: Path) -> bool:
+def is_checkpoint(resume: Location) -> bool:
     """Return whether the path names one checkpoint, which may be missing or damaged."""
-    return (resume / MANIFEST).exists() or (step_in_name(resume) is not None and not holds_run(resume))
+    is_run = isinstance(resume, Path) and holds_run(resume)
+    return (resume / MANIFEST).exists() or (step_in_name(resume) is not None and not is_run)
 
 
-def resumed_run(resume: Path) -> Path | None:
+def resumed_run(resume: Location) -> Location | None:
     """Return the folder whose ``config.toml`` belongs to a ``--resume`` argument; None if there is none.
 
     The argument is a run, a folder of runs with ``latest``, a checkpoint or a folder of checkpoints. A checkpoint
     whose run cannot be found is that folder itself, as it has a copy of the config.
+
+    On a store the result is a folder ``RUN_FILES``, which as an argument names that run. The URL of a folder of
+    checkpoints names the newest run that went on from it.
     """
+    if isinstance(resume, StorePath):
+        if is_checkpoint(resume):
+            places: list[Location] = [resume.parent / RUN_FILES, resume]
+        else:
+            runs = [resume] if resume.name == RUN_FILES else [folder / RUN_FILES for folder in continuations(resume)]
+            places = [*runs, *step_folders(resume)]
+        return next((folder for folder in places if (folder / CONFIG_FILE).is_file()), None)
     resume = resume.resolve()
-    checkpoints = [resume] if is_checkpoint(resume) else step_folders(resume)
+    checkpoints = [resume] if is_checkpoint(resume) else [resume / path.name for path in step_folders(resume)]
     above = filter(holds_run, resume.parents) if checkpoints else [(resume / "latest").resolve()]
     own = [] if is_checkpoint(resume) else [resume]
     if checkpoints and (owner := owning_run(checkpoints[0].parent)) is not None:
@@ -61,7 +75,7 @@ def resumed_run(resume: Path) -> Path | None:
     return next((folder for folder in (*own, *above, *checkpoints) if (folder / CONFIG_FILE).is_file()), None)
 
 
-def stored_settings(folder: Path | None, section: str) -> dict[str, Any]:
+def stored_settings(folder: Location | None, section: str) -> dict[str, Any]:
     """Return a section of a folder's ``config.toml``; empty if it cannot be read. The paths in it need not exist."""
     if folder is not None:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
@@ -69,13 +83,18 @@ def stored_settings(folder: Path | None, section: str) -> dict[str, Any]:
     return {}
 
 
-def checkpoint_folder(run_dir: Path, otherwise: str) -> Path:
+def checkpoint_folder(run_dir: Location, otherwise: str) -> Location:
     """Return the folder of a run's checkpoints: the one in its config if it exists, else ``otherwise`` below it."""
+    if isinstance(run_dir, StorePath):
+        return run_dir.parent
     stored = stored_settings(run_dir, "checkpoint").get("folder")
-    return run_dir / (stored if isinstance(stored, str) and (run_dir / stored).is_dir() else otherwise)
+    # A URL that the run's config does not have is that of other runs.
+    if isinstance(stored, str) and (is_url(stored) or is_url(otherwise) or (run_dir / stored).is_dir()):
+        return location(stored, run_dir)
+    return run_dir / otherwise
 
 
-def history(resume: Path, folder_name: str) -> Iterator[tuple[int, Path]]:
+def history(resume: Location, folder_name: str) -> Iterator[tuple[int, Location]]:
     """Yield the steps and folders of the checkpoints in the history of a ``--resume`` argument, newest first.
 
     None of them is verified.
@@ -88,6 +107,8 @@ def history(resume: Path, folder_name: str) -> Iterator[tuple[int, Path]]:
     run = resumed_run(resume)
     if is_checkpoint(resume):
         yield from checkpoints_in(resume.parent)
+    elif isinstance(resume, StorePath):
+        yield from checkpoints_in(resume if run is None else run.parent)
     else:
         yield from checkpoints_in(resume) or checkpoints_in(checkpoint_folder(run or resume, folder_name))
     # An earlier run's folder may be closed to this user.
@@ -95,21 +116,21 @@ def history(resume: Path, folder_name: str) -> Iterator[tuple[int, Path]]:
         yield from _before(run)
 
 
-def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Path], ...]:
+def leading_to(checkpoint: Checkpoint) -> tuple[tuple[int, Location], ...]:
     """Return the steps and folders of a checkpoint and of those that led to it, newest first."""
     path, step = checkpoint.path, checkpoint.facts.step
     others = () if is_copy(path) else history(path, path.parent.name)
     return ((step, path), *((earlier, other) for earlier, other in others if earlier < step))
 
 
-def is_copy(checkpoint: Path) -> bool:
+def is_copy(checkpoint: Location) -> bool:
     """Return whether a checkpoint lies in a folder that no run owns. Its neighbors may then be of any run."""
     return owner_of(checkpoint.parent) is None and resumed_run(checkpoint) in (None, checkpoint.resolve())
 
 
-def _before(run_dir: Path | None) -> Iterator[tuple[int, Path]]:
+def _before(run_dir: Location | None) -> Iterator[tuple[int, Location]]:
     """Yield the checkpoint that a run began from, and those that led to it."""
-    start, seen = start_of(run_dir), set[Path]()
+    start, seen = start_of(run_dir), set[Location]()
     while start.checkpoint is not None and start.checkpoint not in seen:
         seen.add(start.checkpoint)
         earlier = start_of(resumed_run(start.checkpoint))
@@ -132,8 +153,13 @@ def listed(steps: Iterable[int]) -> str:
     return ", ".join(words) or "none"
 
 
-def start_of(run_dir: Path | None) -> RunStart:
-    """Read a run's log up to its first outer step."""
+def start_of(run_dir: Location | None) -> RunStart:
+    """Read a run's log up to its first outer step. On a store, the owner of its folder tells."""
+    if isinstance(run_dir, StorePath):
+        if (owner := owner_of(run_dir.parent)) is None:
+            return RunStart()
+        began_from = location(owner.began_from) if owner.began_from else None
+        return RunStart(name=location(owner.base).name, t=owner.t, checkpoint=began_from, step=owner.began_step)
     name, t, offset = "", 0.0, 0
     while run_dir is not None:
         records, after = read_records(RunFolder(run_dir).events, offset)
@@ -141,7 +167,7 @@ def start_of(run_dir: Path | None) -> RunStart:
             if event["event"] == "run_started":
                 name, t = event.get("name", ""), event["t"]
             elif event["event"] == "run_restored" and "path" in event:
-                return RunStart(name=name, t=t, checkpoint=Path(event["path"]), step=event.get("inner_step", 0))
+                return RunStart(name=name, t=t, checkpoint=location(event["path"]), step=event.get("inner_step", 0))
             elif event["event"] == "sync_committed":
                 return RunStart(name=name, t=t)
         if after == offset:

@@ -8,6 +8,7 @@ from itertools import count
 from pathlib import Path
 from shlex import quote
 
+from elastic_train.clock import SystemClock
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, to_toml
 from elastic_train.config.mixture import training_sources
 from elastic_train.config.optimizer_checks import resumed_optimizer
@@ -15,6 +16,7 @@ from elastic_train.data.run_data import DATA_FILE
 from elastic_train.lineage import FolderOwner, owner_of, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
+from elastic_train.orchestrator.store_runs import take_store_folder
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CorruptCheckpoint,
@@ -23,13 +25,14 @@ from elastic_train.replica.checkpoint.storage import (
     is_resumable,
     step_folders,
 )
+from elastic_train.store_path import Location, StorePath, location
 
 _NEWEST = -1
 """The value of ``checkpoint.load_step`` that names no step."""
 
 
 def resumption(
-    config: RunConfig, resume: Path, pruned: Collection[Path] = ()
+    config: RunConfig, resume: Location, pruned: Collection[Location] = ()
 ) -> tuple[RunConfig, Checkpoint, list[str]]:
     """Return the config of a run that resumes, with all that it inherits; its checkpoint; and notes for the user.
 
@@ -46,7 +49,7 @@ def resumption(
     return config, checkpoint, [*passed, *resume_notes(config, resume, checkpoint, pruned), *remarks]
 
 
-def find_checkpoint(config: RunConfig, resume: Path) -> tuple[Checkpoint, list[str]]:
+def find_checkpoint(config: RunConfig, resume: Location) -> tuple[Checkpoint, list[str]]:
     """Return the checkpoint that ``--resume`` names, and why newer ones were skipped. Reads every byte of it.
 
     A checkpoint that is named by its folder or by ``checkpoint.load_step`` is never replaced by another. For a run it
@@ -67,12 +70,12 @@ def find_checkpoint(config: RunConfig, resume: Path) -> tuple[Checkpoint, list[s
     return checkpoint, []
 
 
-def names_checkpoint(config: RunConfig, resume: Path) -> bool:
+def names_checkpoint(config: RunConfig, resume: Location) -> bool:
     """Return whether the user has chosen the checkpoint, by its folder or by its step."""
     return is_checkpoint(resume) or config.checkpoint.load_step != _NEWEST
 
 
-def newest_checkpoint(config: RunConfig, run_dir: Path, paths: Iterable[Path]) -> tuple[Checkpoint, list[str]]:
+def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Location]) -> tuple[Checkpoint, list[str]]:
     """Return the first of a run's checkpoints that is valid and resumable, and why others were skipped.
 
     Raises:
@@ -80,7 +83,7 @@ def newest_checkpoint(config: RunConfig, run_dir: Path, paths: Iterable[Path]) -
         EnvironmentProblem: there is none.
     """
     passed: list[str] = []
-    weights: Path | None = None
+    weights: Location | None = None
     for path in paths:
         try:
             checkpoint = check(path)
@@ -104,10 +107,10 @@ def newest_checkpoint(config: RunConfig, run_dir: Path, paths: Iterable[Path]) -
     )
 
 
-def _named_checkpoint(config: RunConfig, resume: Path) -> Checkpoint:
+def _named_checkpoint(config: RunConfig, resume: Location) -> Checkpoint:
     step, there = config.checkpoint.load_step, list(history(resume, config.checkpoint.folder))
     if is_checkpoint(resume):
-        path: Path | None = resume.resolve()
+        path: Location | None = resume.resolve()
     else:
         path = next((each for its_step, each in there if its_step == step), None)
     if path is None or not path.exists():
@@ -130,7 +133,7 @@ def _named_checkpoint(config: RunConfig, resume: Path) -> Checkpoint:
     raise EnvironmentProblem(f"{problem}; steps to resume from: {others}")
 
 
-def _only_weights(path: Path) -> str:
+def _only_weights(path: Location) -> str:
     return (
         f"{path.name} holds only the weights (checkpoint.last_save_model_only): to train them further, run its "
         f"CONFIG with --checkpoint.initial_load_path {quote(str(path))}"
@@ -168,16 +171,19 @@ def toml_without(config: RunConfig, keys: Collection[str]) -> str:
 
 
 def with_own_checkpoints(
-    config: RunConfig, run_dir: Path, resume: Path | None, job: str = ""
+    config: RunConfig, run_dir: Path, resume: Location | None, job: str = "", checkpoint: Checkpoint | None = None
 ) -> tuple[RunConfig, list[str]]:
     """Take a ``checkpoint.folder`` that no other run has. Return the config with it, and a note if that is another one.
 
-    Runs share a folder if its path is absolute. A run would prune the other's checkpoints, and restore from them.
+    Runs share a folder if its path is absolute, or a URL. One would prune the other's checkpoints, and restore them.
 
     Args:
         job: the id of the run's job.
+        checkpoint: the one that the run resumes.
     """
-    wanted, owner = Path(config.checkpoint.folder), FolderOwner(run_dir=str(run_dir.resolve()), job=job)
+    wanted, owner = location(config.checkpoint.folder), FolderOwner(run_dir=str(run_dir.resolve()), job=job)
+    if isinstance(wanted, StorePath):
+        return take_store_folder(config, wanted, owner, checkpoint, SystemClock())
 
     def takes(folder: Path) -> bool:
         is_private = not folder.is_absolute() and (run_dir / folder).resolve().is_relative_to(owner.run_dir)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterator
-from pathlib import Path
 
 from elastic_train.config import RunConfig
 from elastic_train.config.learning_rate import learning_rate
@@ -18,12 +17,15 @@ from elastic_train.orchestrator.checkpoint_history import (
 )
 from elastic_train.replica.checkpoint.disk_space import megabytes
 from elastic_train.replica.checkpoint.storage import Checkpoint, checkpoints_in, step_folders
+from elastic_train.store_path import Location, StorePath
 
 _NAMED = 3
 """How many folders get a note of their own."""
 
 
-def resume_notes(config: RunConfig, resume: Path, checkpoint: Checkpoint, pruned: Collection[Path]) -> list[str]:
+def resume_notes(
+    config: RunConfig, resume: Location, checkpoint: Checkpoint, pruned: Collection[Location]
+) -> list[str]:
     """Return the notes of a run that goes on from ``checkpoint``. ``resume.resumption`` has the arguments."""
     run = resumed_run(resume)
     its_folder = None if run is None else checkpoint_folder(run, config.checkpoint.folder)
@@ -66,7 +68,7 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
     yield note
 
 
-def _staying_notes(folders: list[Path]) -> Iterator[str]:
+def _staying_notes(folders: list[Location]) -> Iterator[str]:
     for folder in folders[:_NAMED]:
         steps = listed(step for step, _ in checkpoints_in(folder))
         yield (
@@ -77,9 +79,12 @@ def _staying_notes(folders: list[Path]) -> Iterator[str]:
         yield f"{len(others)} more of the earlier runs keep {megabytes(sum(map(_size, others)))} of checkpoints"
 
 
-def _size(folder: Path) -> int:
+def _size(folder: Location) -> int:
+    if isinstance(folder, StorePath):
+        steps = set(step_folders(folder))
+        return sum(size for file, size in folder.sizes().items() if file.parent in steps)
     size = 0
-    for file in (file for path in step_folders(folder) for file in path.glob("*")):
+    for file in (file for path in step_folders(folder) for file in (folder / path.name).glob("*")):
         # The other run may be alive, and pruning.
         with contextlib.suppress(OSError):
             size += file.stat().st_size

@@ -27,8 +27,9 @@ from elastic_train.learning import LossPoint
 from elastic_train.line_file import plain
 from elastic_train.orchestrator import wandb_sender
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.replica.checkpoint.storage import WANDB_FILE
+from elastic_train.replica.checkpoint.storage import WANDB_FILE, run_files
 from elastic_train.run_state import RunState
+from elastic_train.store_path import Location, StorePath
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +70,8 @@ class WandbRun:
         identity = run_identity(run.folder.path, checkpoint.path if checkpoint else None, os.environ)
         try:
             write_atomically(run.folder.path / WANDB_FILE, json.dumps(identity).encode())
+            if isinstance(files := run_files(run.folder.path, run.config.checkpoint.folder), StorePath):
+                (files / WANDB_FILE).write_bytes(json.dumps(identity).encode())
         except OSError as error:
             self._note(f"{error.filename}: {error.strerror}; to resume at Weights & Biases, set WANDB_RUN_ID")
         config = dataclasses.asdict(run.config)
@@ -202,7 +205,7 @@ def _tokens(in_model: int | None) -> Record:
     return {} if in_model is None else {"tokens": in_model}
 
 
-def run_identity(run_dir: Path, checkpoint: Path | None, environ: Mapping[str, str]) -> dict[str, str]:
+def run_identity(run_dir: Path, checkpoint: Location | None, environ: Mapping[str, str]) -> dict[str, str]:
     """Return id, name and project: from the environment, else from the checkpoint that the run resumes, else new."""
     identity = {"id": secrets.token_hex(8), "name": run_dir.name, "project": "torchtitan"}
     if checkpoint is not None:
@@ -226,7 +229,7 @@ def init_settings(identity: Mapping[str, str], run_dir: Path, environ: Mapping[s
     }
 
 
-def _stored_identity(path: Path) -> dict[str, str]:
+def _stored_identity(path: Location) -> dict[str, str]:
     try:
         stored = json.loads(path.read_bytes())
         return {key: stored[key] for key in _IDENTITY if isinstance(stored.get(key), str)}

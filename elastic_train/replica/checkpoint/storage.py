@@ -37,11 +37,12 @@ from elastic_train.replica.checkpoint.manifest_file import (
     require_sizes,
 )
 from elastic_train.replica.checkpoint.unfinished import clear_stagings, pulses, remove_folder, staging_folder
-from elastic_train.store_path import Location, StorePath, StoreRefused, location
+from elastic_train.store_path import Location, StorePath, StoreRefused, is_same_place, location
 
 __all__ = [
     "CONFIG_FILE",
     "MANIFEST",
+    "RUN_FILES",
     "WANDB_FILE",
     "Checkpoint",
     "CheckpointInfo",
@@ -73,9 +74,10 @@ CONFIG_FILE = "config.toml"
 """The run's config. Checkpoints enclose it, so that one can be resumed away from its run's folder."""
 WANDB_FILE = "wandb.json"
 """Identifies the run at Weights & Biases. Checkpoints enclose it, so that a resumed run continues there."""
+RUN_FILES = "run_files"
+"""On a store: the folder beside the checkpoints that stands in for the run's folder."""
 
 _STEP_FOLDER = re.compile(r"step-([0-9]+)")
-_RUN_FILES = "run_files"
 _SPARED = "before_spike.json"
 _RECOVERED = 1.05
 """A loss of up to this multiple of that before a spike has recovered from it."""
@@ -117,7 +119,7 @@ def run_files(run_dir: Path, folder_name: str) -> Location:
     With a store the hosts need share no folder, so the controller puts a copy beside the checkpoints.
     """
     folder = location(folder_name, run_dir)
-    return folder / _RUN_FILES if isinstance(folder, StorePath) else run_dir
+    return folder / RUN_FILES if isinstance(folder, StorePath) else run_dir
 
 
 def writes_under_way(folder: Location) -> tuple[tuple[str, bytes], ...] | None:
@@ -364,7 +366,7 @@ def _prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
     for other in earlier:
         # An earlier run's folder must not fail the checkpoint that was just written.
         with contextlib.suppress(OSError, StoreRefused):
-            if type(other) is not type(folder) or not folder.samefile(other):  # type: ignore[arg-type]
+            if not is_same_place(folder, other):
                 paths += _by_step(other)
                 listed.append(other)
                 clear_stagings(other)

@@ -157,7 +157,7 @@ class _LentStream(FileSystem):
     stream: _HashingStream
 
     @contextmanager
-    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[io.IOBase]:  # type: ignore[override]
+    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[io.IOBase]:
         yield self.stream
 
     def mkdir(self, path: str | os.PathLike[str]) -> None:
@@ -183,6 +183,6 @@ class _FilesIn(FileSystem):
         return suffix
 
     @contextmanager
-    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[Any]:  # type: ignore[override]
+    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[Any]:
         with (self._folder / os.fspath(path)).open("rb") as file:
             yield file

@@ -11,6 +11,7 @@ from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come b
 import json
 import os
 import shutil
+import tempfile
 import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -19,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed.checkpoint as dcp
 from huggingface_hub import split_torch_state_dict_into_shards
 from safetensors import SafetensorError
 from safetensors.torch import save_file
@@ -41,9 +41,11 @@ from elastic_train.replica.checkpoint.storage import (
     checkpoint_path,
     valid_checkpoints,
 )
+from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.models import model_spec
 from elastic_train.replica.weights.initial import CONFIG, INDEX
 from elastic_train.replica.weights.translation import BALANCE, HF_BALANCE, Translation
+from elastic_train.store_path import Location, StorePath, location
 
 Tensors = Mapping[str, torch.Tensor]
 
@@ -62,10 +64,11 @@ class Exported:
     """The reasons why transformers will compute other logits than the run did."""
 
 
-def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | None = None) -> Exported:
+def export(run_dir: Location, out: Path, *, step: int | None = None, dtype: str | None = None) -> Exported:
     """Write the model of a run's newest valid checkpoint, or that of ``step``, to ``out``.
 
     Args:
+        run_dir: the run's folder, or its ``storage.run_files`` on a store.
         dtype: float32, bfloat16 or float16; None: as the checkpoint has it.
 
     Raises:
@@ -74,11 +77,10 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise EnvironmentProblem(f"output folder {out} is not empty: choose a new one")
     checkpoint, passed = find_model(run_dir, step)
-    tokenizer_files = run_dir / FOLDER
-    if not tokenizer_files.is_dir():
-        raise EnvironmentProblem(f"{tokenizer_files} is missing: put the run's tokenizer there")
+    if not (run_dir / FOLDER).is_dir():
+        raise EnvironmentProblem(f"{run_dir / FOLDER} is missing: put the run's tokenizer there")
     model = CheckpointModel(checkpoint, None if dtype is None else TORCH_DTYPE_MAP[dtype])
-    with _staged(out) as folder:
+    with _staged(out) as folder, _on_disk(run_dir / FOLDER) as tokenizer_files:
         size = _write_weights(model, folder)
         export_tokenizer(tokenizer_files, folder)
         tokens = token_ids(tokenizer_files)
@@ -89,19 +91,15 @@ def export(run_dir: Path, out: Path, *, step: int | None = None, dtype: str | No
     return Exported(checkpoint=checkpoint, dtype=name, size=size, passed=tuple(passed), inexact=tuple(model.inexact()))
 
 
-def find_model(run_dir: Path, step: int | None = None) -> tuple[Checkpoint, list[str]]:
+def find_model(run_dir: Location, step: int | None = None) -> tuple[Checkpoint, list[str]]:
     """Verify and return the checkpoint of ``step`` or the newest valid one, with the reasons for skipping others.
 
     Raises:
         EnvironmentProblem: there is none.
     """
-    config_file = run_dir / "config.toml"
-    try:
-        folder = run_dir / tomllib.loads(config_file.read_text(encoding="utf-8"))["checkpoint"]["folder"]
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise EnvironmentProblem(
-            f"{config_file} has no readable checkpoint.folder: restore the run's config"
-        ) from error
+    folder = run_dir.parent if isinstance(run_dir, StorePath) else _checkpoint_folder(run_dir)
+    if isinstance(folder, StorePath):
+        folder.require()
     passed: list[str] = []
     if step is not None:
         try:
@@ -135,7 +133,7 @@ class CheckpointModel:
             self._model = spec.model.build()
         self._translation = Translation(spec.state_dict_adapter(spec.model, None))
         self._keeps_balance = model_type_of(self.shape) == "deepseek_v3"
-        self._reader = dcp.FileSystemReader(checkpoint.path)
+        self._reader = tensor_reader(checkpoint.path)
         self._is_anchored = holds(checkpoint.path, OUTER_ANCHOR)
         self.dtype = dtype or self._stored_dtype()
 
@@ -218,6 +216,31 @@ class CheckpointModel:
         stored = self._reader.read_metadata().state_dict_metadata["norm.weight"]
         assert isinstance(stored, TensorStorageMetadata)
         return stored.properties.dtype
+
+
+def _checkpoint_folder(run_dir: Path) -> Location:
+    config_file = run_dir / "config.toml"
+    try:
+        return location(tomllib.loads(config_file.read_text(encoding="utf-8"))["checkpoint"]["folder"], run_dir)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise EnvironmentProblem(
+            f"{config_file} has no readable checkpoint.folder: restore the run's config"
+        ) from error
+
+
+@contextmanager
+def _on_disk(folder: Location) -> Iterator[Path]:
+    """Yield a folder, or a temporary copy of one on a store."""
+    if isinstance(folder, Path):
+        yield folder
+        return
+    with tempfile.TemporaryDirectory(prefix="elastic-train-") as copy:
+        for file in folder.sizes():
+            parts = file.key.removeprefix(f"{folder.key}/").split("/")
+            if ".." not in parts:
+                Path(copy, *parts).parent.mkdir(parents=True, exist_ok=True)
+                Path(copy, *parts).write_bytes(file.read_bytes())
+        yield Path(copy)
 
 
 def _write_weights(model: CheckpointModel, folder: Path) -> int:

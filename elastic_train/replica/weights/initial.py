@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Iterable
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,9 @@ from elastic_train.config.hf_config import contradictions, minor_differences
 from elastic_train.config.model_schema import SIZE_KEYS, shape_in, shape_of
 from elastic_train.data.corpus import tokenizer_folder
 from elastic_train.data.tokenizer import cleaned
+from elastic_train.replica.checkpoint.manifest_file import TORCH_INDEX
 from elastic_train.replica.checkpoint.storage import MANIFEST, CorruptCheckpoint, check
+from elastic_train.store_path import Location, StorePath, location
 
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"
@@ -30,8 +33,6 @@ _FREE_KEYS = ("max_seq_len", "rope_theta", "rope_factor")
 """A run may change these, to train a model on for longer sequences."""
 
 _TOKENIZER = "tokenizer.json"
-_TORCH_INDEX = ".metadata"
-"""The metadata file of torch's distributed checkpoint."""
 
 
 class IncompatibleWeights(ValueError):
@@ -49,8 +50,12 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
     named = checkpoint.initial_load_path or (config.model.hf_assets_path if checkpoint.initial_load_in_hf else "")
     if not named:
         return config, []
-    # Resolve links now: outputs/latest will soon point to this run.
-    folder = Path(named).expanduser().resolve()
+    folder = location(named)
+    if isinstance(folder, StorePath):
+        folder.require()
+    else:
+        # Resolve links now: outputs/latest will soon point to this run.
+        folder = folder.expanduser().resolve()
     try:
         remarks = _check(folder, shape_of(config.model), in_hf=checkpoint.initial_load_in_hf)
     except (IncompatibleWeights, CorruptCheckpoint) as problem:
@@ -59,7 +64,7 @@ def find_initial_weights(config: RunConfig) -> tuple[RunConfig, list[str]]:
     notes = [f"the run begins from the weights in {folder}"]
     if remarks:
         notes.append(f"those weights were made for a slightly different model: {'; '.join(remarks)}")
-    if _has_another_tokenizer(folder, config):
+    if isinstance(folder, Path) and _has_another_tokenizer(folder, config):
         notes.append(
             f"those weights were trained with {folder / _TOKENIZER}, but the run has another tokenizer: set "
             f'model.hf_assets_path = "{folder}", unless that is intended'
@@ -75,7 +80,7 @@ def _has_another_tokenizer(folder: Path, config: RunConfig) -> bool:
     return not ours.is_file() or cleaned(ours) != cleaned(theirs)
 
 
-def _check(folder: Path, shape: Shape, *, in_hf: bool) -> list[str]:
+def _check(folder: Location, shape: Shape, *, in_hf: bool) -> list[str]:
     """Check the weights in ``folder``, and return the minor differences from the run's model.
 
     Raises:
@@ -85,14 +90,16 @@ def _check(folder: Path, shape: Shape, *, in_hf: bool) -> list[str]:
     if not folder.is_dir():
         raise IncompatibleWeights(f"there is no folder {folder}")
     if in_hf:
+        assert isinstance(folder, Path), "the config refuses a URL"
         return check_folder(folder, shape)
-    if not (folder / _TORCH_INDEX).is_file():
-        if (folder / CONFIG).is_file() or any(folder.glob(WEIGHTS)):
+    if not any(path.name.startswith(TORCH_INDEX) for path in folder.iterdir()):
+        if any(path.name == CONFIG or fnmatch(path.name, WEIGHTS) for path in folder.iterdir()):
             raise IncompatibleWeights(f"{folder} is in Hugging Face's format: set checkpoint.initial_load_in_hf = true")
         raise IncompatibleWeights(
             f"{folder} is not a checkpoint: name a step folder, such as outputs/latest/checkpoint/step-500"
         )
-    if (folder / MANIFEST).is_file():
+    # On a store, a write that never ended has all files but the manifest. torchtitan's have the plain index.
+    if (folder / MANIFEST).is_file() or not (folder / TORCH_INDEX).is_file():
         was = shape_in(check(folder).facts.origin)
         _refuse(
             (

@@ -6,7 +6,6 @@ All replicas read the same files, so they begin with the same parameters, as the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -26,11 +25,13 @@ from elastic_train.replica.checkpoint.content import (
     named_parameters,
     what_failed,
 )
+from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.weights.translation import HF_BALANCE, Translation
+from elastic_train.store_path import Location
 
 
 @torch.no_grad()
-def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseStateDictAdapter | None) -> None:
+def load_weights(model_parts: Sequence[nn.Module], folder: Location, adapter: BaseStateDictAdapter | None) -> None:
     """Load only the model from ``folder``. Each rank reads independently.
 
     Args:
@@ -54,12 +55,12 @@ def load_weights(model_parts: Sequence[nn.Module], folder: Path, adapter: BaseSt
             model.load_state_dict(translation.from_hf(state))
         elif holds(folder, OUTER_ANCHOR):
             anchor = like_parameters(model_parts)
-            fill({OUTER_ANCHOR: anchor}, dcp.FileSystemReader(folder))
+            fill({OUTER_ANCHOR: anchor}, tensor_reader(folder))
             for name, parameter in named_parameters(model_parts):
                 local(parameter.detach()).copy_(local(anchor[name]))
         else:
             state = model.state_dict()
-            fill(state, dcp.FileSystemReader(folder))
+            fill(state, tensor_reader(folder))
             model.load_state_dict(state)
     except (CheckpointException, OSError) as error:
         raise ConfigError(

@@ -1,0 +1,104 @@
+"""The runs at one URL. On preemptible machines the store may be all that is left of them.
+
+The first run writes to the URL itself, and each later one to a folder of its own below it. A folder's ``owner.json``
+says which checkpoint its run began from, and ``run_files/`` has what a run folder would.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+from elastic_train.clock import Clock
+from elastic_train.config import RunConfig
+from elastic_train.data.run_data import DATA_FILE
+from elastic_train.data.tokenizer import FOLDER as TOKENIZER
+from elastic_train.lineage import FolderOwner, owner_of, take_folder
+from elastic_train.replica.checkpoint.job_record import JOB_FILE
+from elastic_train.replica.checkpoint.storage import (
+    CONFIG_FILE,
+    RUN_FILES,
+    Checkpoint,
+    run_files,
+    step_folders,
+    step_in_name,
+)
+from elastic_train.store_path import StorePath, location
+
+_NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]")
+
+
+def require_store(config: RunConfig, *, writes: bool) -> None:
+    """Raise StoreRefused if ``checkpoint.folder`` is on a store that this machine cannot use."""
+    if isinstance(folder := location(config.checkpoint.folder), StorePath):
+        folder.require(writes=writes)
+
+
+def take_store_folder(
+    config: RunConfig, wanted: StorePath, owner: FolderOwner, checkpoint: Checkpoint | None, clock: Clock
+) -> tuple[RunConfig, list[str]]:
+    """As ``resume.with_own_checkpoints``, for a URL and a run that begins from ``checkpoint``."""
+    base, runs = _base_of(wanted), _runs_at(wanted)
+    owner = owner._replace(
+        base=str(base),
+        # The machine of an earlier run may have had a faster clock.
+        t=max(clock.now(), *(other.t + 1 for other in runs.values()), 0.0),
+        began_from="" if checkpoint is None else str(checkpoint.path),
+        began_step=0 if checkpoint is None else checkpoint.facts.step,
+    )
+    if not step_folders(wanted) and take_folder(wanted, owner):
+        return config, []
+    name = _NOT_IN_A_NAME.sub("_", Path(owner.run_dir).name)
+    folders = (base / (name if number == 1 else f"{name}-{number}") for number in count(1))
+    own = next(each for each in folders if _may_hold_run(each) and not each.exists() and take_folder(each, owner))
+    note = f"{wanted} is the checkpoint folder of another run: this run writes its own to {own}"
+    return replace(config, checkpoint=replace(config.checkpoint, folder=str(own))), [note]
+
+
+def publish_run_files(config: RunConfig, run_dir: Path) -> None:
+    """Copy what the hosts enclose in checkpoints, and what an export needs, to the store if there is one."""
+    target = run_files(run_dir, config.checkpoint.folder)
+    if isinstance(target, StorePath):
+        tokenizer = sorted((run_dir / TOKENIZER).rglob("*"))
+        # The config comes last: it marks the copy as complete.
+        for file in filter(Path.is_file, (*tokenizer, run_dir / JOB_FILE, run_dir / DATA_FILE, run_dir / CONFIG_FILE)):
+            (target / str(file.relative_to(run_dir))).write_bytes(file.read_bytes())
+
+
+def continuations(folder: StorePath) -> list[StorePath]:
+    """Return the folders of the runs that went on from a folder, or from one of those, newest first; then itself."""
+    found = [folder]
+    for other, owner in reversed(_runs_at(folder).items()):
+        if owner.began_from and location(owner.began_from).parent in found:
+            found.insert(0, other)
+    return found
+
+
+def job_on_store(folder_name: str, run_dir: Path) -> tuple[str, list[StorePath]] | None:
+    """Return the id of the newest job whose first run folder is ``run_dir``, and its folders, newest first."""
+    folder = location(folder_name)
+    if not isinstance(folder, StorePath):
+        return None
+    numbered = re.compile(rf"{re.escape(str(run_dir.resolve()))}(-[0-9]+)?")
+    jobs = {each: owner.job for each, owner in _runs_at(folder).items() if numbered.fullmatch(owner.run_dir)}
+    job = next(filter(None, jobs.values()), None)
+    return None if job is None else (job, [each for each, its_job in jobs.items() if its_job == job])
+
+
+def _base_of(folder: StorePath) -> StorePath:
+    owner = owner_of(folder)
+    return folder.parent if owner is not None and owner.base == str(folder.parent) else folder
+
+
+def _may_hold_run(folder: StorePath) -> bool:
+    return step_in_name(folder) is None and folder.name != RUN_FILES
+
+
+def _runs_at(folder: StorePath) -> dict[StorePath, FolderOwner]:
+    """Return the runs at the URL that a folder belongs to, newest first."""
+    base = _base_of(folder)
+    owners = {each: owner_of(each) for each in (base, *filter(_may_hold_run, base.iterdir()))}
+    runs = [(each, owner) for each, owner in owners.items() if owner is not None and owner.base == str(base)]
+    return dict(sorted(runs, key=lambda run: run[1].t, reverse=True))

@@ -1,0 +1,331 @@
+"""Checkpoints on a real S3 server. OUTAGE_S in the environment lengthens its outages."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+
+from elastic_train import store_path
+from elastic_train.config import CheckpointConfig, RunConfig
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.observe.invariants import violations
+from elastic_train.orchestrator.checkpoint_history import history
+from elastic_train.orchestrator.restore import last_checkpoint
+from elastic_train.orchestrator.resume import with_own_checkpoints
+from elastic_train.orchestrator.store_runs import publish_run_files
+from elastic_train.orchestrator.submit import next_job_run
+from elastic_train.replica.checkpoint import storage, tensor_files
+from elastic_train.replica.checkpoint.content import fill
+from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, step_folders, writes_under_way
+from elastic_train.replica.checkpoint.writer import CheckpointWriter
+from elastic_train.store_path import StoreRefused, location
+from scripts.testbed.kubernetes_programs import NoCluster
+from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from scripts.testbed.object_store import BUCKET, ObjectStore
+from scripts.testbed.process_tree import MarkedProcess
+from tests.support.groups import group_of_one
+from tests.support.waiting import wait_until
+
+END_S = 200
+OUTAGE_S = float(os.environ.get("OUTAGE_S", "0"))
+PART = 50 << 20
+"""Bytes of a part of an upload."""
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    server = ObjectStore(tmp_path_factory.mktemp("s3"))
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+        for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+            patch.delenv(name)
+        for name, value in server.environment.items():
+            patch.setenv(name, value)
+        stack.callback(server.down)
+        try:
+            server.up()
+        except NoCluster as reason:
+            (pytest.fail if os.environ.get("CI") else pytest.skip)(str(reason))
+        stack.enter_context(group_of_one())
+        stack.callback(store_path._client_of.cache_clear)
+        yield server
+
+
+@pytest.fixture
+def folder(store):
+    return location(f"s3://{BUCKET}/{os.urandom(4).hex()}")
+
+
+class Writer(CheckpointWriter):
+    def __init__(self, folder, slot=0, incarnation=0, keep=0, **settings):
+        self.notes = []
+        super().__init__(
+            folder,
+            slot=slot,
+            incarnation=incarnation,
+            keep=keep,
+            device=torch.device("cpu"),
+            control=ReplicaGroup(END_S),
+            on_saved=lambda checkpoint, duration_s: None,
+            on_note=self.notes.append,
+            pulse_s=0.2,
+            **settings,
+        )
+
+    def begin(self, step, value=0.0, size=1 << 20):
+        identity = storage.training_identity(RunConfig())
+        facts = CheckpointInfo(step=step, outer_step=1, state_hash="", whole=True, origin=identity)
+        self.start({"numbers": torch.full((size // 4,), float(value))}, facts)
+        return self
+
+    def write(self, *steps):
+        for step in steps:
+            self.begin(step).wait()
+
+
+def value_in(path, size=1 << 20, reader=tensor_files.tensor_reader):
+    state = {"numbers": torch.zeros(size // 4)}
+    fill(state, reader(path))
+    [value] = state["numbers"].unique().tolist()
+    return value
+
+
+def steps_in(folder):
+    return [storage.step_in_name(path) for path in step_folders(folder)]
+
+
+def in_mid_upload(patch, action):
+    """Call ``action`` once, after the first part of an upload."""
+    update, actions = tensor_files.Digest.update, [action]
+
+    def hook(digest, piece):
+        update(digest, piece)
+        if digest.size > PART + (8 << 20) and actions:
+            actions.pop()()
+
+    patch(tensor_files.Digest, "update", hook)
+
+
+def test_retention_keeps_the_newest_and_the_one_before_a_spike(folder, store):
+    writer = Writer(folder, keep=2)
+    writer.write(1, 2)
+    storage.spare(folder, folder / "step-1", 3.0)
+    writer.write(3, 4, 5)
+
+    assert {key.split("/")[0] for key in store.keys(folder.name)} == {"before_spike.json", "step-1", "step-4", "step-5"}
+
+
+def test_of_replicas_that_write_one_step_at_a_time_one_counts(folder, store, tmp_path, monkeypatch):
+    together, commit = threading.Barrier(3), storage._commit_by_manifest
+    monkeypatch.setattr(storage, "_commit_by_manifest", lambda *words: (together.wait(END_S), commit(*words)))
+    for writer in [Writer(folder, slot).begin(7, value=slot) for slot in range(3)]:
+        writer.wait()
+
+    winner = int(value_in(check(folder / "step-7").path))
+    tag = f"replica_{winner}-0-1"
+    names = [".metadata", f".metadata.{tag}", "MANIFEST.json", f"__0_0.distcp.{tag}"]
+    assert store.keys(folder.name) == [f"step-7/{name}" for name in names]
+    # A download is a checkpoint too, also for torch alone.
+    for name in names:
+        (tmp_path / name).write_bytes((folder / "step-7" / name).read_bytes())
+    assert value_in(check(tmp_path).path, reader=dcp.FileSystemReader) == winner
+
+
+def test_a_damaged_checkpoint_is_passed_over_and_then_replaced(folder):
+    writer = Writer(folder)
+    writer.write(1, 2)
+    file = folder / "step-2" / "__0_0.distcp.replica_0-0-2"
+    file.write_bytes(file.read_bytes()[::-1])
+    found, passed = storage.newest_valid(folder)
+    assert (found.facts.step, passed) == (1, [f"the checkpoint step-2 was passed over: {file} has a wrong checksum"])
+
+    writer.begin(2, value=5).wait()
+
+    assert value_in(check(folder / "step-2").path) == 5
+
+
+KILLED = f"""
+import os, runpy, signal, sys
+test = runpy.run_path({__file__!r})
+with test["group_of_one"]():
+    writer = test["Writer"](test["location"](sys.argv[1]))
+    writer.write(1)
+    test["in_mid_upload"](setattr, lambda: os.kill(os.getpid(), signal.SIGKILL))
+    writer.begin(2, size=2 * test["PART"]).wait()
+"""
+
+
+def test_a_writer_that_is_killed_in_mid_upload_leaves_nothing_that_counts_or_stays(folder, store):
+    killed = subprocess.run([sys.executable, "-c", KILLED, str(folder)], check=False, timeout=END_S)
+    assert killed.returncode == -signal.SIGKILL
+    # As from one that was killed just before its manifest.
+    (folder / "step-3" / "__0_0.distcp.replica_0-0-3").write_bytes(b"whole")
+    assert len(store.uploads(folder.name)) == 1
+    assert (steps_in(folder), storage.newest_valid(folder)[1]) == ([1], [])
+    assert writes_under_way(folder) == writes_under_way(folder) is not None
+
+    Writer(folder, incarnation=1).write(4)
+
+    assert (store.uploads(folder.name), writes_under_way(folder)) == ([], None)
+    assert {key.split("/")[0] for key in store.keys(folder.name)} == {"step-1", "step-4"}
+    assert check(folder / "step-1").facts.step == 1
+
+
+def test_a_server_that_is_away_delays_a_write_and_a_restore(folder, store, tmp_path, monkeypatch, caplog):
+    config = RunConfig(checkpoint=CheckpointConfig(folder=str(folder)))
+    monkeypatch.setattr("elastic_train.orchestrator.resume._check_fit", lambda checkpoint, config: None)
+    writer, away, restored = Writer(folder, keep=2, stall_s=1.0), threading.Event(), []
+    writer.write(1, 2)
+    in_mid_upload(monkeypatch.setattr, lambda: (store.down(), away.set()))
+    writer.begin(3, value=3, size=2 * PART)
+    assert away.wait(END_S)
+    restore = threading.Thread(target=lambda: restored.append(last_checkpoint(config, tmp_path, None)), daemon=True)
+    restore.start()
+
+    # Until the clients' own retries are spent.
+    wait_until(lambda: writer.is_busy() and caplog.text.count(f"waiting for the store of {folder}") >= 3, within_s=120)
+    threading.Event().wait(OUTAGE_S)
+    assert (restored, [" stalls: " in note for note in writer.notes]) == ([], [True])
+    store.up()
+    writer.wait()
+    restore.join(END_S)
+
+    assert restored[0][0].facts.step in (2, 3)
+    assert (steps_in(folder), store.uploads(folder.name)) == ([3, 2], [])
+    assert value_in(check(folder / "step-3").path, size=2 * PART) == 3
+
+
+def test_a_refusal_is_no_missing_checkpoint(folder, monkeypatch):
+    Writer(folder).write(1)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "revoked")
+    store_path._client_of.cache_clear()
+    try:
+        for look in (step_folders, lambda folder: check(folder / "step-1"), writes_under_way):
+            with pytest.raises(StoreRefused, match="refuses access"):
+                look(folder)
+    finally:
+        store_path._client_of.cache_clear()
+
+
+def test_a_job_goes_on_and_prunes_although_each_run_folder_is_lost(folder, tmp_path):
+    config, run_dir = RunConfig(checkpoint=CheckpointConfig(folder=str(folder))), tmp_path / "job"
+
+    def run(name, *steps, resume=None, job=None):
+        (tmp_path / name).mkdir(exist_ok=True)
+        checkpoint = resume and check(next(history(resume, str(folder)))[1])
+        own, _ = with_own_checkpoints(config, tmp_path / name, resume, job.id if job else "", checkpoint)
+        (tmp_path / name / "config.toml").write_text("")
+        if job:
+            job.write(tmp_path / name)
+        publish_run_files(own, tmp_path / name)
+        shutil.rmtree(tmp_path / name)
+        files = storage.run_files(tmp_path / name, own.checkpoint.folder)
+        Writer(files.parent, keep=2, earlier=lambda: earlier_checkpoint_folders(run_dir, files)).write(*steps)
+        return checkpoint and checkpoint.facts.step
+
+    def requeued(*steps):
+        job_run = next_job_run(run_dir, None, str(folder))
+        return run(job_run.run_dir.name, *steps, resume=job_run.resume, job=job_run.job)
+
+    assert [requeued(1, 2), requeued(), requeued(3)] == [None, 2, 2]
+    assert [run("stranger", 50), run("branch", 40, resume=folder)] == [None, 3]
+    assert requeued(4) == 3
+    assert [step for step, _ in history(folder, "")] == [4, 3]
+    assert [steps_in(each) for each in (folder, folder / "stranger", folder / "branch")] == [[], [50], [40]]
+
+
+@pytest.mark.parametrize(
+    ("change", "bucket", "words"),
+    [
+        ({"AWS_SECRET_ACCESS_KEY": "not-the-secret"}, BUCKET, "refuses access (SignatureDoesNotMatch"),
+        ({"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": ""}, BUCKET, "refuses access (NoCredentialsError"),
+        ({}, "missing", "there is no bucket missing"),
+        (None, BUCKET, "cannot be reached"),
+    ],
+)
+def test_a_store_that_cannot_be_used_is_named_before_anything_starts(change, bucket, words, store, tmp_path):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        if change is None:
+            change = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{closed.getsockname()[1]}", "AWS_MAX_ATTEMPTS": "1"}
+        flags = ("--run_dir", tmp_path / "run", "--checkpoint.folder", f"s3://{bucket}/run")
+        done = command("run", "llama3_tiny", *flags, **change)
+
+    assert (done.returncode, len(done.stderr.splitlines()), list(tmp_path.iterdir())) == (2, 1, []), done.stderr
+    assert words in done.stderr
+    assert "not-the-secret" not in done.stderr
+
+
+def command(*words, **variables):
+    words = [sys.executable, "-P", "-m", "elastic_train", *map(str, words)]
+    return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=END_S, check=False)
+
+
+SHELL = """#!/bin/sh
+# A host that has an empty folder in the place of the runs, and no credentials of its own.
+unset AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
+exec unshare --mount sh -c 'mount -t tmpfs none "$0" && exec sh -c "$1"' {runs} "$2"
+"""
+
+
+def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, store, tmp_path):
+    runs, shell = tmp_path / "runs", tmp_path / "shell"
+    runs.mkdir()
+    shell.write_text(SHELL.format(runs=runs))
+    shell.chmod(0o755)
+    flags = {
+        "checkpoint.folder": folder,
+        "checkpoint.enable": "true",
+        "checkpoint.interval": 4,
+        "checkpoint.keep_latest_k": 2,
+        "checkpoint.last_save_model_only": "false",
+        "diloco.sync_every": 4,
+        "training.steps": 1000,
+        "orchestrator.replicas": 1,
+        "orchestrator.procs_per_replica": 2,
+        "recovery.standby": "false",
+        "scheduler.kind": "ssh",
+        "scheduler.hosts": '["127.0.0.2", "127.0.0.3"]',
+        "scheduler.ssh_command": shell,
+        "scheduler.environment": json.dumps(list(store.environment)),
+    }
+    with LaunchedRun("llama3_tiny.toml", runs / "first", [f"--{key}={value}" for key, value in flags.items()]) as first:
+        first.wait_for_event("checkpoint_saved", END_S)
+        os.kill(process_of_rank(first.events(), 0, 1)[0], signal.SIGKILL)
+        restored = first.wait_for_event("run_restored", END_S)
+        first.wait_for_event("checkpoint_saved", END_S, lambda event: event["inner_step"] > restored["inner_step"] + 4)
+        first.process.send_signal(signal.SIGINT)
+        assert first.wait(END_S) == 130, first.tail()
+        assert not any(violations(first.events()).values())
+    last, _ = steps_in(folder)
+    assert restored["path"].startswith(f"{folder}/step-")
+    assert not list(runs.glob("first/logs/replica_*/rank_*")), "the hosts have folders of their own"
+    for name in ("config.toml", "data.json"):
+        assert (folder / f"step-{last}" / name).read_bytes() == (runs / "first" / name).read_bytes()
+    planned = command("run", "--resume", runs / "first", "--dry_run")
+    assert f"goes on from {folder}/step-{last} " in planned.stdout, planned.stderr
+    texts = [file.read_bytes() for file in runs.rglob("*") if file.is_file()]
+    texts += [file.read_bytes() for file in folder.sizes()]
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        assert not any(store.environment[name].encode() in text for text in texts)
+
+    shutil.rmtree(runs / "first")
+    again = ("--training.steps", last + 4, "--orchestrator.procs_per_replica", 1, "--run_dir", runs / "second")
+    words = [sys.executable, "-P", "-m", "elastic_train", "run", "--resume", folder, *again]
+    with MarkedProcess(list(map(str, words)), tmp_path / "console") as second:
+        assert second.wait(END_S) == 0, second.tail()
+        assert f"goes on from {folder}/step-{last} " in " ".join((tmp_path / "console").read_text().split())
+
+    shutil.rmtree(runs / "second")
+    exported = command("export", folder, "--out", tmp_path / "hf")
+    assert f"the model of step {last + 4}," in exported.stdout, exported.stderr
+    assert (tmp_path / "hf" / "tokenizer.json").is_file()

@@ -1,0 +1,128 @@
+"""URLs of object stores, and what needs no server. tests/clusters/test_object_store.py has a real one."""
+
+import errno
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import aiohttp
+import pytest
+from botocore import exceptions as boto
+from gcsfs.retry import HttpError
+from hypothesis import given
+from hypothesis import strategies as st
+from s3fs.errors import translate_boto_error
+
+from elastic_train import store_path
+from elastic_train.cli import main
+from elastic_train.config import ConfigError, load_config
+from elastic_train.store_path import StorePath, StoreRefused, location, parse_url, without_secrets
+from scripts.docs_site import ROOT
+
+TINY = ROOT / "configs" / "llama3_tiny.toml"
+
+
+@given(st.sampled_from(["s3://", "gs://", "s3:/", "x://"]), st.text("ab./@?:#*\\ é\n", max_size=12))
+def test_a_url_is_refused_or_names_one_place(scheme, rest):
+    try:
+        path = parse_url(scheme + rest)
+    except ValueError:
+        return
+    assert str(path) == (scheme + rest).rstrip("/") == without_secrets(str(path))
+    assert location(str(path), Path("/run")) == pickle.loads(pickle.dumps(path)) == (path / "step-1").parent
+
+
+@pytest.mark.parametrize("key", ["checkpoint.folder", "checkpoint.initial_load_path"])
+def test_a_config_keeps_a_url_and_loads_no_client(key):
+    program = (
+        "import pathlib, sys, elastic_train.cli; from elastic_train.config import load_config;"
+        f"config = load_config(pathlib.Path({str(TINY)!r}), {{{key!r}: 'gs://bucket/run/'}}, {{}}).config;"
+        f"print(config.{key}, 'fsspec' in sys.modules)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "gs://bucket/run False\n"
+
+
+@pytest.mark.parametrize("url", ["s3://KEY:hun/ter2@bucket/run", "s3://bucket/run?secret=hunter2", "gs://hunter2@b"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("run", "llama3_tiny", "--checkpoint.folder"),
+        ("run", "llama3_tiny", "--checkpoint.initial_load_path"),
+        ("run", "--resume"),
+        ("manifests", "--resume"),
+        ("export", "--out", "hf"),
+    ],
+)
+def test_credentials_in_a_url_are_refused_and_not_shown(words, url, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main([*words, url])
+
+    shown = "".join(capsys.readouterr())
+    assert ("has credentials" in shown, "ter2" in shown) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        ({"checkpoint.folder": "az://bucket/run"}, "only s3:// and gs://"),
+        ({"checkpoint.folder": "s3:///run"}, "names no bucket"),
+        ({"checkpoint.initial_load_path": "s3://b/hf", "checkpoint.initial_load_in_hf": "true"}, "folders only"),
+        ({"checkpoint.folder": "s3://b", "scheduler.environment": '["AWS_SESSION_TOKEN=hunter2"]'}, "export the"),
+    ],
+)
+def test_what_cannot_work_on_a_store_is_refused(flags, words):
+    with pytest.raises(ConfigError, match=words) as refused:
+        load_config(TINY, {"scheduler.kind": "process", **flags}, {})
+    assert "hunter2" not in str(refused.value)
+
+
+def test_a_missing_client_is_named_with_its_extra(monkeypatch):
+    def missing(*args, **kwargs):
+        raise ImportError("Please install gcsfs")
+
+    monkeypatch.setattr("fsspec.filesystem", missing)
+    with pytest.raises(StoreRefused, match=r"needs the extra gcs"):
+        StorePath("gs", "bucket").require()
+
+
+def answer(status, code):
+    response = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
+    return translate_boto_error(boto.ClientError(response, "GetObject"))
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (answer(503, "SlowDown"), b"later"),
+        (answer(500, "InternalError"), b"later"),
+        (answer(404, "NoSuchUpload"), b"later"),
+        (boto.EndpointConnectionError(endpoint_url="http://user:hunter2@store"), b"later"),
+        (boto.ReadTimeoutError(endpoint_url="http://store"), b"later"),
+        (aiohttp.ServerDisconnectedError(), b"later"),
+        (HttpError({"code": 429, "message": "too many"}), b"later"),
+        (answer(404, "NoSuchKey"), FileNotFoundError),
+        (answer(404, "NoSuchBucket"), StoreRefused),
+        (answer(400, "ExpiredToken"), StoreRefused),
+        (answer(403, "AccessDenied"), StoreRefused),
+        (boto.NoCredentialsError(), StoreRefused),
+        (OSError(errno.EIO, "Forbidden"), StoreRefused),
+    ],
+)
+def test_only_a_missing_object_is_missing(error, outcome, monkeypatch, caplog):
+    errors = [error]
+
+    class Client:
+        def cat_file(self, key, start, end):
+            if errors:
+                raise errors.pop()
+            return b"later"
+
+    monkeypatch.setattr(store_path, "_client", lambda scheme: Client())
+    monkeypatch.setattr(store_path, "_PAUSE_S", 0.0)
+    try:
+        found = StorePath("s3", "bucket/key").read_bytes()
+    except Exception as raised:
+        found = type(raised)
+
+    assert (found, "hunter2" in caplog.text) == (outcome, False)
