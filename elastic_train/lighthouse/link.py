@@ -3,7 +3,7 @@
 It begins as ``GET /link``, which checks token and certificate. Then both sides send lines of JSON:
 
 - ``{"id", "target", "body"}``: a call, with the target and body of an HTTP route.
-- ``{"id", "answer"}``, ``{"id", "refused"}`` or ``{"id", "failed"}``: its result, after the changes that it made.
+- ``{"id", "answer"}``, ``{"id", "refused"}`` or ``{"id", "failed"}``: its result, after the membership that it left.
 - ``{"changes"}``: what has changed since the last such line. The first has everything.
 - ``{}``: the client's first line, and its ping. The server returns it.
 """

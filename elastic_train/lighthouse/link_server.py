@@ -25,6 +25,8 @@ logger = logging.getLogger(__name__)
 _MEMBERSHIP_PACE_S = 0.0002
 _PROGRESS_PACE_S = 0.002
 """Least seconds between two pushes, for each link. So pushes take the same share of a core with any number of links."""
+_REPORTS = ("/progress", "/heartbeat", "/held", "/taken")
+"""Frequent calls, whose answers bring no changes. So clients stay at one version, and share its encoding."""
 _SWEEP_S = 30.0
 """Interval of the check for vanished clients."""
 
@@ -135,7 +137,7 @@ class LinkServer:
             if not isinstance(target := message.get("target"), str):
                 self._send(client, self._news(client) + PING)
                 continue
-            reply = partial(self._reply, client, message.get("id"))
+            reply = partial(self._reply, client, message.get("id"), target)
             if (future := self._answer(target, message.get("body"))).done():
                 reply(future)
             else:
@@ -144,13 +146,14 @@ class LinkServer:
     def _reply_soon(self, reply: Callable[[Future[Any]], None], future: Future[Any]) -> None:
         self._soon(partial(reply, future))
 
-    def _reply(self, client: _Client, number: Any, future: Future[Any]) -> None:
+    def _reply(self, client: _Client, number: Any, target: str, future: Future[Any]) -> None:
         if (error := future.exception()) is None:
             result = {"answer": future.result()}
         else:
             result = {"refused" if isinstance(error, RequestRefused) else "failed": str(error)}
         if client in self._clients:
-            self._send(client, self._news(client) + encode({"id": number, **result}))
+            news = b"" if target in _REPORTS else self._news(client)
+            self._send(client, news + encode({"id": number, **result}))
 
     def _push(self, client: _Client, more: bytes = b"") -> None:
         # A client that does not read costs no memory: it gets all that it has missed at once, later.

@@ -30,7 +30,7 @@ import psutil
 from elastic_train.config import LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports, load_native
 from elastic_train.lighthouse.forwarding import LOOPBACK
-from elastic_train.lighthouse.link import LINK_ROUTE, LinkEnd, encode
+from elastic_train.lighthouse.link import LINK_ROUTE, PING, LinkEnd, encode
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.tunnel import Tunnel
@@ -112,6 +112,7 @@ class _StandIn:
         with HttpClient(crowd.listening.registry, crowd.token, tls=crowd.tls) as connection:
             deadline = time.monotonic() + _WAIT.total_seconds()
             self.end = LinkEnd(connection.upgrade(LINK_ROUTE, deadline=deadline), sys.maxsize)
+        self.end.send(PING)
         self.lighthouse = load_native().LighthouseClient(crowd.tunnel, connect_timeout=_WAIT)
 
     def register(self) -> Future[Any]:
