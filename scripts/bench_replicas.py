@@ -54,7 +54,7 @@ def bench_replicas(
 ) -> int:
     """Run real replicas of a tiny model that sync every five steps of a second, and kill some. Then let stand-ins of
     replicas use the real registry and Lighthouse over TLS, which get one core. One stand-in is replaced in each
-    interval. FLAGS go to the runs. 64 real replicas take about 15 GB.
+    interval. FLAGS go to the runs. 64 real replicas take 15 GB, and keep two cores busy even while they wait.
 
     \b
     Of each run:

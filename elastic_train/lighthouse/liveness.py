@@ -7,6 +7,8 @@ from urllib.parse import urlsplit
 
 HEARTBEATS_PER_TIMEOUT = 5
 """Heartbeats that are sent within the time after which their receiver gives the sender up."""
+MANAGER_HEARTBEATS_PER_TIMEOUT = 3
+"""The same for torchft's Managers. Theirs pass the gate, which costs most of the Lighthouse's time in a large run."""
 
 _PAGE_BYTES = 1 << 20
 """Read of the page at most, whatever length it claims."""

@@ -13,6 +13,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Protocol
 from urllib.parse import parse_qsl
@@ -209,8 +210,8 @@ class TokenServer:
         self._closing = threading.Event()
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
-        # Closing a socket does not interrupt ``accept``.
-        self._listener.settimeout(_POLL_S)
+        # ``close`` interrupts ``accept`` by a shutdown. This is for kernels that ignore it.
+        self._listener.settimeout(_LEAVE_S)
         name = f"[{host}]" if ":" in host else host
         scheme = "http" if tls is None else "https"
         self.address = f"{scheme}://{name}:{self._listener.getsockname()[1]}"
@@ -221,6 +222,8 @@ class TokenServer:
         """Stop listening and cut off every connection. Idempotent."""
         self._closing.set()
         self._connections.cut_off_all()
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         self._listener.close()
         # A handler may stay busy for longer: do not wait for it.
@@ -234,6 +237,8 @@ class TokenServer:
             except TimeoutError:
                 continue
             except OSError as error:
+                if self._closing.is_set():
+                    return
                 # Usually a temporary lack of file descriptors. Free an unauthenticated connection's first.
                 self._rejections.note(f"a connection could not be accepted: {error}")
                 self._connections.cut_off_oldest()

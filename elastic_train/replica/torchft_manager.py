@@ -31,7 +31,7 @@ from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
 from elastic_train.diloco.quorum import StrangerInQuorum
 from elastic_train.exchange.group import Ended, Group, none_ended
 from elastic_train.exchange.libraries import accelerator_library, with_spare
-from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
+from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica.incarnation_spec import Incarnation
 
@@ -206,7 +206,7 @@ def heartbeat_period_s(config: RunConfig) -> float:
     """Return the seconds between a Manager's heartbeats: as long as the Lighthouse's timeout allows, if it is known."""
     if config.lighthouse.address:
         return _HEARTBEAT_S
-    return max(_HEARTBEAT_S, config.known_death_ms / 1000 / HEARTBEATS_PER_TIMEOUT)
+    return max(_HEARTBEAT_S, config.known_death_ms / 1000 / MANAGER_HEARTBEATS_PER_TIMEOUT)
 
 
 def make_manager(

@@ -31,7 +31,7 @@ from elastic_train.config import LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports, load_native
 from elastic_train.lighthouse.forwarding import LOOPBACK
 from elastic_train.lighthouse.link import LINK_ROUTE, PING, LinkEnd, encode
-from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, is_responding
+from elastic_train.lighthouse.liveness import MANAGER_HEARTBEATS_PER_TIMEOUT, is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.orchestrator.certificates import Authority, HostKey
@@ -236,7 +236,7 @@ class _Crowd:
     def _beat(self) -> None:
         """Begin to send the heartbeats of all Managers, and those for the relay if there is one."""
         timeout_ms, known_ms = self._config.lighthouse.heartbeat_timeout_ms, self._config.known_death_ms
-        period_s = known_ms / 1000 / HEARTBEATS_PER_TIMEOUT
+        period_s = known_ms / 1000 / MANAGER_HEARTBEATS_PER_TIMEOUT
         count = self._config.orchestrator.replicas
 
         def beat(first: int) -> None:

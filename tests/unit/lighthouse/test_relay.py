@@ -60,9 +60,9 @@ def test_a_quorum_waits_for_a_silent_replica_as_long_as_it_counts_as_alive():
 
 @pytest.mark.parametrize(
     ("replicas", "known_death_ms", "period_s"),
-    [(4, 300, 0.1), (15, 300, 0.1), (64, 1280, 0.256), (125, 2500, 0.5), (126, 5000, 1.0), (1024, 5000, 1.0)],
+    [(4, 300, 0.1), (15, 300, 0.1), (64, 1280, 0.43), (125, 2500, 0.83), (126, 5000, 1.67), (1024, 5000, 1.67)],
 )
 def test_heartbeats_get_rarer_as_the_replicas_get_more(replicas, known_death_ms, period_s):
     config = RunConfig(orchestrator=OrchestratorConfig(replicas=replicas))
-    assert (config.known_death_ms, heartbeat_period_s(config)) == (known_death_ms, period_s)
+    assert (config.known_death_ms, round(heartbeat_period_s(config), 2)) == (known_death_ms, period_s)
     assert heartbeat_period_s(replace(config, lighthouse=LighthouseConfig(address="http://other:1"))) == 0.1
