@@ -66,11 +66,14 @@ def save(run_dir: Path, state: object, bookmark: Bookmark) -> None:
     """Save a state, unless the folder cannot be written."""
     path = _path(run_dir, type(state))
     try:
-        content = to_json((_version(), _identity(run_dir, bookmark.offsets), state, bookmark), _classes())
         path.parent.mkdir(exist_ok=True)
+        content = to_json((_version(), _identity(run_dir, bookmark.offsets), state, bookmark), _classes())
         write_atomically(path, gzip.compress(json.dumps(content, separators=(",", ":")).encode(), compresslevel=1))
     except OSError as error:
         logger.debug("%s is not saved: %r", path, error)
+    except (TypeError, ValueError) as error:
+        # A reader works without it.
+        logger.warning("%s is not saved: %r", path, error)
 
 
 def _path(run_dir: Path, kind: type) -> Path:

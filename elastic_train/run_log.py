@@ -24,7 +24,7 @@ TAIL_BYTES = 2 << 20
 """The end of a log that is always read. A state is saved once it has got as far beyond the saved one."""
 _SLOW_BYTES = 32 << 20
 """Reading more takes many seconds."""
-_SAVE_BYTES = 128 << 20
+_SAVE_BYTES = 64 << 20
 """A long read saves its state this often, so that an interruption loses little."""
 
 _EVENTS, _METRICS = range(2)

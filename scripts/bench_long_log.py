@@ -2,7 +2,7 @@
 
 For each length, the script writes a synthetic log, and reads it without saved states, as after an upgrade. Then the run
 goes on for as long as it may between two renewals, and each reader is measured in a process of its own. 30 days of 32
-replicas take 2 GB of disk and about a quarter of an hour.
+replicas take 2 GB of disk and about 20 minutes.
 """
 
 from __future__ import annotations

@@ -75,8 +75,10 @@ class Series:
         cell = self._cells.setdefault(number, {})
         for column, value in known.items():
             self._columns = max(self._columns, column + 1)
-            new = _Extremes(value, value)
-            cell[column] = cell[column].then(new) if column in cell else new
+            if (before := cell.get(column)) is None:
+                cell[column] = _Extremes(value, value)
+            elif not (before.first <= value <= before.second or before.second <= value <= before.first):
+                cell[column] = before.then(_Extremes(value, value))
         self._changed = min(self._changed, number * self._width)
         while len(self._cells) > min(self._most, max(_FEWEST, VALUES // self._columns)):
             self._coarsen()

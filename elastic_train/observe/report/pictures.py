@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from matplotlib.collections import PolyCollection
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
@@ -385,16 +386,12 @@ def _draw_lanes(axes: Axes, run: Run) -> None:
         for stretch in lane(later, run.start, run.end):
             bars[stretch.bucket].append((place, stretch.start - run.start, stretch.seconds))
     many = sum(len(those) for those in bars.values()) > _BARS_KEPT
+    half = (0.72 if len(slots) <= 32 else 0.86) / 2
     for bucket, those in bars.items():
-        axes.barh(
-            [place for place, _, _ in those],
-            [seconds / unit.seconds for _, _, seconds in those],
-            left=[start / unit.seconds for _, start, _ in those],
-            height=0.72 if len(slots) <= 32 else 0.86,
-            color=light(bucket),
-            lw=0,
-            rasterized=many,
-        )
+        ends = [(place, start / unit.seconds, (start + seconds) / unit.seconds) for place, start, seconds in those]
+        corners = [[(x0, y - half), (x1, y - half), (x1, y + half), (x0, y + half)] for y, x0, x1 in ends]
+        # One artist for each bar would take most of a long run's report.
+        axes.add_collection(PolyCollection(corners, color=light(bucket), lw=0, rasterized=many))
     every = next(every for every in (1, 2, 4, 8, 16, 32, 64, len(slots)) if len(slots) <= 24 * every)
     axes.set_yticks(range(0, len(slots), every), [str(slot) for slot in slots[::every]])
     axes.grid(visible=False)

@@ -36,6 +36,7 @@ from elastic_train.observe.report.figures import figures_of
 from elastic_train.run_log import RunLog, after_events
 from elastic_train.run_state import RunState
 from scripts.testbed.long_log import INTERVAL_S, SYNC_EVERY, LongLog
+from tests.support import walkthrough
 
 START = 1.7e9
 CLOCK = ManualClock(START)
@@ -119,6 +120,15 @@ def test_a_saved_state_changes_no_result(tmp_path: Path, seed: int) -> None:
     shutil.rmtree(live / "cache")
     (live / "cache").touch()
     assert shown(live) == with_cache
+
+
+def test_the_state_after_every_kind_of_event_can_be_saved(tmp_path: Path) -> None:
+    whole = RunHistory()
+    for event in walkthrough.mixed_events():
+        whole.apply(event)
+        log_cache.save(tmp_path, whole, log_cache.Bookmark())
+        loaded, _ = log_cache.load(tmp_path, RunHistory) or (None, None)
+        assert to_json(loaded, log_cache._classes()) == to_json(whole, log_cache._classes())
 
 
 def finished(run_dir: Path) -> None:
