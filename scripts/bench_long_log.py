@@ -72,7 +72,13 @@ def measure(run_dir: Path, replicas: int, days: float) -> Figures:
     figures["log_mb"] = _mb(sum(path.stat().st_size for path in run_dir.glob("*.jsonl")))
     saved = {path: path.read_bytes() for path in run_dir.glob("cache/*")}
     figures["cache_mb"] = _mb(sum(map(len, saved.values())))
-    readers = {"resume": _resume, "status": _status, "dashboard": _dashboard, "report": _report, "renewal": _renewal}
+    readers: dict[str, Callable[..., Figures | None]] = {
+        "resume": _resume,
+        "status": _status,
+        "dashboard": _dashboard,
+        "report": _report,
+        "renewal": _renewal,
+    }
     for name, reader in readers.items():
         figures |= _apart(name, reader, run_dir, log)
         # A reader renews them, and the next would have less to read.

@@ -18,7 +18,7 @@ from tests.support.mutations import fuzz
 
 CLASSES = (ReplicaState, Stretch, Waited)
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3)
-OBJECTS = st.recursive(
+OBJECTS: st.SearchStrategy[Any] = st.recursive(
     SCALARS | st.sampled_from(ReplicaState) | st.lists(st.floats()).map(lambda floats: array("d", floats)),
     lambda inner: (
         st.lists(inner)
