@@ -134,12 +134,17 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
     ignore_write_errors()
     loaded = load_config(config, {}, os.environ)
 
+    from elastic_train.clock import SystemClock
+    from elastic_train.orchestrator.orphan_wait import await_orphans
     from elastic_train.orchestrator.resume import without_load_step
     from elastic_train.orchestrator.submit import TimeLimit, next_job_run, queue_again
 
     limit = TimeLimit()
     limit.listen()
     job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
+    if (latest := job_run.previous or job_run.resume) is not None:
+        await_orphans(loaded.config, latest, click.echo, SystemClock())
+        job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
     if (finished := job_run.previous) is not None and _has_finished(finished, loaded.config):
         click.echo(f"{finished} has trained this config to its last step: to train it again, change job.description")
         if loaded.config.checkpoint.last_save_in_hf and not (finished / "hf").exists():

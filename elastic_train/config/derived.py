@@ -1,4 +1,4 @@
-"""Values derived from a config: the digest that replicas compare, and the tokens per step."""
+"""Values derived from a config: the digest that replicas compare, the tokens per step, the time for a checkpoint."""
 
 from __future__ import annotations
 
@@ -8,8 +8,12 @@ import json
 from typing import Any
 
 from elastic_train.config.keys import keys, value_of
-from elastic_train.config.model_schema import SIZE_KEYS
+from elastic_train.config.model_schema import SIZE_KEYS, shape_of
+from elastic_train.config.parameter_count import total
 from elastic_train.config.schema import RunConfig
+
+_LONGEST_SAVE_S = 12 * 3600
+"""SLURM signals a job at most 65,535 s before its time limit."""
 
 # Keys that change the training result or the data that replicas exchange. The others may differ between replicas:
 # hosts, folders, timeouts, memory use, faults.
@@ -74,6 +78,14 @@ def digest(config: RunConfig) -> str:
 def _plain(value: Any) -> Any:
     is_section = dataclasses.is_dataclass(value) and not isinstance(value, type)
     return dataclasses.asdict(value) if is_section else value
+
+
+def save_s(config: RunConfig) -> int:
+    """Return the seconds that writing a resumable checkpoint takes at ``recovery.save_mb_per_s``."""
+    # Parameters, Adam's moments and the outer momentum in float32, and the anchor where it is not the parameters.
+    per_parameter = 20 if config.diloco.fragments > 1 or config.diloco.overlap_steps else 16
+    size = per_parameter * total(shape_of(config.model))
+    return int(min(size / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
 
 
 def tokens_of_step(config: RunConfig) -> int:

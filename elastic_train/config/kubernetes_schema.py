@@ -76,7 +76,8 @@ class KubernetesConfig:
     """The same YAML as text, in place of pod_template. `elastic-train manifests` copies the file here."""
 
     termination_grace_s: PositiveInt = 60
-    """Termination grace period of an evicted pod; at least recovery.preemption_grace_s."""
+    """Termination grace period of an evicted pod; at least recovery.preemption_grace_s. The time for the last
+    checkpoint is added (recovery.save_mb_per_s)."""
 
     kubeconfig: str = ""
     """Path of the kubeconfig file; empty: the pod's own service account inside a pod, else kubectl's default."""

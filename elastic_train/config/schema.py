@@ -302,7 +302,10 @@ class RecoveryConfig:
     """Hang timeout of a read from a data hub that is slow or down. The rank waits, and the wait is logged."""
 
     save_hang_timeout_s: Positive = 600.0
-    """Hang timeout of a checkpoint: its copy to the host, and at the end of a run also writing it."""
+    """Hang timeout of a checkpoint's copy to the host. A write that progresses or waits for its storage has none."""
+
+    save_mb_per_s: Positive = 500.0
+    """Rate at which a replica writes a checkpoint. SLURM and Kubernetes leave the time that the last one then takes."""
 
     silence_timeout_s: Positive = 15.0
     """Heartbeat timeout of a rank. Without heartbeats a process is stopped or holds the GIL, and counts as hanging in
@@ -312,8 +315,8 @@ class RecoveryConfig:
     """Heartbeat timeout of a remote host. After it the host counts as lost, and its replicas as failed."""
 
     isolation_timeout_s: Positive = 25.0
-    """Lease after which a remote replica that is cut off from the controller ends all its processes (fencing). The
-    replica does not restart elsewhere before the lease has expired."""
+    """Lease after which a remote replica that is cut off from the controller stops training (fencing), sees its last
+    commit written, and ends. It does not restart elsewhere before the lease has expired."""
 
     preemption_grace_s: NonNegative = 20.0
     """Grace period after a preemption warning (SIGTERM), in which a replica trains on to its next sync. If the sync is

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Iterator
 
+from elastic_train.config.derived import save_s
 from elastic_train.config.keys import Problem, keys, setting_text, value_of, value_text
 from elastic_train.config.schema import RunConfig
 
@@ -88,9 +89,20 @@ def slurm_notes(config: RunConfig) -> Iterator[str]:
             f"{setting_text(config, f'{_SLURM}.exclusive')} gives all ranks of a node one core on most clusters: set "
             f"{_SLURM}.cpus_per_task"
         )
+    for name in _TIMES:
+        if (allowed_s := save_margin_s(config, getattr(settings, name))) < save_s(config):
+            yield (
+                f"{setting_text(config, f'{_SLURM}.{name}')} leaves {allowed_s} s for the last checkpoint, which takes "
+                f"{save_s(config)} s at {setting_text(config, 'recovery.save_mb_per_s')}: raise the time limit"
+            )
     ranks = config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
     if 0 < settings.cpus_per_task < ranks:
         yield f"{setting_text(config, f'{_SLURM}.cpus_per_task')} is for all {ranks} ranks of a node together: raise it"
+
+
+def save_margin_s(config: RunConfig, time_limit: str) -> int:
+    """Return how much earlier a job with this limit drains, for the last checkpoint. Some time must stay to train."""
+    return int(min(save_s(config), (time_limit_s(time_limit) or math.inf) / 3))
 
 
 def time_limit_s(text: str) -> float | None:

@@ -3,7 +3,8 @@
 - ``run``: checks a config, creates the run folder, and starts the manager
 - ``run_folder``: the paths of a run's output
 - ``run_context``: the state that all slots share
-- ``manager``: the whole run, from start to drain and shutdown
+- ``manager``: the whole run, from start to shutdown
+- ``drain``: ends a run early, with its last commit written
 - ``slot``: one replica through its incarnations
 - ``restart_policy``: decides what to do about a failure
 - ``storage_notes``: notes on a full or stalled disk; the wait for the log's last lines
@@ -13,9 +14,10 @@
 - ``standbys``: when warm standbys start
 - ``run_attempt``: the common start of all replicas, and its barrier
 - ``restore``: restarts all replicas from a checkpoint
-- ``last_state``: writes the last state, with retries
+- ``last_state``: sees to it that the last commit is written before its last holder ends
 - ``checkpoint_history``: what ``--resume`` names, and the checkpoints that led there
 - ``resume``: finds a checkpoint that matches the config
+- ``orphan_wait``: waits for the last write of a run whose controller has died
 - ``resume_notes``: what a resumed run tells its user
 - ``run_start``: the first events of a run, with its tokens and the runs before it
 - ``evaluations``: asks for the first, the last and lost evaluations

@@ -18,7 +18,7 @@ from elastic_train.futures import T, cancel_all, first_of
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import Incarnation, TrainEnd
 from elastic_train.replica.segments import Offsets, SegmentPart
 
 logger = logging.getLogger(__name__)
@@ -116,12 +116,14 @@ class ReplicaActorGroup:
             await self._emit("replica_ready")
         return None
 
-    async def train(self, late: bool = False) -> TrainResult | ReplicaFailure:
+    async def train(self, late: bool = False) -> TrainEnd | ReplicaFailure:
         """Train until the run ends or the replica drains; ``late`` as in ``ReplicaActor.train``."""
         watching = asyncio.ensure_future(self._drain_on_warning())
         try:
             # All ranks return the same result, because the decision to leave is broadcast.
-            endings = await self._together([part.ask(part.actor.train, late) for part in self._parts])
+            endings: list[TrainEnd] | ReplicaFailure = await self._together(
+                [part.ask(part.actor.train, late) for part in self._parts]
+            )
         finally:
             await cancel_all([watching])
         return endings if isinstance(endings, ReplicaFailure) else endings[0]

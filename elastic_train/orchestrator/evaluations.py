@@ -37,7 +37,9 @@ class EvaluatingReplica(Protocol):
     """The part of ``ReplicaSlot`` that evaluations need."""
 
     slot: int
-    outer_step: int
+
+    @property
+    def outer_step(self) -> int: ...
 
     async def evaluate(self) -> ReplicaFailure | None: ...
 

@@ -25,6 +25,7 @@ _TRIES = 3
 _GONE_S = 10.0
 OF_RANKS = (
     "elastic_train.replica.trainer",
+    "elastic_train.replica.orphan",
     "elastic_train.replica.health.causes",
     "elastic_train.replica.health.wait_log",
     "elastic_train.replica.health.stacks",

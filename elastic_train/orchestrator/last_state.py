@@ -3,25 +3,74 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import NotWritten
+from elastic_train.replica.orphan_mark import POLL_S, watch_orphans
+from elastic_train.store_path import location
 
 logger = logging.getLogger(__name__)
 
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 30.0
 _REMIND_S = 600.0
+_POLL_S = 0.1
+_PEERS_S = 2.0
+"""How much later the controller may hear from other replicas of the same commit, or of the same loss of a link."""
 
 
 class StateHolder(Protocol):
     """A replica that has stopped training; see ``ReplicaSlot.save``."""
 
+    slot: int
+
+    @property
+    def outer_step(self) -> int: ...
+
     async def save(self, *, whole: bool) -> bool: ...
+
+
+async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: StateHolder) -> None:
+    """Write the state of a replica that is about to end, unless storage or a replica that trains on has it too."""
+    run_attempt.leaving.add(holder.slot)
+
+    def wanted() -> bool:
+        # The run's drain takes over, and so does a joiner that has got the state meanwhile.
+        return run.config.diloco.engine == "elastic" and not (run.draining or run_attempt.is_safe(holder.outer_step))
+
+    async def save() -> None:
+        for _ in range(round(_PEERS_S / _POLL_S)):
+            if not wanted() or not run_attempt.holders - run_attempt.leaving:
+                break
+            await asyncio.sleep(_POLL_S)
+        async with run_attempt.writing:
+            await write_last_state(run, [holder], whole=True, wanted=wanted)
+
+    if wanted():
+        with contextlib.suppress(RunAttemptEnded):
+            await run_attempt.unless_over(save())
+
+
+async def spare_if_needed(run: RunContext, run_attempt: RunAttempt, outer_step: int) -> None:
+    """Return when a lost host may be told to end. If it is only cut off, it may alone hold the last commit."""
+    await asyncio.sleep(_PEERS_S)
+    if not run_attempt.is_safe(outer_step):
+        await wait_for_cut_off(run, run_attempt)
+
+
+async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:
+    """Wait while replicas that have lost the controller may write their last commit (``replica/orphan.py``)."""
+    if not run_attempt.cut_off_until:
+        return
+    watch = watch_orphans(location(run.config.checkpoint.folder, run.folder.path), run.clock)
+    while await asyncio.to_thread(watch.is_alive) or run.clock.monotonic() < run_attempt.cut_off_until:
+        await asyncio.sleep(POLL_S)
 
 
 async def write_last_state(
@@ -59,5 +108,5 @@ async def write_last_state(
 def _advice(run: RunContext) -> str:
     return (
         f"The state is safe in memory, and the write is retried at least every {_LONGEST_PAUSE_S:g} s: free some room "
-        f"or mend the cause. To give the state up, interrupt {'once more' if run.draining else 'twice'}"
+        f"or mend the cause. To give the state up, interrupt {'once more' if run.is_interrupted else 'twice'}"
     )

@@ -7,9 +7,7 @@ run.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
-from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem
@@ -17,6 +15,7 @@ from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
+from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.host_changes import HostChanges
 from elastic_train.orchestrator.last_state import write_last_state
 from elastic_train.orchestrator.lighthouse_supervisor import LighthouseSupervisor
@@ -31,8 +30,6 @@ from elastic_train.orchestrator.wandb_run import WandbRun
 from elastic_train.run_state import RunState
 
 logger = logging.getLogger(__name__)
-
-_DRAIN_POLL_S = 0.1
 
 _MERGE_S = 0.2
 _EVENT_WAIT_S = 30.0
@@ -58,6 +55,9 @@ class OrchestrationManager:
         self._control = ControlServer(self._answer)
         self._wandb = WandbRun(run, self._run_state)
         self._background: list[asyncio.Task[None]] = []
+        self._supervising: list[asyncio.Task[Any]] = []
+        """The tasks that start replicas and services. They outlive a failure of the run, until it has drained."""
+        self._slots_ended: asyncio.Task[RunResult] | None = None
 
     async def run(self, signals: ShutdownSignals) -> RunResult:
         """Train to the end of the run, or until it is interrupted. Nothing is left running afterwards."""
@@ -91,25 +91,26 @@ class OrchestrationManager:
 
     async def _until(self, signals: ShutdownSignals) -> RunResult:
         training, asked = asyncio.ensure_future(self._train()), asyncio.ensure_future(signals.asked())
-        drain = Drain(self._run, self._slots, self._run_state, self._merge_all)
         tasks: list[asyncio.Future[Any]] = [training, asked]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if training.done():
-                return training.result()
+            has_ended = training.done()
+            if self._slots_ended is None or (self._slots_ended.done() and not self._others_live(None)):
+                return await training if has_ended or self._slots_ended else RunResult(status="interrupted")
+            self._run.is_interrupted = not has_ended
             self._control.mark_stopping()
-            draining = asyncio.ensure_future(drain.run(training))
+            draining = asyncio.ensure_future(Drain(self._run, self._slots, self._merge_all).run(self._slots_ended))
             ends = [draining, asyncio.ensure_future(signals.hurried())]
             tasks += ends
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if draining.done():
                 draining.result()
             # Its last sync may have been the run's last.
-            if training.done() and training.result().status == "succeeded":
-                return training.result()
-            return RunResult(status="interrupted")
+            if self._slots_ended.done() and self._slots_ended.result().status == "succeeded":
+                return self._slots_ended.result()
+            return training.result() if has_ended else RunResult(status="interrupted")
         finally:
-            await cancel_all(tasks)
+            await cancel_all([*tasks, *self._supervising])
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()
@@ -119,15 +120,11 @@ class OrchestrationManager:
         evaluating = self._run.evaluations.keep(self._slots, self._merge_all)
         self._background = [asyncio.ensure_future(work) for work in (*merging, *watching, evaluating)]
         restorer = Restorer(self._run, self._slots, self._merge_all)
-        ends = [
-            asyncio.ensure_future(end)
-            for end in (self._wait_for_slots(slots), self._lighthouse.keep(), restorer.keep())
-        ]
-        try:
-            done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            return done.pop().result()
-        finally:
-            await cancel_all([*slots, *ends])
+        self._slots_ended = asyncio.ensure_future(self._wait_for_slots(slots))
+        ends = [self._slots_ended, *map(asyncio.ensure_future, (self._lighthouse.keep(), restorer.keep()))]
+        self._supervising = [*slots, *ends]
+        done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        return done.pop().result()
 
     async def _wait_for_slots(self, slots: dict[asyncio.Task[SlotEnd], ReplicaSlot]) -> RunResult:
         """Wait for the slots to end. After the first has finished training, the others get a deadline."""
@@ -255,93 +252,3 @@ class OrchestrationManager:
                 "text": f"replica {spec.replica} rank {spec.rank}: {spec.kind} at the next {spec.point}",
             }
         return {"ok": False, "text": f"replica {spec.replica} is {slot.state} and cannot take a fault now"}
-
-
-class Drain:
-    """Drains an interrupted run: the replicas leave at their next sync, and one writes a checkpoint."""
-
-    def __init__(
-        self,
-        run: RunContext,
-        slots: Sequence[ReplicaSlot],
-        run_state: RunState,
-        merge_all: Callable[[], Awaitable[None]],
-    ) -> None:
-        """
-        Args:
-            run_state: the state derived from the run's log.
-            merge_all: merges what all replicas have written into the log.
-        """
-        self._run = run
-        self._slots = slots
-        self._run_state = run_state
-        self._merge_all = merge_all
-
-    async def run(self, training: asyncio.Future[Any]) -> None:
-        """Drain the replicas that hold the state, then write a checkpoint. Their processes stay alive.
-
-        Args:
-            training: done when all slots have ended.
-        """
-        run = self._run
-        run.draining = True
-        holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
-        if not run.run_attempt.barrier.released or not holders:
-            return
-        if run.retries_last_state and any(slot.finished for slot in self._slots):
-            self._note("interrupted: the last state is not written yet; interrupt once more to give it up")
-            await self._await_end(training)
-            return
-        within_s = run.config.orchestrator.drain_timeout_s
-        run.log.emit(
-            "note",
-            text=f"interrupted: the replicas leave at their next sync, at the latest in {within_s:g} s; "
-            "interrupt once more to end at once",
-        )
-        await asyncio.gather(*(slot.drain(within_s) for slot in holders))
-        # The ReplicaActor kills a hung rank after this timeout, and no other rank may take longer.
-        timeout_s = within_s + run.config.recovery.hang_timeout_s
-        try:
-            async with asyncio.timeout(timeout_s):
-                while not training.done() and any(slot.state is ReplicaState.DRAINING for slot in holders):
-                    await asyncio.sleep(_DRAIN_POLL_S)
-        except TimeoutError:
-            logger.warning("not all replicas have left within %.0f s", timeout_s)
-        if any(slot.finished for slot in self._slots):
-            # The next sync was the run's last: its end is under way.
-            await self._await_end(training)
-            return
-        await self._merge_all()
-        left = [slot for slot in holders if slot.has_left]
-        await self._save(left)
-        await run.evaluations.at_end(left, run.run_attempt.began_at)
-
-    async def _await_end(self, training: asyncio.Future[Any]) -> None:
-        """Wait for the end of a run that has trained its last step. No timeout ends the retries of its last state."""
-        end_s = self._run.config.finish_s + self._run.config.recovery.save_hang_timeout_s
-        while (await asyncio.wait({training}, timeout=end_s))[1]:
-            if not self._run.retries_last_state:
-                logger.warning("the run has not come to its end within %.0f s", end_s)
-                return
-
-    async def _save(self, left: Sequence[ReplicaSlot]) -> None:
-        """Write the newest state. An older one is written only if all replicas with a newer one are lost."""
-        newest = sorted(left, key=lambda slot: -slot.outer_step)
-        if newest and newest[0].outer_step <= self._run.run_attempt.began_at:
-            self._note("nothing was committed since the run began, so there is nothing to write")
-            return
-        if self._run.config.diloco.engine != "elastic":
-            self._note(f'with diloco.engine = "{self._run.config.diloco.engine}" there is no state to go on from')
-            return
-        for outer_step, holders in itertools.groupby(newest, key=lambda slot: slot.outer_step):
-            written = self._run_state.checkpoint
-            if written is not None and written.outer_step >= outer_step:
-                break
-            if await write_last_state(self._run, holders, whole=True):
-                break
-        written = self._run_state.checkpoint
-        if not newest or written is None or written.outer_step < newest[0].outer_step:
-            self._note("the last committed state could not be written; logs/ says why")
-
-    def _note(self, text: str) -> None:
-        self._run.log.emit("note", text=text)

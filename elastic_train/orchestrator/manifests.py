@@ -16,6 +16,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from elastic_train.config import RunConfig
+from elastic_train.config.derived import save_s
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.kubernetes_forms import label, volume
 from elastic_train.config.kubernetes_template import with_template_inside
@@ -33,7 +34,7 @@ _FILE = "run.toml"
 _CONTROLLER = "controller"
 _RBAC = "rbac.authorization.k8s.io"
 _END_S = 60
-"""Time for a run's shutdown, in addition to its drain."""
+"""Time for a run's shutdown, in addition to its drain and its last checkpoint."""
 _NAME_LETTERS = 52
 """Kubernetes appends to a Job's name, and a label has at most 63 letters."""
 _INTERRUPTED = 130
@@ -125,14 +126,13 @@ def manifests(
 def manifest_notes(config: RunConfig) -> list[str]:
     """Return what the user may not expect of this config in a cluster."""
     notes = []
-    again = "a controller that is evicted starts again from step 0"
     if not _is_on_volume(config, config.job.dump_folder):
         notes.append(
             f'job.dump_folder = "{config.job.dump_folder}" is on none of scheduler.kubernetes.volumes: results are '
-            f"lost with the pods, and {again}"
+            "lost with the pods, and a controller that is evicted starts again from step 0"
         )
     elif not config.checkpoint.enable:
-        notes.append(f"checkpoint.enable = false: {again}")
+        notes.append("checkpoint.enable = false: if all replicas die at once, the training is lost")
     if config.dashboard.enable and config.dashboard.host in _LOOPBACK and config.scheduler.kubernetes.host_network:
         notes.append(
             "the dashboard stays on loopback, because no NetworkPolicy protects a pod with host_network: to scrape "
@@ -261,7 +261,7 @@ def _controller_pod(config: RunConfig, metadata: Object, arguments: list[str], c
         "automountServiceAccountToken": True,
         "restartPolicy": "Never",
         # On SIGTERM the controller drains and ends its run.
-        "terminationGracePeriodSeconds": math.ceil(config.orchestrator.drain_timeout_s) + _END_S,
+        "terminationGracePeriodSeconds": math.ceil(config.orchestrator.drain_timeout_s) + save_s(config) + _END_S,
         **pull_secrets,
         "containers": [container],
         "volumes": [*sources, {"name": "config", "configMap": config_map}],

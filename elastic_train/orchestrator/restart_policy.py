@@ -190,11 +190,13 @@ def decide_restore(
     """
     if failure.outer_step is None:
         return Stop(failure.cause, f"{failure.reason}; {failure.without}")
-    spent = _restores_spent([*history, failure], recovery.forgive_after_s)
-    if spent > recovery.restores:
+    failures = [*history, failure]
+    # As for a replica, an orderly drain proves no defect.
+    counting = [each for each in failures if each.cause != "preempted"]
+    if failure.cause != "preempted" and _restores_spent(counting, recovery.forgive_after_s) > recovery.restores:
         used = f"the run went back to a checkpoint {len(history)} times before"
         return Stop(failure.cause, f"{failure.reason}; {used} (recovery.restores = {recovery.restores})")
-    return RestoreAll(_delay(spent, recovery, jitter))
+    return RestoreAll(_delay(_restores_spent(failures, recovery.forgive_after_s), recovery, jitter))
 
 
 def _restores_spent(failures: Sequence[RunFailure], forgive_after_s: float) -> int:

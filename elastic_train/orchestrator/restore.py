@@ -1,4 +1,4 @@
-"""The last resort: when no replica holds the run's state, all restart from the last checkpoint.
+"""The last resort: when no replica holds the run's state, or too few are left, all restart from a checkpoint.
 
 No replica starts from new parameters after the first release. Without a checkpoint or a restore budget, the run fails
 with the reason.
@@ -14,6 +14,7 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator.last_state import wait_for_cut_off
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, StartBarrier
@@ -54,6 +55,7 @@ class Restorer:
             began = run.clock.monotonic()
             restore_request = await self._lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
+            await self._save_last_commit(run_attempt)
             checkpoint, without = await asyncio.to_thread(last_checkpoint, run.config, run.folder.path, self._first)
             failure = RunFailure(
                 cause=restore_request.cause,
@@ -108,13 +110,32 @@ class Restorer:
         """Wait until the run attempt cannot continue, and return the reason."""
         while True:
             await asyncio.sleep(_POLL_S)
-            at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
-            if at_its_end or self._run.draining:
+            if self._is_ending():
                 continue
             if run_attempt.restore_request is not None:
                 return run_attempt.restore_request
             if not run_attempt.holders and await self._is_lost(run_attempt) and (why := self._why_lost()) is not None:
                 return why
+
+    async def _save_last_commit(self, run_attempt: RunAttempt) -> None:
+        """Wait until the replicas that still hold the state have left, and one of them has written it."""
+        if self._run.config.diloco.engine != "elastic":
+            return
+        asked: set[int] = set()
+        while run_attempt.holders and not self._is_ending():
+            # A joiner may become a holder meanwhile.
+            holders = [slot for slot in self._slots if slot.slot in run_attempt.holders - run_attempt.leaving - asked]
+            asked.update(slot.slot for slot in holders)
+            await asyncio.gather(*(slot.drain(0.0) for slot in holders))
+            await asyncio.sleep(_POLL_S)
+        await wait_for_cut_off(self._run, run_attempt)
+        if self._is_ending():
+            # The manager ends the run, and cancels this task.
+            await asyncio.Event().wait()
+
+    def _is_ending(self) -> bool:
+        at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
+        return at_its_end or self._run.draining
 
     def _why_lost(self) -> RestoreRequest | None:
         """Return why the state was lost; None if that is not known yet."""

@@ -31,7 +31,9 @@ from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, tr
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.checkpoint_history import leading_to
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
+from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.orchestrator.resume import (
+    names_checkpoint,
     refuse_step_without_run,
     resumption,
     with_own_checkpoints,
@@ -129,6 +131,8 @@ def _check_and_run(
         checkpoint = None
         config, passed = find_initial_weights(config)
     else:
+        if job is None and not names_checkpoint(config, resume):
+            await_orphans(config, resume, view.progress, SystemClock())
         pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
         config, checkpoint, passed = resumption(config, resume, pruned)
     config = without_load_step(config)

@@ -124,6 +124,16 @@ class RunAttempt:
     """The highest quorum id that this attempt's replicas have reported."""
     holders: set[int] = field(default_factory=set)
     """Slots that hold the run's state and can act as donors."""
+    leaving: set[int] = field(default_factory=set)
+    """Slots whose present incarnation drains, or has stopped training."""
+    outer_steps: dict[int, int] = field(default_factory=dict)
+    """The outer step of each slot's state, according to the merged events."""
+    saved_step: int = 0
+    """The outer step of the newest resumable checkpoint that this attempt has written."""
+    writing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while a replica that has left writes its state. The others wait, and write only if that fails."""
+    cut_off_until: float = 0.0
+    """Monotonic time until which a holder on a lost host may begin to write its last commit."""
     restore_request: RestoreRequest | None = None
     """The first request to restore."""
     _asked: asyncio.Event = field(default_factory=asyncio.Event)
@@ -133,6 +143,16 @@ class RunAttempt:
     def began_at(self) -> int:
         """The outer step that it begins from."""
         return 0 if self.checkpoint is None else self.checkpoint.facts.outer_step
+
+    @property
+    def stored_step(self) -> int:
+        """The newest outer step that a run could resume from."""
+        return max(self.began_at, self.saved_step)
+
+    def is_safe(self, outer_step: int) -> bool:
+        """Return whether that commit, or a later one, is on storage or with a replica that trains on."""
+        staying = (self.outer_steps.get(slot, self.began_at) for slot in self.holders - self.leaving)
+        return max([self.stored_step, *staying]) >= outer_step
 
     def ask_to_restore(self, restore_request: RestoreRequest) -> None:
         """Request the next run attempt. ``over`` returns if it is granted."""

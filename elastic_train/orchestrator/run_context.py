@@ -56,7 +56,9 @@ class RunContext:
     local_starts: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(4 * usable_cores()))
     """Limits the replicas that start on this machine at once. Monarch gives up on a process that needs 30 s."""
     draining: bool = False
-    """Whether the run is interrupted. No replica is restarted then."""
+    """Whether the run is interrupted or gives up. No replica is restarted then."""
+    is_interrupted: bool = False
+    """Whether a signal began the drain, so that one more ends the run at once."""
     retries_last_state: bool = False
     """Whether a write of the last state has failed, and is being retried."""
     fired: set[str] = field(default_factory=set)

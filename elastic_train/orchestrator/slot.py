@@ -17,7 +17,7 @@ from elastic_train.events import Record
 from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import IllegalTransition, ReplicaLifecycle, ReplicaState, Trigger
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
-from elastic_train.orchestrator.last_state import write_last_state
+from elastic_train.orchestrator.last_state import save_unless_safe, spare_if_needed
 from elastic_train.orchestrator.restart_policy import (
     Failure,
     Reallocate,
@@ -34,7 +34,7 @@ from elastic_train.orchestrator.slot_hosts import SlotHosts
 from elastic_train.orchestrator.standbys import StandbyKeeper
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.health.failure import ASKED_TO_LEAVE, PREEMPTED, ReplicaFailure
-from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import Incarnation, TrainEnd, TrainResult
 
 logger = logging.getLogger(__name__)
 
@@ -82,8 +82,6 @@ class ReplicaSlot:
         """Whether its replica has drained, and holds the state of its last commit."""
         self._asked_to_leave = -1
         """The last incarnation that was drained by the user, not by a preemption."""
-        self.outer_step = 0
-        """The outer step of the replica's state, according to the merged events."""
         self._number = -1
         self._failures: list[Failure] = []
         self._injected_in = -1
@@ -97,6 +95,11 @@ class ReplicaSlot:
         return self.lifecycle.state
 
     @property
+    def outer_step(self) -> int:
+        """The outer step of the replica's state, according to the merged events."""
+        return self._run_attempt.outer_steps.get(self.slot, self._run_attempt.began_at)
+
+    @property
     def last_failure(self) -> Failure | None:
         return self._failures[-1] if self._failures else None
 
@@ -107,6 +110,10 @@ class ReplicaSlot:
         keeping = [asyncio.ensure_future(self._standbys.keep(number)) for number in standbys]
         try:
             return await self._run_to_end()
+        except Exception:
+            # The run's drain must not wait for this slot.
+            self.apply(Trigger.STOP)
+            raise
         finally:
             await cancel_all(keeping)
 
@@ -128,14 +135,16 @@ class ReplicaSlot:
                 self.finished = True
                 self.apply(Trigger.FINISHED)
                 return SlotEnd(state=self.state)
-            if outcome is TrainResult.LEFT:
+            if not isinstance(outcome, ReplicaFailure):
                 self.has_left = True
-                if not self._is_draining():
-                    await self._save_if_last_holder()
+                await save_unless_safe(self._run, self._run_attempt, self)
                 if self._is_draining():
-                    self.apply(Trigger.DRAINED)
+                    self.apply(Trigger.DRAINED if self.state is ReplicaState.DRAINING else Trigger.STOP)
                     return SlotEnd(state=self.state)
-                outcome = self._preempted()
+                if self._run_attempt.restore_request is not None or self._run_attempt is not self._run.run_attempt:
+                    await self._wait_for_restore()
+                    continue
+                outcome = self._preempted() if outcome is TrainResult.LEFT else self._logged(outcome.failure)
             end = await self._handle_failure(outcome)
             if end is not None:
                 return end
@@ -245,6 +254,8 @@ class ReplicaSlot:
                 incarnation=max(self._number, 0),
                 **{"from": before, "to": after},
             )
+        if after is ReplicaState.DRAINING:
+            self._run_attempt.leaving.add(self.slot)
         if after is ReplicaState.BACKOFF or after.is_end:
             self._run.standby_gate.started(self.slot)
         if after is ReplicaState.RUNNING and before is not ReplicaState.RUNNING:
@@ -252,7 +263,7 @@ class ReplicaSlot:
 
     # -- one incarnation -------------------------------------------------------------------------------------------
 
-    async def _run_incarnation(self) -> TrainResult | ReplicaFailure:
+    async def _run_incarnation(self) -> TrainEnd | ReplicaFailure:
         """Run one incarnation, from the start of its processes to its end."""
         run, allocation = self._run, self._hosts.allocation
         assert allocation is not None, "hosts are allocated first"
@@ -261,7 +272,8 @@ class ReplicaSlot:
         self._running_since = None
         self._run_attempt = run_attempt = run.run_attempt
         self.has_left = False
-        self.outer_step = run_attempt.began_at
+        run_attempt.outer_steps.pop(self.slot, None)
+        run_attempt.leaving.discard(self.slot)
         self._hosts.segments.incarnation = incarnation = Incarnation(
             config=run.config,
             run_dir=run.folder.path,
@@ -286,9 +298,16 @@ class ReplicaSlot:
         try:
             return await run_attempt.unless_over(self._train_to_end(incarnation, run_attempt))
         except ReplicaActorLost as lost:
-            return self._logged(self._hosts.abandon_actor_group(lost))
+            return self._logged(self._hosts.abandon_actor_group(lost, self._sparing(lost, run_attempt)))
 
-    async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainResult | ReplicaFailure:
+    def _sparing(self, lost: ReplicaActorLost, run_attempt: RunAttempt) -> asyncio.Future[None] | None:
+        """Return what must be done before a lost host is told to end: its ranks may be alive, and write the state."""
+        if lost.end is None or lost.end.cause != "host_lost" or self.slot not in run_attempt.holders:
+            return None
+        run_attempt.cut_off_until = max(run_attempt.cut_off_until, self._hosts.isolated_at)
+        return asyncio.ensure_future(spare_if_needed(self._run, run_attempt, self.outer_step))
+
+    async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
         async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():
             actor_group = self._hosts.ensure_actor_group(self._number, self._emit)
             if not self._hosts.has_data and (data := self._run.data) is not None:
@@ -319,23 +338,10 @@ class ReplicaSlot:
         self.apply(Trigger.RELEASED)
         return await actor_group.train()
 
-    async def _save_if_last_holder(self) -> None:
-        """Write a checkpoint if the drained replica is the last holder of the state. The run restores from it."""
-        run, run_attempt = self._run, self._run_attempt
-        if run_attempt.holders - {self.slot} or run.config.diloco.engine != "elastic":
-            return
-        if self.outer_step <= run_attempt.began_at:
-            # Nothing was committed in this run attempt.
-            return
-
-        def wanted() -> bool:
-            # An interrupted run's drain takes over, and so does a joiner that has got the state meanwhile.
-            return not (run.draining or run_attempt.holders - {self.slot})
-
-        try:
-            await run_attempt.unless_over(write_last_state(run, [self], whole=True, wanted=wanted))
-        except RunAttemptEnded:
-            logger.info("replica %d: checkpoint cancelled, because the run is being restored", self.slot)
+    async def _wait_for_restore(self) -> None:
+        self._run_attempt.holders.discard(self.slot)
+        await self._run_attempt.over()
+        await self._restart_from_checkpoint()
 
     async def _restart_from_checkpoint(self) -> None:
         """Restart this replica in the next run attempt, from a checkpoint."""
@@ -383,7 +389,9 @@ class ReplicaSlot:
         if event.get("incarnation") != self._number:
             return
         if name in _HAS_OUTER_STEP:
-            self.outer_step = event["outer_step"]
+            self._run_attempt.outer_steps[self.slot] = event["outer_step"]
+        if name == "checkpoint_saved" and event.get("resumable"):
+            self._run_attempt.saved_step = max(self._run_attempt.saved_step, event["outer_step"])
         if name == "first_step":
             self._run.standby_gate.started(self.slot)
             self._standbys.training.set()
@@ -432,8 +440,7 @@ class ReplicaSlot:
                 self._run_attempt.ask_to_restore(RestoreRequest(cause=decision.cause, reason=decision.reason))
                 if failure.cause == "host_lost":
                     await self._give_hosts_back(failure.cause, failed=True)
-                await self._run_attempt.over()
-                await self._restart_from_checkpoint()
+                await self._wait_for_restore()
                 return None
             case Stop():
                 return SlotEnd(state=self.state, cause=decision.cause, reason=decision.reason, stops_run=True)

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
 _TO_END_S = 2.0
-"""Margin on the isolation timeout, for an isolated replica to kill itself."""
+"""Margin on the isolation timeout, for an isolated replica to end itself."""
 
 _HOSTS_ARE_LOST = frozenset({"host_lost", "preempted"})
 """Causes of failures that take the hosts away."""
@@ -45,6 +45,8 @@ class SlotHosts:
         self._reporting: asyncio.Task[None] | None = None
         self._leaving: asyncio.Future[None] | None = None
         """Shuts down the previous actor group after one of its actors was lost."""
+        self._sparing: asyncio.Future[None] | None = None
+        """What that shutdown waits for."""
         self._processes: list[ProcessId] = []
         self._holder = -1
         """The incarnation that ``_processes`` belong to."""
@@ -123,8 +125,9 @@ class SlotHosts:
             self._processes = [*known, *zip(event["pids"], event["created"], strict=True)]
             self._holder = number
 
-    def abandon_actor_group(self, lost: ReplicaActorLost) -> ReplicaFailure:
-        """Begin to stop the group of a lost actor, and return the loss as the replica's failure."""
+    def abandon_actor_group(self, lost: ReplicaActorLost, after: asyncio.Future[None] | None = None) -> ReplicaFailure:
+        """Begin to stop the group of a lost actor ``after`` a wait, and return the loss as the replica's failure."""
+        self._sparing = after
         actor_group, self.actor_group = self.actor_group, None
         silence_s, host = 0.0, None
         if actor_group is not None:
@@ -145,6 +148,8 @@ class SlotHosts:
 
     async def _stop_survivors(self, actor_group: ReplicaActorGroup) -> None:
         """Stop the surviving actors of a group, and their ranks."""
+        if self._sparing is not None:
+            await asyncio.wait({self._sparing})
         await actor_group.end_others()
         self._silent_since = actor_group.heard_at
         # A process may have outlived its actor, and stopping a dead one can take long.
@@ -167,6 +172,8 @@ class SlotHosts:
         """Carry out ``ReplicaSlot.shut_down``. ``number`` is the current incarnation."""
         if self._reporting is not None:
             self._reporting.cancel()
+        if self._sparing is not None and not surely:
+            self._sparing.cancel()
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
         if self.actor_group is not None:
@@ -186,8 +193,14 @@ class SlotHosts:
         if surely and not allocation.is_here:
             await self._report_end(number)
 
+    @property
+    def isolated_at(self) -> float:
+        """Monotonic time by which the replica has stopped training, if its hosts are cut off now."""
+        heard_at = None if self.actor_group is None else self.actor_group.heard_at
+        return 0.0 if heard_at is None else heard_at + self._run.config.recovery.isolation_timeout_s + _TO_END_S
+
     def _isolated_in_s(self) -> float:
-        """Return the seconds until an isolated remote replica must have killed itself."""
+        """Return the seconds until an isolated remote replica must have ended itself."""
         if self._silent_since is None:
             return 0.0
         ends_at = self._silent_since + self._run.config.recovery.isolation_timeout_s + _TO_END_S

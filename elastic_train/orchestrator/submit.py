@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
+from elastic_train.config.slurm_checks import save_margin_s
 from elastic_train.lineage import owner_of
 from elastic_train.orchestrator import run_folder
 from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
@@ -41,7 +42,7 @@ _LOG = "controller-job.log"
 _SCRIPT = "submit.sh"
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9-]+")
 _MARGIN_S = 60.0
-"""Time after the drain, to write the last checkpoint and release the hosts."""
+"""Time beyond the drain and the last checkpoint, to release the hosts."""
 
 _NUMBER = "SLURM_JOB_ID"
 
@@ -129,7 +130,9 @@ def _script(config: RunConfig, name: str, folder: Path, resume: Path | None) -> 
         command,
         config.scheduler.slurm,
         output=folder / "logs" / _LOG,
-        drain_s=config.orchestrator.drain_timeout_s + _MARGIN_S,
+        drain_s=config.orchestrator.drain_timeout_s
+        + _MARGIN_S
+        + save_margin_s(config, config.scheduler.slurm.controller_time_limit),
     )
 
 
@@ -241,7 +244,7 @@ def queue_again(config: RunConfig, job_run: JobRun) -> str:
     if not config.scheduler.slurm.controller_requeue:
         return "the job is not queued again: scheduler.slurm.controller_requeue = false"
     if job_run.resume is None and not has_resumable(checkpoint_folder(job_run.run_dir, config.checkpoint.folder)):
-        return "the job is not queued again: there is no checkpoint to go on from, which takes checkpoint.enable = true"
+        return "the job is not queued again: there is no checkpoint to go on from"
     try:
         slurm_commands.requeue(os.environ[_NUMBER])
     except (JobRefused, QueueUnreachable) as error:

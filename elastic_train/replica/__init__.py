@@ -19,6 +19,8 @@
 - ``fault_injection``: injects faults into a rank
 - ``health``: detects failures and finds their causes
 - ``lease``: fences a host that has lost the controller
+- ``orphan``: a rank that has lost the controller writes its last commit
+- ``orphan_mark``: how the next controller sees that it must wait for that
 - ``checkpoint``: writes and reads checkpoints
 - ``memory_files``: shared memory that outlives a rank
 - ``data_events``: logs the tokens and epochs of each source
@@ -29,5 +31,6 @@
 - ``rank_process``: the main program of a rank
 - ``warm_start``: starts Monarch's processes where Python starts slowly
 - ``fork_server``: imports libraries once per host and forks the ranks
+- ``rank_parent``: reports how a rank ended, and ends it after its proxy
 - ``rank_proxy``: represents a forked rank to Monarch
 """

@@ -28,7 +28,7 @@ from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.incarnation_spec import (
     Incarnation,
-    TrainResult,
+    TrainEnd,
     supervisor_log_path,
 )
 from elastic_train.replica.lease import Fence, kill_host_processes
@@ -134,7 +134,7 @@ class ReplicaActor(Actor):
             await asyncio.wait({self._starting})
 
     @concurrent_endpoint
-    async def train(self, late: bool) -> TrainResult | ReplicaFailure:
+    async def train(self, late: bool) -> TrainEnd | ReplicaFailure:
         """Train until the run ends or the replica drains. Unless they failed, the ranks still hold the state.
 
         A replica that is ``late`` for the cold start first fetches a donor's state.

@@ -40,7 +40,7 @@ class DrainRequest:
         return self._given.is_set() and time.monotonic() + seconds >= self._leave_by
 
     def accept_sigterm(self, accept: bool) -> None:
-        """Set whether SIGTERM starts a drain. Only a replica that trains can be drained."""
+        """Set whether SIGTERM starts a drain. Only a replica that has begun to train can be drained."""
         if accept:
             self._accepts_sigterm.set()
         else:

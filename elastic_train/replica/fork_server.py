@@ -1,7 +1,7 @@
 """The program that imports everything a rank needs, once on each host, and forks the host's ranks from itself.
 
-Before Linux 6.15 only a parent can read an exit status. So each rank gets its own parent, another fork that outlives
-the server. That parent sends the status to the rank's proxy (``rank_proxy.py``), which Monarch started.
+Before Linux 6.15 only a parent can read an exit status. So each rank gets its own parent (``rank_parent.py``), another
+fork that outlives the server. It sends the status to the rank's proxy (``rank_proxy.py``), which Monarch started.
 
 Nothing here may start a thread or import Monarch, whose threads would be missing in a fork.
 """
@@ -14,7 +14,6 @@ import json
 import logging
 import os
 import resource
-import select
 import shutil
 import signal
 import socket
@@ -27,9 +26,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NoReturn
 
+from elastic_train.replica.rank_parent import fork_rank, reply
 from elastic_train.replica.rank_process import run_here
-from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, end_with, exit_file
-from elastic_train.system_calls import pidfd_open
+from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, end_with
 
 logger = logging.getLogger(__name__)
 
@@ -103,7 +102,7 @@ def _serve(path: Path) -> socket.socket:
             connection, _ = listener.accept()
             try:
                 if held := driver_files():
-                    _reply(connection, problem=f"the fork server has opened {held[0]}, which no fork could use")
+                    reply(connection, problem=f"the fork server has opened {held[0]}, which no fork could use")
                 elif os.fork() == 0:
                     return connection
             except OSError as error:
@@ -137,17 +136,11 @@ def _become_rank(connection: socket.socket) -> list[str]:
             os.dup2(descriptor, number)
             os.close(descriptor)
         _inherit(inherited)
-        parent = os.getpid()
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        rank = os.fork()
+        fork_rank(connection)
     except Exception as error:
         logger.exception("no rank could be forked")
-        _reply(connection, problem=f"the fork server cannot make a rank: {error!r}")
+        reply(connection, problem=f"the fork server cannot make a rank: {error!r}")
         os._exit(1)
-    if rank != 0:
-        _be_parent(rank, connection)
-    connection.close()
-    end_with(parent)
     signal.pthread_sigmask(signal.SIG_SETMASK, inherited["signal_mask"])
     return [str(word) for word in inherited["command"]]
 
@@ -180,28 +173,6 @@ def _reset_libraries() -> None:
     threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     if threads.isdecimal() and int(threads) != torch.get_num_threads():
         torch.set_num_threads(int(threads))
-
-
-def _be_parent(rank: int, connection: socket.socket) -> NoReturn:
-    """Report the rank's exit status. Kill the rank if its proxy exits first."""
-    ended = pidfd_open(rank)
-    _reply(connection, pid=rank)
-    waiting = select.poll()
-    waiting.register(ended, select.POLLIN)
-    waiting.register(connection, select.POLLIN)
-    if all(descriptor != ended for descriptor, _ in waiting.poll()):
-        os.kill(rank, signal.SIGKILL)
-    _, status = os.waitpid(rank, 0)
-    if (path := exit_file(rank)) is not None:
-        with suppress(OSError), path.open("r+", encoding="utf-8") as file:
-            file.write(str(status))
-    _reply(connection, status=status)
-    os._exit(0)
-
-
-def _reply(connection: socket.socket, **answer: object) -> None:
-    with suppress(OSError):
-        connection.sendall(json.dumps(answer).encode() + b"\n")
 
 
 if __name__ == "__main__":

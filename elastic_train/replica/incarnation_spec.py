@@ -9,6 +9,7 @@ from pathlib import Path
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
 from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.health.failure import ReplicaFailure
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,6 +119,16 @@ class TrainResult(Enum):
     """It trained to the end of the run."""
     LEFT = "left"
     """It was drained, and holds the state of its last commit."""
+
+
+@dataclass(frozen=True)
+class GaveUp:
+    """The replica's syncs have failed for good. Unlike after any other failure, it still holds its last commit."""
+
+    failure: ReplicaFailure
+
+
+TrainEnd = TrainResult | GaveUp
 
 
 @dataclass(frozen=True, kw_only=True)

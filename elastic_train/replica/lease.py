@@ -1,4 +1,4 @@
-"""A remote replica that is cut off from the controller kills itself, because its slot will restart elsewhere.
+"""A remote replica that is cut off from the controller ends itself, because its slot will restart elsewhere.
 
 The controller sends heartbeats to the ReplicaActor. A heartbeat may arrive late, so its arrival does not renew the
 lease. Instead, it acknowledges a reply, and the lease runs from when that reply was sent. So the replica's timeout
@@ -17,7 +17,7 @@ from contextlib import suppress
 
 import psutil
 
-from elastic_train.replica import warm_start
+from elastic_train.replica import rank_parent, warm_start
 
 logger = logging.getLogger(__name__)
 
@@ -77,19 +77,38 @@ class Fence:
 
 
 def kill_host_processes() -> None:
-    """Kill everything that the worker of this host has started, and the worker, and this process with it."""
+    """Kill Monarch's worker, all that it has started, and this process. The ranks become orphans, and end soon."""
     if warm_start.is_serving():
         # This process is no child of Monarch's worker then. Its own parent comes last, as that takes it along.
         parent = os.getppid()
-        doomed = sorted(warm_start.owner().children(recursive=True), key=lambda process: process.pid == parent)
+        doomed = sorted(descendants_but_ranks(warm_start.owner()), key=lambda process: process.pid == parent)
     else:
         worker = psutil.Process().parent()
-        doomed = [] if worker is None else [*worker.children(recursive=True), worker]
+        doomed = [] if worker is None else [*descendants_but_ranks(worker), worker]
     for process in doomed:
         if process.pid != os.getpid():
             with suppress(psutil.NoSuchProcess):
                 process.kill()
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def descendants_but_ranks(root: psutil.Process) -> list[psutil.Process]:
+    """Return the processes below ``root``, without the ranks' parents and all below those."""
+    spared = set(rank_parents(root))
+    for parent in list(spared):
+        with suppress(psutil.NoSuchProcess):
+            spared.update(parent.children(recursive=True))
+    return [process for process in root.children(recursive=True) if process not in spared]
+
+
+def rank_parents(root: psutil.Process) -> list[psutil.Process]:
+    """Return the living parents of ranks below ``root``."""
+    found = []
+    for process in root.children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            if process.name() == rank_parent.NAME and process.status() != psutil.STATUS_ZOMBIE:
+                found.append(process)
+    return found
 
 
 def _now() -> float:

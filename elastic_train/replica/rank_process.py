@@ -1,7 +1,7 @@
 """The main program of a rank: installs a SIGTERM handler, which needs the main thread, then runs Monarch's.
 
-Schedulers and spot machines send SIGTERM before they reclaim a host. A rank that trains treats it as a drain request.
-Any other rank process exits as usual.
+Schedulers and spot machines send SIGTERM before they reclaim a host. A rank that trains treats it as a drain request,
+and one that has left ignores it: it may have to write the last commit. Any other rank process exits as usual.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ import sys
 from types import FrameType
 
 from elastic_train.replica import drain_request
-from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, NotForked, run_forked, server_socket
+from elastic_train.replica.rank_parent import fork_rank
+from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, NotForked, run_apart, run_forked, server_socket
 
 
 def main() -> None:
-    """Run the rank in a fork of this host's fork server; in this process if there is none."""
+    """Run the rank in a fork of this host's fork server; in a fork of this process if there is none."""
     if server := server_socket():
         try:
             run_forked(server)
         except NotForked as reason:
             os.environ[NOT_FORKED_VARIABLE] = str(reason)
             sys.stderr.write(f"a rank imports its libraries by itself, which takes longer: {reason}\n")
+    run_apart(fork_rank)
     run_here()
 
 

@@ -2,7 +2,7 @@
 
 Importing PyTorch, torchtitan and torchft takes seconds of a core. The fork server (``fork_server.py``) has done it once
 for all ranks, but its forks cannot be Monarch's children. So this proxy forwards signals to the rank and exits with the
-rank's status. The rank dies with its proxy. The proxy imports almost nothing.
+rank's status. The rank's parent ends it after its proxy. The proxy imports almost nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -78,6 +78,26 @@ def run_forked(server: Path) -> NoReturn:
         connection.close()
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         raise
+    _stand_in_for(rank, answers)
+
+
+def run_apart(fork_rank: Callable[[socket.socket], None]) -> None:
+    """Fork a parent and a rank from this process, which stays as the proxy. Return only in the rank."""
+    end_with(os.getppid())
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
+    ours, theirs = socket.socketpair()
+    if os.fork() == 0:
+        ours.close()
+        fork_rank(theirs)
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        return
+    theirs.close()
+    answers = ours.makefile("rb")
+    _stand_in_for(pidfd_open(_answer(answers)["pid"]), answers)
+
+
+def _stand_in_for(rank: int, answers: BinaryIO) -> NoReturn:
+    """Forward signals to the rank with this pidfd, and end as it does."""
     _pass_signals_on(rank)
     with suppress(OSError):
         if "status" in (end := _answer(answers)):

@@ -30,7 +30,7 @@ from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, w
 from elastic_train.replica.health.wait_log import WaitLog
 from elastic_train.replica.incarnation_spec import (
     Incarnation,
-    TrainResult,
+    TrainEnd,
     stacks_folder,
 )
 from elastic_train.replica.memory_files import MemoryFiles, keeps_memory
@@ -253,7 +253,7 @@ class RankSupervisor:
 
     # -- training and failure detection ------------------------------------------------------------------------------
 
-    async def train(self, late: bool) -> TrainResult | ReplicaFailure:
+    async def train(self, late: bool) -> TrainEnd | ReplicaFailure:
         """Train on all ranks, and watch for preemption warnings meanwhile."""
         watching = asyncio.ensure_future(self._drain_on_warning())
         try:

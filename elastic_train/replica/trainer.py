@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
+import traceback
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -24,12 +25,13 @@ from torchtitan.trainer import Trainer
 from elastic_train.config import ConfigError
 from elastic_train.data.loader import DataError
 from elastic_train.data.sample_log import SampleLog
-from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncKind, Trained
-from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, Trained
+from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter
 from elastic_train.line_file import LineFile
 from elastic_train.relay import RelayedLines
+from elastic_train.replica import rank_parent
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
 from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
@@ -40,8 +42,10 @@ from elastic_train.replica.engines import largest_lr, make_engine, make_peer_gro
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.evaluation_turns import MAKE_UP
 from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.health.failure_detector import one_line
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
-from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd, TrainResult
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
 from elastic_train.replica.titan.step_metrics import logging_rank
@@ -148,6 +152,10 @@ class ElasticTrainer(Trainer):
         """Mean duration of an inner step in the last interval."""
         self.has_state = not incarnation.joining
         """Whether the parameters are those of the run."""
+        self.is_orphan = False
+        """Whether a rank of this replica has lost the controller."""
+        self.has_stopped = False
+        """Whether ``run`` has returned, with the state of the last commit."""
 
         if self.tokenizer.get_vocab_size() > self.model_config.vocab_size:
             raise ConfigError(
@@ -205,7 +213,7 @@ class ElasticTrainer(Trainer):
     def engine(self, engine: OuterSync) -> None:
         self._engine = engine
 
-    def run(self, late: bool = False) -> TrainResult:
+    def run(self, late: bool = False) -> TrainEnd:
         """Train from the quorum's current step until the run ends or this replica is drained.
 
         Args:
@@ -213,7 +221,7 @@ class ElasticTrainer(Trainer):
 
         Raises:
             NoPeerState: a joiner could not get a peer's state.
-            SyncFailed: too many syncs failed in a row.
+            SyncFailed: too many syncs of the torchft engine failed in a row.
             ReplicaBroken: another rank of this replica is gone.
         """
         self.heartbeat.record_progress(Phase.BUILD)
@@ -229,19 +237,14 @@ class ElasticTrainer(Trainer):
         with self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder) as profiler:
             own = behind_gate(self.dataloader, self.incarnation, self._store, self.heartbeat)
             batches = self.batch_generator(own)
-            stays = True
-            while stays and self.outer_step < self.schedule.outer_steps:
-                try:
-                    stays = self._train_interval(batches, profiler)
-                except DrainNow:
-                    stays = False
-                    # Return to the last commit: that state can be saved and resumed.
-                    self.engine.rewind()
+            gave_up = self._train_intervals(batches, profiler)
+        self.has_stopped = True
         if self.outer_step < self.schedule.outer_steps:
             self.engine.leave()
-            self.sync_events.left(self.step, self.outer_step)
+            if gave_up is None:
+                self.sync_events.left(self.step, self.outer_step)
             self.heartbeat.record_progress(Phase.IDLE)
-            return TrainResult.LEFT
+            return gave_up or TrainResult.LEFT
         # The torchft engine discards tokens when a sync fails.
         exact = self.run_config.diloco.engine == "elastic"
         self.sync_events.finished(self.step, self.outer_step, self._tokens_trained if exact else None)
@@ -259,6 +262,12 @@ class ElasticTrainer(Trainer):
             NotWritten: the write failed; only with ``wait``.
         """
         save_checkpoint(self, self._writer, whole=whole, wait=wait)
+
+    def isolate(self) -> None:
+        """Commit nothing more, and leave at once: peers may soon count this replica as dead. For any thread."""
+        self.is_orphan = True
+        self.drain_request.give(0.0)
+        self._group.abort()
 
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after ``run``. All ranks must call this."""
@@ -299,6 +308,26 @@ class ElasticTrainer(Trainer):
         self.apply_sync(sync)
         self.has_state = True
 
+    def _train_intervals(self, batches: Iterator[Any], profiler: Any) -> GaveUp | None:
+        """Train until the run ends or this replica stops. Its state is then that of its last commit."""
+        gave_up = None
+        try:
+            while self.outer_step < self.schedule.outer_steps and self._train_interval(batches, profiler):
+                continue
+        except DrainNow:
+            pass
+        except (SyncFailed, ReplicaBroken) as error:
+            # An orphan may be left in doubt, as its peers end too.
+            if self.run_config.diloco.engine != "elastic" or not (isinstance(error, SyncFailed) or self.is_orphan):
+                raise
+            logger.exception("this replica gives up")
+            text, trace = one_line(error), traceback.format_exc()
+            gave_up = GaveUp(ReplicaFailure(cause="comm_error", rank=0, step=self.step, error=text, traceback=trace))
+        else:
+            return None
+        self.engine.rewind()
+        return gave_up
+
     def _train_interval(self, batches: Iterator[Any], profiler: Any) -> bool:
         """Run the inner steps of one interval and its sync. Return whether this replica stays.
 
@@ -319,14 +348,22 @@ class ElasticTrainer(Trainer):
             drain_now, self._lost_evaluation = requests.wait()
             if drain_now:
                 raise DrainNow
+        self._check_orphan()
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
         return sync.carried > 0 or not self.control.broadcast([int(self.drain_request.given)]).wait()[0]
 
     def check_drain(self) -> None:
-        """Raise ``DrainNow`` if the drain deadline has passed. All ranks call this while they wait for a quorum."""
+        """Raise ``DrainNow`` in an orphan, or after the drain deadline. All ranks call this while they wait."""
+        self._check_orphan()
         if self.control.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
+            raise DrainNow
+
+    def _check_orphan(self) -> None:
+        # With several hosts, only some ranks may have lost the controller.
+        if self.control.any(rank_parent.is_orphan()):
+            self.is_orphan = True
             raise DrainNow
 
     # -- one inner step ------------------------------------------------------------------------------------------
@@ -413,6 +450,9 @@ class ElasticTrainer(Trainer):
         if point == "quorum":
             self.heartbeat.record_progress(Phase.QUORUM)
         self.faults.passing(point, self.step)
+        if rank_parent.is_orphan():
+            # The group may be newer than the one that ``isolate`` has aborted.
+            self._group.abort()
 
     def progress(self) -> torch.Tensor:
         """Return how far the replica's ranks have read since the last commit, as int64 ``[virtual_shards, 7]``."""

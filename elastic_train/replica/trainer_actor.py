@@ -13,7 +13,7 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Concatenate
 
@@ -38,7 +38,7 @@ from elastic_train.replica.health.wait_log import RankMonitor
 from elastic_train.replica.incarnation_spec import (
     Incarnation,
     SegmentPaths,
-    TrainResult,
+    TrainEnd,
     rank_log_path,
 )
 from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE
@@ -47,6 +47,7 @@ from elastic_train.replica.segments import SegmentEvents
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
+    from elastic_train.replica.orphan import OrphanGuard
     from elastic_train.replica.trainer import ElasticTrainer
 
 logger = logging.getLogger(__name__)
@@ -75,6 +76,7 @@ class TrainerActor(Actor):
         self._rank = incarnation.ranks[current_rank().rank]
         self._store: TCPStore | None = None
         self._trainer: ElasticTrainer | None = None
+        self._guard: OrphanGuard | None = None
 
     @endpoint
     def prepare(self) -> int:
@@ -89,15 +91,15 @@ class TrainerActor(Actor):
             self._build(port)
 
     @endpoint
-    def train(self, late: bool) -> TrainResult:
+    def train(self, late: bool) -> TrainEnd:
         """Train until the run ends or the replica drains."""
+        from elastic_train.replica.orphan import OrphanGuard
+
+        assert self._trainer is not None, "build comes first"
+        self._guard = OrphanGuard(self._trainer)
         with self._reporting():
-            assert self._trainer is not None, "build comes first"
             drain_request.current_request().accept_sigterm(True)
-            try:
-                return self._trainer.run(late)
-            finally:
-                drain_request.current_request().accept_sigterm(False)
+            return self._trainer.run(late)
 
     @endpoint
     def save(self, whole: bool) -> str | None:
@@ -176,7 +178,8 @@ class TrainerActor(Actor):
     @contextmanager
     def _reporting(self) -> Iterator[None]:
         try:
-            yield
+            with nullcontext() if self._guard is None else self._guard.using_trainer():
+                yield
         except BaseException as error:
             from elastic_train.replica.health.causes import is_io_error, of_exception
 

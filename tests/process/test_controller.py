@@ -13,21 +13,29 @@ from pathlib import Path
 import psutil
 import pytest
 
+from elastic_train.events import read_all
 from elastic_train.orchestrator.control_socket import request_stop
 from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
 
 START_S = 120
-GONE_S = 15
+GONE_S = 60
 
 
-def test_a_controller_is_reached_from_no_other_machine_and_takes_everything_with_it_when_killed(
+def last_commit(run) -> int:
+    """By the replicas' own copies of their events, which outlive the controller."""
+    events = [event for path in run.run_dir.glob("segments/**/*.jsonl") for event in read_all(path)]
+    return max(event["outer_step"] for event in events if event.get("event") == "sync_committed")
+
+
+def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_commit_when_killed(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for library in ("datasets", "psutil", "torch"):
         (tmp_path / f"{library}.py").write_text("raise SystemExit('a file of the user took the place of a library')")
     monkeypatch.chdir(tmp_path)
-    run = launch("llama3_tiny.toml", "--orchestrator.replicas", "2", "--training.steps", "10000", own_server=True)
+    flags = ("--orchestrator.replicas", "2", "--orchestrator.procs_per_replica", "2", "--training.steps", "10000")
+    run = launch("llama3_tiny.toml", *flags, own_server=True)
     # By then all replicas have connected to each other.
     run.wait_for_event("sync_committed", START_S)
     living = run.processes()
@@ -38,9 +46,13 @@ def test_a_controller_is_reached_from_no_other_machine_and_takes_everything_with
     assert "importing PyTorch" in run.console.read_text()
     os.kill(run.process.pid, signal.SIGKILL)
     run.process.wait()
+    # At once, while the replicas still write.
+    second = launch("llama3_tiny.toml", *flags, "--resume", str(run.run_dir), name="second")
     _, left = psutil.wait_procs([p for p in living if p.pid != run.process.pid], timeout=GONE_S)
     assert left == []
     assert not Path(server).parent.exists()
+    assert second.wait_for_event("run_restored", START_S)["outer_step"] == last_commit(run)
+    assert len(list((run.run_dir / "checkpoint").iterdir())) == 1
 
 
 @pytest.mark.timeout(3 * START_S)
@@ -90,15 +102,18 @@ def test_a_run_outlives_its_place_and_saves_its_state_when_its_terminal_closes(l
     assert {event["inner_step"] for event in second.events() if event["event"] == "first_step"} == {step + 1}
 
 
-def test_without_a_lighthouse_that_can_be_kept_a_run_ends_and_says_so(launch: Launch) -> None:
+def test_without_a_lighthouse_a_run_writes_its_last_commit_and_says_why_it_ends(
+    launch: Launch,
+) -> None:
     flags = ("--orchestrator.replicas", "2", "--training.steps", "10000", "--lighthouse.restarts", "0")
     run = launch("llama3_tiny.toml", *flags)
-    run.wait_for_event("first_step", START_S)
+    run.wait_for_event("sync_committed", START_S)
     started = run.wait_for_event("lighthouse_started", START_S)
     os.kill(started["pid"], signal.SIGKILL)
     assert run.wait(START_S) == 1, run.tail()
     assert "the Lighthouse is gone: killed by SIGKILL" in run.tail(1)
     assert [e["cause"] for e in run.events() if e["event"] in ("lighthouse_lost", "run_finished")] == ["signal"] * 2
+    assert run.wait_for_event("checkpoint_saved", START_S)["outer_step"] == last_commit(run)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from elastic_train.replica.checkpoint.storage import checkpoints_in
 from elastic_train.replica.health.process_watch import is_alive
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
@@ -20,6 +21,7 @@ from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
 from tests.support import ssh
+from tests.support.waiting import wait_until
 
 END_S = 300
 LEAVE_S = 30.0
@@ -141,7 +143,7 @@ def check_the_move(run: LaunchedRun, old: str, new: str) -> None:
 
 
 @pytest.mark.timeout(2 * END_S)
-def test_hosts_die_are_added_and_removed_and_nothing_outlives_the_controller(
+def test_hosts_die_are_added_and_removed_and_only_the_last_commit_outlives_the_controller(
     network: HostNetwork, launch: OnHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = (host.host for host in network.hosts)
@@ -172,7 +174,9 @@ def test_hosts_die_are_added_and_removed_and_nothing_outlives_the_controller(
     check_the_move(run, *second, *first)
 
     # The end of the test sees to it that nothing is left on any host.
+    last_commit = max(event["inner_step"] for event in named(run, "sync_committed"))
     run.process.kill()
+    wait_until(lambda: any(step >= last_commit for step, _ in checkpoints_in(run.run_dir / "checkpoint")))
 
 
 @pytest.mark.timeout(2 * END_S)
@@ -202,6 +206,15 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     network.mend(cut)
     first, second = check_one_loss(run, replica)
     assert first == second
+
+    # With the controller cut off from all hosts, they write their last commit, and the run goes on from it.
+    for host in (0, 1):
+        network.cut(host)
+    run.wait_until(lambda: len(named(run, "failure_detected")) == 3, END_S)
+    last_commit = max(event["outer_step"] for event in named(run, "sync_committed"))
+    for host in (0, 1):
+        network.mend(host)
+    assert run.wait_for_event("run_restored", END_S)["outer_step"] >= last_commit
     run.process.send_signal(signal.SIGTERM)
     assert run.wait(END_S) == 130, run.tail()
     check_the_states(run)

@@ -65,3 +65,19 @@ def test_without_a_checkpoint_the_run_ends_and_says_what_to_do(launch: Launch) -
     # No replica began anew.
     assert len(named(run, "first_step")) == 1
     assert named(run, "run_restored") == []
+
+
+@pytest.mark.timeout(2 * END_S)
+def test_a_healthy_replica_writes_its_last_commit_before_all_go_back(launch: Launch) -> None:
+    run = launch(
+        "llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "2", "--lighthouse.min_replicas", "2",
+        "--recovery.restarts_in_place", "0", "--recovery.reallocations", "0",
+        "--faults.at", f'["1.0@{KILLED_AT}:kill"]',
+    )  # fmt: skip
+    assert run.wait(END_S) == 0, run.tail()
+
+    (restored,) = named(run, "run_restored")
+    assert restored["outer_step"] == KILLED_AT // SYNC_EVERY
+    assert [event["replica"] for event in named(run, "failure_detected")] == [1]
+    assert all(found == [] for found in violations(run.events()).values())
+    assert faults(read_run(run.run_dir)) == []

@@ -31,9 +31,11 @@ To add a batch system, implement ``BatchQueue``, add its ``scheduler.kind`` to t
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from elastic_train.config import RunConfig
+from elastic_train.config.derived import save_s
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
 from elastic_train.orchestrator.scheduler.queue import BatchQueue
@@ -98,8 +100,10 @@ def make_queue(config: RunConfig, logs: Path) -> BatchQueue:
         case "kubernetes":
             from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 
+            settings = config.scheduler.kubernetes
+            settings = replace(settings, termination_grace_s=settings.termination_grace_s + save_s(config))
             # The run is named after its folder, two levels above the hosts' logs.
-            return KubernetesQueue(config.scheduler.kubernetes, run=logs.parents[1].name, logs=logs)
+            return KubernetesQueue(settings, run=logs.parents[1].name, logs=logs)
         case "skypilot":
             from elastic_train.orchestrator.scheduler.skypilot import SkypilotQueue
 

@@ -29,7 +29,7 @@ LISTENING = "listening"
 WARM = "warm"
 """Last word of that line on a host that forks its processes."""
 END = "end"
-"""Input line: end all processes. It stands for the end of the input, which TLS cannot signal in one direction."""
+"""Input line: end all processes. An input that ends without it means that the controller is lost."""
 ENDED = "ended"
 """Output line: all processes on the host have ended."""
 STRIKE = "strike"
@@ -47,6 +47,10 @@ _CALL_S = 60.0
 """How long to retry connecting to the controller."""
 _CONNECT_S = 10.0
 _CALL_PAUSE_S = 1.0
+
+
+class Released(EOFError):
+    """The controller has ended the link on purpose."""
 
 
 class ControllerLink:
@@ -70,7 +74,8 @@ class ControllerLink:
         """Return the lines that have arrived. Call it when ``fileno`` is readable.
 
         Raises:
-            EOFError: the controller has closed the connection.
+            Released: the controller has released this host.
+            EOFError: the connection has ended without that.
             OSError: it broke.
         """
         try:
@@ -81,7 +86,7 @@ class ControllerLink:
             raise EOFError("the controller has closed the connection")
         lines, self._begun = whole_lines(self._begun + received)
         if END.encode() in lines:
-            raise EOFError("the controller has released this host")
+            raise Released("the controller has released this host")
         return [line.decode(errors="replace") for line in lines]
 
     def send(self, line: str) -> None:

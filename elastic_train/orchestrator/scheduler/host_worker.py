@@ -1,8 +1,9 @@
 """The program that runs on each host and lets the controller start processes there.
 
-Monarch's worker runs as its child, so it can end all processes even while Monarch is busy. It does so when its link to
-the controller closes (the controller released the host or died), or when the heartbeats, one line a second, stop. Over
-the link it gets its certificate, reports the worker's port, and finally confirms that all processes have ended.
+Monarch's worker runs as its child, so it can end all processes even while Monarch is busy. It does so when the
+controller releases the host. If the link closes without that, or the heartbeats (one line a second) stop, the ranks
+first get the time to write their last commit. Over the link it gets its certificate, reports the worker's port, and
+finally confirms that all processes have ended.
 """
 
 from __future__ import annotations
@@ -33,11 +34,13 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     STRIKE,
     WARM,
     ControllerLink,
+    Released,
     call,
 )
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder
+from elastic_train.replica.lease import descendants_but_ranks, rank_parents
 from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.segments import keeping_segments
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
@@ -46,6 +49,7 @@ from elastic_train.system_calls import pidfd_open, refused_call
 logger = logging.getLogger(__name__)
 
 _PR_SET_CHILD_SUBREAPER = 36
+_ORPHANS_POLL_S = 0.2
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -108,7 +112,12 @@ def _serve(given: argparse.Namespace) -> int:
         _work(monarch_address(dialled, port, tls=given.tls), link)
     with forks:
         link.send(f"{LISTENING} {port} {dialled} {WARM if is_serving() else ''}")
-        wanted = _wait(worker, link, given.isolation)
+        try:
+            wanted = _wait(worker, link, given.isolation)
+            forks.close()
+            _await_orphans(link)
+        except Released:
+            wanted = True
     _end_all_below()
     link.send(ENDED)
     return 0 if wanted else 1
@@ -159,7 +168,7 @@ def _work(address: str, link: ControllerLink) -> None:
 
 
 def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
-    """Wait until the link closes or times out (True), or the worker ends (False)."""
+    """Wait until the link closes or times out (True), or the worker ends (False). May raise ``Released``."""
     ended = pidfd_open(worker)
     waiting = select.poll()
     waiting.register(link, select.POLLIN)
@@ -173,18 +182,37 @@ def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
         for descriptor, _ in found:
             if descriptor == ended:
                 return False
-            try:
-                lines = link.read()
-            except EOFError:
+            if not _read(link):
                 return True
-            except OSError as error:
-                logger.error("the input broke off: %s", error)
-                return True
-            if STRIKE in lines:
-                _kill_all_below()
-                os.kill(os.getpid(), signal.SIGKILL)
-                # The first process of a container cannot kill itself.
-                os._exit(1)
+
+
+def _await_orphans(link: ControllerLink) -> None:
+    """Kill all but the ranks, and wait until those have ended by themselves. May raise ``Released``."""
+    for process in descendants_but_ranks(psutil.Process()):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+    waiting = select.poll()
+    waiting.register(link, select.POLLIN)
+    while rank_parents(psutil.Process()):
+        if waiting.poll(_ORPHANS_POLL_S * 1000) and not _read(link):
+            waiting.unregister(link)
+
+
+def _read(link: ControllerLink) -> bool:
+    """Read what has arrived, and return whether the link is still open. May raise ``Released``."""
+    try:
+        lines = link.read()
+    except Released:
+        raise
+    except (EOFError, OSError) as error:
+        logger.error("the input broke off: %s", error)
+        return False
+    if STRIKE in lines:
+        _kill_all_below()
+        os.kill(os.getpid(), signal.SIGKILL)
+        # The first process of a container cannot kill itself.
+        os._exit(1)
+    return True
 
 
 def _reap_orphans() -> None:

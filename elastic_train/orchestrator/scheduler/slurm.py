@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from elastic_train.config import RunConfig
+from elastic_train.config.slurm_checks import save_margin_s
 from elastic_train.config.slurm_schema import SlurmConfig
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.queue import (
@@ -28,7 +29,7 @@ TIME_IS_UP = "USR1"
 """Signal to the controller's job before its time is over. Not SIGTERM, by which SLURM and people end a job for good."""
 
 _GRACE_S = 10.0
-"""Added to the replica's own time to drain."""
+"""Added to the replica's own time to drain, and to write the last checkpoint."""
 
 
 class SlurmQueue(BatchQueue):
@@ -43,7 +44,7 @@ class SlurmQueue(BatchQueue):
             logs: folder for the hosts' output; it must exist on the hosts too.
         """
         self._settings = config.scheduler.slurm
-        self._grace_s = config.recovery.preemption_grace_s + _GRACE_S
+        self._grace_s = config.recovery.preemption_grace_s + _GRACE_S + save_margin_s(config, self._settings.time_limit)
         self._logs = logs.absolute()
         self._lock = threading.Lock()
         self._doubtful: set[str] = set()

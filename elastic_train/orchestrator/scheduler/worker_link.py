@@ -1,6 +1,6 @@
 """The controller's connection to a host's worker, over a pipe or a socket.
 
-The controller sends heartbeats; closing the connection ends everything on the host. The worker has its key signed,
+The controller sends heartbeats, and at last the order to end everything on the host. The worker has its key signed,
 reports its port, and finally that all processes have ended. A broken connection means that the host is lost.
 
 Workers of a batch job connect to the controller, which does not have their addresses. Their first line gives the run's
@@ -110,10 +110,10 @@ class WorkerLink:
         """End everything on the host. Return whether the host confirmed it."""
         self._beating.cancel()
         with contextlib.suppress(OSError):
+            if not self._writer.is_closing():
+                self._writer.write(f"{END}\n".encode())
             if self._writer.can_write_eof():
                 self._writer.write_eof()
-            elif not self._writer.is_closing():
-                self._writer.write(f"{END}\n".encode())
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._over.wait(), _END_S)
         self.close()

@@ -57,10 +57,10 @@ class Staging:
 
 
 class Pulse:
-    """A small file beside the checkpoints, which a thread rewrites while an incarnation writes, and then removes."""
+    """A small file beside the checkpoints, which a thread rewrites to show that it lives, and then removes."""
 
-    def __init__(self, folder: Location, slot: int, incarnation: int, pulse_s: float) -> None:
-        self.path = folder / f"{_STAGING}{slot}-{incarnation}{_ALIVE}"
+    def __init__(self, path: Location, pulse_s: float) -> None:
+        self.path = path
         self._pulse_s = pulse_s
         self._changed = threading.Condition()
         self._holders = 0
@@ -107,6 +107,11 @@ class Pulse:
 def staging_folder(folder: Path, slot: int, incarnation: int) -> Path:
     """Return the staging folder below ``folder`` that only this incarnation writes to."""
     return folder / f"{_STAGING}{slot}-{incarnation}"
+
+
+def pulse_file(folder: Location, slot: int, incarnation: int) -> Location:
+    """Return the file that shows that an incarnation writes below ``folder``."""
+    return folder / f"{_STAGING}{slot}-{incarnation}{_ALIVE}"
 
 
 def pulses(folder: Location, slot: int | None = None) -> dict[str, bytes]:

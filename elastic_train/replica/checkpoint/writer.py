@@ -41,7 +41,14 @@ from elastic_train.replica.checkpoint.storage import (
     training_identity,
 )
 from elastic_train.replica.checkpoint.tensor_files import TensorFiles
-from elastic_train.replica.checkpoint.unfinished import PULSE_S, Pulse, Staging, await_writers, clear_stagings
+from elastic_train.replica.checkpoint.unfinished import (
+    PULSE_S,
+    Pulse,
+    Staging,
+    await_writers,
+    clear_stagings,
+    pulse_file,
+)
 from elastic_train.replica.checkpoint.write_progress import ReplicaWrite, WriteProgress
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.trainer_state import RankTrainer, anchor_hash
@@ -106,7 +113,7 @@ class CheckpointWriter:
         self._enclosed = enclosed
         self._earlier = earlier
         self._stall_s = stall_s
-        self._pulse = Pulse(folder, slot, incarnation, pulse_s)
+        self._pulse = Pulse(pulse_file(folder, slot, incarnation), pulse_s)
         self._group = _new_group()
         self._thread: threading.Thread | None = None
         self._progress = WriteProgress()

@@ -192,6 +192,12 @@ class Heartbeat:
         finally:
             self.record_progress(before)
 
+    def sample(self) -> HeartbeatSample:
+        """Return what a reader would see now."""
+        with self._lock:
+            now = time.monotonic()
+            return HeartbeatSample(phase=self._phase, step=self._step, progress_at=self._progress_at, alive_at=now)
+
     def reading(self, record: str) -> None:
         """Store the name of the data record being read; empty: none. Called per record, so it must be cheap."""
         name = record.encode(errors="surrogateescape")

@@ -9,14 +9,14 @@ from typing import Any, cast
 import pytest
 
 from elastic_train.config import RunConfig
-from elastic_train.events import EventLog, read_all
+from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator import last_state
-from elastic_train.orchestrator.manager import Drain
+from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
+from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, NotWritten
-from elastic_train.run_state import RunState
 from tests.support.contexts import context_in
 
 CONFIG = RunConfig()
@@ -27,9 +27,10 @@ class Replica:
     """A slot as far as it is drained."""
 
     slot: int
-    log: EventLog
+    run: RunContext
     outer_step: int
     leaves: bool = True
+    is_slow: bool = False
     writes: bool = True
     has_left: bool = False
     state: ReplicaState = ReplicaState.RUNNING
@@ -41,8 +42,8 @@ class Replica:
 
     async def drain(self, within_s: float) -> None:
         self.asked.append(within_s)
-        self.has_left = self.leaves
-        self.state = ReplicaState.STOPPED
+        self.has_left = self.leaves and not self.is_slow
+        self.state = ReplicaState.DRAINING if self.is_slow else ReplicaState.STOPPED
 
     async def save(self, *, whole: bool) -> bool:
         assert whole
@@ -50,7 +51,7 @@ class Replica:
         if self.saves <= self.refusals:
             raise NotWritten("the disk of /runs is full")
         if self.writes:
-            self.log.emit("checkpoint_saved", outer_step=self.outer_step, path="p", duration_s=0.0)
+            self.run.run_attempt.saved_step = self.outer_step
         return self.writes
 
 
@@ -66,9 +67,8 @@ class Scene:
         self.run = context_in(
             folder, config=config, run_attempt=RunAttempt(barrier=StartBarrier(len(outer_steps)), checkpoint=checkpoint)
         )
-        self.run_state = RunState()
-        self.run.log.subscribe(self.run_state.apply)
-        self.replicas = [Replica(slot, self.run.log, outer_step) for slot, outer_step in enumerate(outer_steps)]
+        self.run.is_interrupted = True
+        self.replicas = [Replica(slot, self.run, outer_step) for slot, outer_step in enumerate(outer_steps)]
 
     def drain(self, *, released: bool = True) -> None:
         async def play() -> None:
@@ -77,7 +77,7 @@ class Scene:
                 await run_attempt.barrier.release_when_ready(0.0, least=0)
                 run_attempt.holders.update(replica.slot for replica in self.replicas)
             training: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-            drain = Drain(self.run, cast("list[ReplicaSlot]", self.replicas), self.run_state, self.hear)
+            drain = Drain(self.run, cast("list[ReplicaSlot]", self.replicas), self.hear)
             draining = asyncio.ensure_future(drain.run(training))
             if any(replica.finished for replica in self.replicas):
                 await asyncio.sleep(0)
@@ -137,12 +137,8 @@ def test_a_full_disk_is_tried_again_in_turn_with_growing_pauses(
 
 def test_only_the_user_ends_the_retries_at_the_end_of_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(last_state, "_FIRST_PAUSE_S", 0.001)
-    config = dataclasses.replace(
-        CONFIG,
-        orchestrator=dataclasses.replace(CONFIG.orchestrator, finish_timeout_s=0.001),
-        recovery=dataclasses.replace(CONFIG.recovery, save_hang_timeout_s=0.001),
-    )
-    scene = Scene(tmp_path, 4, config=config)
+    scene = Scene(tmp_path, 4)
+    scene.run.is_interrupted = False
     (replica,) = scene.replicas
     replica.finished, replica.refusals = True, 100
 
@@ -150,7 +146,9 @@ def test_only_the_user_ends_the_retries_at_the_end_of_training(tmp_path: Path, m
         await scene.run.run_attempt.barrier.release_when_ready(0.0, least=0)
         scene.run.run_attempt.holders.add(0)
         training = asyncio.ensure_future(last_state.write_last_state(scene.run, [replica], whole=True))
-        drain = Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.run_state, scene.hear)
+        await asyncio.sleep(0)
+        scene.run.is_interrupted = True
+        drain = Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.hear)
         draining = asyncio.ensure_future(drain.run(training))
         while replica.saves < 6:
             await asyncio.sleep(0)
@@ -181,7 +179,7 @@ def test_a_replica_that_has_not_left_is_not_asked_to_write(tmp_path: Path) -> No
 
 def test_what_is_on_the_disk_already_is_not_written_again(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 4, 4)
-    scene.run.log.emit("checkpoint_saved", outer_step=4, path="p", duration_s=0.0)
+    scene.run.run_attempt.saved_step = 4
     scene.drain()
     assert scene.saves == [0, 0]
     assert "could not be written" not in scene.notes
@@ -208,25 +206,30 @@ def test_no_replica_is_asked_before_the_release(tmp_path: Path) -> None:
     assert [replica.asked for replica in scene.replicas] == [[], []]
 
 
-def test_an_end_that_does_not_come_is_not_waited_for_for_ever(tmp_path: Path) -> None:
-    config = dataclasses.replace(
-        CONFIG,
-        orchestrator=dataclasses.replace(CONFIG.orchestrator, finish_timeout_s=0.01),
-        recovery=dataclasses.replace(CONFIG.recovery, save_hang_timeout_s=0.01),
+def test_a_run_that_gives_up_writes_at_once(tmp_path: Path) -> None:
+    scene = Scene(tmp_path, 4, 4)
+    scene.run.is_interrupted = False
+    scene.drain()
+    assert [replica.asked for replica in scene.replicas] == [[0.0], [0.0]]
+    assert scene.saves == [1, 0]
+    assert "interrupt" not in scene.notes
+
+
+@pytest.mark.parametrize(("slow_step", "saves"), [(4, [1, 0]), (5, [0, 1])])
+def test_a_slow_replica_is_waited_for_if_it_alone_has_the_last_commit(tmp_path: Path, slow_step, saves) -> None:
+    config = dataclasses.replace(CONFIG, recovery=dataclasses.replace(CONFIG.recovery, hang_timeout_s=0.001))
+    scene = Scene(tmp_path, 4, slow_step, config=config)
+    scene.run.is_interrupted, slow = False, scene.replicas[1]
+    slow.is_slow = True
+
+    def leave() -> None:
+        slow.has_left, slow.state = True, ReplicaState.STOPPED
+
+    scene.run.log.subscribe(
+        lambda event: "the run waits for it" in event["text"] and asyncio.get_running_loop().call_soon(leave)
     )
-    scene = Scene(tmp_path, 4, 4, config=config)
-
-    async def play() -> None:
-        run_attempt = scene.run.run_attempt
-        await run_attempt.barrier.release_when_ready(0.0, least=0)
-        run_attempt.holders.update({0, 1})
-        scene.replicas[1].finished = True
-        training: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        await Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.run_state, scene.hear).run(training)
-        assert not training.done()
-
-    asyncio.run(play())
-    assert scene.saves == [0, 0]
+    scene.drain()
+    assert scene.saves == saves
 
 
 def test_a_run_that_comes_to_its_end_meanwhile_ends_by_itself(tmp_path: Path) -> None:

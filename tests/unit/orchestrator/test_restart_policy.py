@@ -376,3 +376,12 @@ def test_health_forgives_going_back_if_there_is_a_newer_snapshot() -> None:
 def test_no_run_goes_round_in_a_circle(healths: list[float]) -> None:
     losses = [loss(7, healthy_s=healthy_s) for healthy_s in healths]
     assert isinstance(verdict_for_all(losses[-1], losses[:-1]), Stop)
+
+
+def test_drains_of_the_last_replica_spend_no_restores() -> None:
+    drained = RunFailure(cause="preempted", reason="drained", outer_step=7, without="", healthy_s=1.0)
+    killed = RunFailure(cause="signal", reason="killed", outer_step=7, without="", healthy_s=1.0)
+    recovery = RecoveryConfig(restores=1)
+    for failure in (drained, killed):
+        assert isinstance(decide_restore(failure, [drained] * 50, recovery=recovery, jitter=0), RestoreAll)
+    assert isinstance(decide_restore(killed, [killed, drained], recovery=recovery, jitter=0), Stop)

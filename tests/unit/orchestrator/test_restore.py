@@ -43,6 +43,9 @@ class Replica:
     last_failure: Failure | None = None
     looks: int = 0
 
+    async def drain(self, within_s: float) -> None:
+        self.state = ReplicaState.DRAINING
+
     @property
     def finished(self) -> bool:
         self.looks += 1
@@ -227,14 +230,19 @@ def test_a_restore_request_before_the_release_ends_the_run(tmp_path: Path) -> No
     asyncio.run(play())
 
 
-def test_a_restore_request_afterwards_takes_all_back(tmp_path: Path) -> None:
+def test_a_restore_request_afterwards_takes_all_back_to_what_the_healthy_one_writes(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)
         scene.checkpoint(1)
         keeping = asyncio.ensure_future(scene.keep())
         first = await scene.begin()
+        first.holders.discard(0)
         first.ask_to_restore(RestoreRequest(cause="exception", reason="replica 0 gave up"))
+        await until(lambda: scene.replicas[1].state is ReplicaState.DRAINING)
+        scene.checkpoint(2)
+        first.holders.discard(1)
         await over(first)
+        assert scene.run.run_attempt.began_at == 2
         assert "replica 0 gave up" in scene.events("note")[0]["text"]
         keeping.cancel()
 

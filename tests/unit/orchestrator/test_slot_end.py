@@ -13,6 +13,7 @@ from elastic_train.data.run_data import RunData
 from elastic_train.data.sources import Source
 from elastic_train.events import Record, read_all
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Allocation, Host
@@ -20,7 +21,7 @@ from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.replica.actor import SegmentPart
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.incarnation_spec import Incarnation, TrainResult
+from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainResult
 from tests.support.contexts import context_in
 
 END_S = 60
@@ -216,6 +217,7 @@ def test_one_that_is_preempted_is_ended_before_the_pause(tmp_path: Path) -> None
         scene.actor.says("sync_committed", outer_step=2)
         scene.actor.says("drain_started", within_s=1.0, cause="preempted", rank=0)
         scene.actor.says("replica_left", inner_step=20, outer_step=2)
+        scene.run.run_attempt.outer_steps[1] = 2
         closed_with: list[ReplicaState] = []
         close = scene.actor.close
 
@@ -277,6 +279,48 @@ def test_the_last_one_with_the_state_writes_it_before_it_is_ended(tmp_path: Path
         assert scene.actor.asked[: 3 + attempts] == ["start", "train", *["save"] * attempts, "close"]
         assert 0 not in run_attempt.holders
         assert scene.events("failure_detected")[-1]["cause"] == "preempted"
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(
+    ("peer_step", "peer_leaves", "stored", "writes"),
+    [(2, False, 0, False), (1, False, 0, True), (2, True, 0, True), (2, True, 2, False)],
+)
+def test_one_that_leaves_writes_unless_its_commit_is_safe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, peer_step, peer_leaves, stored, writes
+) -> None:
+    monkeypatch.setattr(last_state, "_PEERS_S", 0.0)
+
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        task = await scene.trains()
+        run_attempt = scene.run.run_attempt
+        run_attempt.outer_steps[1] = peer_step
+        run_attempt.leaving.update([1] * peer_leaves)
+        scene.actor.says("checkpoint_saved", outer_step=stored, resumable=True)
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(TrainResult.LEFT)
+        await scene.until(lambda: "close" in scene.actor.asked)
+        assert ("save" in scene.actor.asked) == writes
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
+def test_the_last_one_writes_before_it_restarts_for_failed_syncs(tmp_path: Path) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        task = await scene.trains()
+        scene.run.run_attempt.holders.discard(1)
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(GaveUp(ReplicaFailure(cause="comm_error", rank=0, step=9, error="no quorum")))
+        await scene.until(lambda: scene.slot.state is ReplicaState.BACKOFF)
+        assert scene.actor.asked == ["start", "train", "save"]
+        assert scene.slot.last_failure.cause == "comm_error"
         task.cancel()
         await asyncio.wait({task})
 

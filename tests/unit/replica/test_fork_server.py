@@ -212,12 +212,12 @@ def test_a_server_that_does_not_answer_is_replaced_and_the_rank_starts_by_itself
     ended = exits(server)
     server.suspend()
     process = start(WAIT, "from elastic_train.replica import rank_proxy; rank_proxy._ANSWER_S = 0.1; ")
-    assert begun(process).pid == process.pid
+    assert begun(process).parent().ppid() == process.pid
     process.kill()
     assert "did not answer" in process.stderr.read()
     assert ended()
     process = start(WAIT)
-    assert begun(process).pid != process.pid
+    assert begun(process).parent().ppid() != process.pid
 
 
 def test_without_a_server_that_can_start_ranks_start_by_themselves(
@@ -226,9 +226,40 @@ def test_without_a_server_that_can_start_ranks_start_by_themselves(
     monkeypatch.setenv(SERVER_VARIABLE, "")
     with ForkSupervisor({}, accelerators=False, modules=["no_such_library"]):
         process = start(WAIT)
-        assert begun(process).pid == process.pid
+        assert begun(process).parent().ppid() == process.pid
     process.kill()
     assert "no fork server" in process.stderr.read()
+
+
+ORPHAN = """
+from elastic_train.replica import rank_parent
+rank_parent.show_progress()
+print("holds", rank_parent.is_orphan(), flush=True)
+print("orphan", rank_parent.is_orphan(None), flush=True)
+input()
+print("written", flush=True)
+"""
+
+
+@pytest.mark.parametrize("has_server", [True, False])
+def test_a_rank_that_holds_the_state_outlives_its_proxy(start: Start, has_server: bool) -> None:
+    process = start(ORPHAN, env={} if has_server else {SERVER_VARIABLE: ""}, stdin=subprocess.PIPE)
+    rank = begun(process)
+    ended = exits(rank, rank.parent())
+    assert process.stdout.readline() == "holds False\n"
+    process.kill()
+    assert process.stdout.readline() == "orphan True\n"
+    assert process.communicate("\n")[0] == "written\n"
+    assert ended()
+
+
+def test_an_orphan_without_progress_is_killed(start: Start) -> None:
+    soon = "from elastic_train.replica import rank_parent; rank_parent._SILENCE_S = 0.1; "
+    process = start(ORPHAN, soon, env={SERVER_VARIABLE: ""}, stdin=subprocess.PIPE)
+    ended = exits(begun(process))
+    assert process.stdout.readline() == "holds False\n"
+    process.kill()
+    assert ended()
 
 
 def test_the_driver_is_asked_after_the_fork(start: Start) -> None:

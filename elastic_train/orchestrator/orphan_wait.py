@@ -1,0 +1,62 @@
+"""Lets the replicas of a run whose controller has died write their last commit, before another run goes on from it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from elastic_train.clock import Clock
+from elastic_train.config import RunConfig
+from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
+from elastic_train.replica.checkpoint.storage import checkpoints_in
+from elastic_train.replica.orphan_mark import POLL_S, watch_orphans
+from elastic_train.run_log import after_events
+from elastic_train.run_state import RunState
+from elastic_train.store_path import Location
+
+_NOTICE_S = 3.0
+"""From a replica's loss of the controller until its mark is in the checkpoint folder."""
+
+
+def await_orphans(
+    config: RunConfig,
+    resume: Location,
+    say: Callable[[str], None],
+    clock: Clock,
+    sleep: Callable[[float], None] = time.sleep,  # noqa: TID251
+) -> None:
+    """Return when no replica of the run that ``resume`` names can write a checkpoint any more.
+
+    Args:
+        say: gets the reason of a wait.
+    """
+    if (run := resumed_run(resume)) is None:
+        return
+    folder = checkpoint_folder(run, config.checkpoint.folder)
+    watch, has_said = watch_orphans(folder, clock), False
+    until = clock.monotonic() + _unnoticed_s(config, run, folder)
+    while (is_alive := watch.is_alive()) or clock.monotonic() < until:
+        if is_alive:
+            # They have noticed, and the mark tells when they are done.
+            until = 0.0
+        if not has_said:
+            say(f"the controller of {run} has not ended its run: waiting for its replicas to write their last commit")
+            has_said = True
+        sleep(POLL_S)
+
+
+def _unnoticed_s(config: RunConfig, run: Location, folder: Location) -> float:
+    """Return how long replicas of the run may not yet know that they have lost their controller."""
+    if not isinstance(run, Path):
+        return 0.0
+    with contextlib.suppress(OSError):
+        run_state = after_events(run, RunState)
+        if run_state.status != "running" or not run_state.committed_step:
+            return 0.0
+        is_stored = any(step >= run_state.committed_step for step, _ in checkpoints_in(folder))
+        # A host that loses its power closes no connection.
+        is_remote = config.scheduler.kind not in ("local", "process") and not is_stored
+        return _NOTICE_S + (config.recovery.isolation_timeout_s if is_remote else 0.0)
+    return 0.0

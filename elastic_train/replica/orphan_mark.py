@@ -1,0 +1,65 @@
+"""Shows in the checkpoint folder that orphans still hold a commit: nothing else connects them with the next controller.
+
+All orphans of a run rewrite one small file. A controller that would go on from the folder waits until it stands still.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from elastic_train.clock import Clock
+from elastic_train.replica.checkpoint.storage import writes_under_way
+from elastic_train.replica.checkpoint.unfinished import PULSE_S, Pulse
+from elastic_train.store_path import Location
+
+POLL_S = 0.5
+
+_NAME = ".orphans.alive"
+_STILL_S = 4 * PULSE_S
+"""After so long without a change, the file is one that dead processes have left."""
+
+
+class PulseWatch:
+    """Tells whether a value that living processes keep changing is alive. Ask it every ``POLL_S``."""
+
+    def __init__(self, read: Callable[[], object], clock: Clock, *, absent_s: float = 0.0) -> None:
+        """
+        Args:
+            read: returns the value, or None if there is none.
+            absent_s: how long a value that was there may be missing.
+        """
+        self._read = read
+        self._clock = clock
+        self._absent_s = absent_s
+        self._value: object = None
+        self._changed_at: float | None = None
+
+    def is_alive(self) -> bool:
+        value, now = self._read(), self._clock.monotonic()
+        if value != self._value:
+            self._value, self._changed_at = value, now
+        return self._changed_at is not None and now - self._changed_at < (self._absent_s if value is None else _STILL_S)
+
+
+def orphan_mark(folder: Location) -> Pulse:
+    """Return the pulse of an orphan."""
+    return Pulse(folder / _NAME, PULSE_S)
+
+
+def watch_orphans(folder: Location, clock: Clock) -> PulseWatch:
+    """Return a watch that is alive while orphans may still write into ``folder``."""
+    # The first orphan that ends removes the file, and the others write it again.
+    return PulseWatch(partial(_mark_in, folder), clock, absent_s=1.5 * PULSE_S)
+
+
+def watch_writes(folder: Location, clock: Clock) -> PulseWatch:
+    """Return a watch that is alive while a replica writes a checkpoint into ``folder``."""
+    return PulseWatch(partial(writes_under_way, folder), clock)
+
+
+def _mark_in(folder: Location) -> bytes | None:
+    try:
+        return (folder / _NAME).read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return None

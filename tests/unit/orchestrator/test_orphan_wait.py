@@ -1,0 +1,56 @@
+"""How long a resume waits for the replicas of a dead controller."""
+
+import dataclasses
+import math
+from pathlib import Path
+
+import pytest
+
+from elastic_train.clock import ManualClock
+from elastic_train.config import RunConfig
+from elastic_train.events import EventLog
+from elastic_train.orchestrator.orphan_wait import await_orphans
+from elastic_train.replica.orphan_mark import orphan_mark
+
+LOCAL = RunConfig()
+REMOTE = dataclasses.replace(LOCAL, scheduler=dataclasses.replace(LOCAL.scheduler, kind="slurm"))
+
+
+def waited_s(folder: Path, config: RunConfig, *, finished=False, marked=(math.inf, math.inf), removes=True) -> float:
+    clock, mark = ManualClock(), orphan_mark(folder / "checkpoint").path
+    mark.parent.mkdir()
+    (folder / "config.toml").touch()
+    log = EventLog(folder / "events.jsonl", clock)
+    log.emit("run_started", name="run", replicas=1, steps=100)
+    log.emit("sync_committed", replica=0, incarnation=0, outer_step=1, inner_step=10, participants=[0])
+    if finished:
+        log.emit("run_finished", status="failed")
+    log.close()
+
+    def sleep(seconds: float) -> None:
+        clock.advance(seconds)
+        if marked[0] <= clock.monotonic() < marked[1]:
+            mark.write_text(str(clock.monotonic()))
+        elif removes:
+            mark.unlink(missing_ok=True)
+
+    said = []
+    await_orphans(config, folder, said.append, clock, sleep)
+    assert len(said) == (clock.monotonic() > 0)
+    return clock.monotonic()
+
+
+def test_a_run_that_has_ended_is_not_waited_for(tmp_path: Path) -> None:
+    assert waited_s(tmp_path, REMOTE, finished=True) == 0
+
+
+@pytest.mark.parametrize(("config", "seconds"), [(LOCAL, 3), (REMOTE, 28)])
+def test_replicas_get_the_time_to_notice(tmp_path: Path, config: RunConfig, seconds: float) -> None:
+    assert waited_s(tmp_path, config) == seconds
+
+
+@pytest.mark.parametrize(
+    ("marked", "removes", "seconds"), [((1, 5), True, 8), ((25, 900), True, 903), ((1, 5), False, 12.5)]
+)
+def test_the_wait_lasts_as_long_as_their_mark_lives(tmp_path: Path, marked, removes, seconds) -> None:
+    assert waited_s(tmp_path, REMOTE, marked=marked, removes=removes) == seconds
