@@ -14,11 +14,12 @@ import click
 from elastic_train.cli.config_flags import ConfigCommand, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.model_commands import write_weights
-from elastic_train.cli.path_arguments import CONFIG, FOLDER, examples
+from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, examples
 from elastic_train.cli.suggestions import PROGRAM, command_line
 from elastic_train.config import EnvironmentProblem, Loaded, RunConfig, load_config
 from elastic_train.config.outer_settings import OPEN_KEYS
 from elastic_train.process_setup import stderr_to
+from elastic_train.store_path import Location, StorePath, StoreRefused
 
 if TYPE_CHECKING:
     from elastic_train.observe.live import LiveView
@@ -28,7 +29,7 @@ INTERRUPTED = 130
 _EXAMPLE = "llama3_tiny"
 
 
-def _run(config: Path | None, run_dir: Path | None, resume: Path | None, dry_run: bool, **flags: str | None) -> int:
+def _run(config: Path | None, run_dir: Path | None, resume: Location | None, dry_run: bool, **flags: str | None) -> int:
     """Train a model from CONFIG: a TOML file, or the name of an example such as llama3_debug.
 
     Without CONFIG, train the example llama3_tiny; with --resume, continue with that run's own config.
@@ -47,7 +48,7 @@ def _run(config: Path | None, run_dir: Path | None, resume: Path | None, dry_run
     return _show_plan(loaded, run_dir, resume) if dry_run else _train(loaded, name, run_dir, resume)
 
 
-def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str | None]) -> tuple[Loaded, str]:
+def load_named(config: Path | None, resume: Location | None, flags: Mapping[str, str | None]) -> tuple[Loaded, str]:
     """Return the config and the name of a run: those of CONFIG, or else of the run that it resumes.
 
     Raises:
@@ -61,6 +62,8 @@ def load_named(config: Path | None, resume: Path | None, flags: Mapping[str, str
 
     from elastic_train.orchestrator.checkpoint_history import resumed_run, start_of
 
+    if isinstance(resume, StorePath):
+        resume.require()
     if config is not None:
         loaded = load(config, flags, resumed=_inherited_from(resume))
         # A run's stored config does not have its name.
@@ -82,7 +85,7 @@ def inherited_keys(loaded: Loaded) -> set[str]:
     return {*OPEN_KEYS, "diloco.outer_nesterov", "validation.enable"} - loaded.named
 
 
-def _inherited_from(resume: Path | None) -> Path | None:
+def _inherited_from(resume: Location | None) -> Location | None:
     """Return the config from which a run inherits, which this machine may not see; None for a new run."""
     if resume is None:
         return None
@@ -98,7 +101,7 @@ def _inherited_from(resume: Path | None) -> Path | None:
 
 
 def _submit(
-    config: Path | None, run_dir: Path | None, resume: Path | None, only_print: bool, **flags: str | None
+    config: Path | None, run_dir: Path | None, resume: Location | None, only_print: bool, **flags: str | None
 ) -> int:
     """Train a model from CONFIG, a TOML file, with the controller in a SLURM job.
 
@@ -126,8 +129,8 @@ def _submit(
 @click.command("controller-job", hidden=True)
 @click.argument("config", type=CONFIG)
 @click.option("--run_dir", type=FOLDER, required=True)
-@click.option("--resume", type=FOLDER)
-def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
+@click.option("--resume", type=FOLDER_OR_URL)
+def controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
     """Train inside the job of `submit` or `manifests`, again after each requeue or eviction."""
     # The first process of a container ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -147,7 +150,7 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
         job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
     if (finished := job_run.previous) is not None and _has_finished(finished, loaded.config):
         click.echo(f"{finished} has trained this config to its last step: to train it again, change job.description")
-        if loaded.config.checkpoint.last_save_in_hf and not (finished / "hf").exists():
+        if loaded.config.checkpoint.last_save_in_hf and isinstance(finished, Path) and not (finished / "hf").exists():
             click.echo("\n".join(_write_hf(finished)))
         return 0
     loaded = load_config(config, {}, os.environ, resumed=_inherited_from(job_run.resume)).with_outer_note()
@@ -160,13 +163,16 @@ def controller_job(config: Path, run_dir: Path, resume: Path | None) -> int:
     return code
 
 
-def _has_finished(run_dir: Path, config: RunConfig) -> bool:
+def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     """Return whether a run has trained to the end."""
     from elastic_train.orchestrator.checkpoint_history import checkpoint_folder
-    from elastic_train.replica.checkpoint.storage import valid_checkpoints
+    from elastic_train.replica.checkpoint.storage import checkpoints_in, valid_checkpoints
     from elastic_train.run_log import after_events
     from elastic_train.run_state import RunState
 
+    if isinstance(run_dir, StorePath):
+        # Its log has gone with its machine.
+        return any(step >= config.training.steps for step, _ in checkpoints_in(run_dir.parent))
     run_state = after_events(run_dir, RunState)
     if run_state.status == "succeeded":
         return True
@@ -177,7 +183,9 @@ def _has_finished(run_dir: Path, config: RunConfig) -> bool:
     return newest is not None and newest.facts.step >= config.training.steps
 
 
-def _train(loaded: Loaded, name: str, run_dir: Path | None, resume: Path | None, job: JobRecord | None = None) -> int:
+def _train(
+    loaded: Loaded, name: str, run_dir: Path | None, resume: Location | None, job: JobRecord | None = None
+) -> int:
     from elastic_train.observe.summary import summary_lines
     from elastic_train.observe.terminal import printable
     from elastic_train.orchestrator.run import run
@@ -203,7 +211,7 @@ def _write_hf(folder: Path) -> list[str]:
         # The run has set up logging. Keep the libraries' log lines off the console.
         with stderr_to(folder / "logs" / "controller.log"):
             return write_weights(folder, folder / "hf")
-    except (EnvironmentProblem, OSError) as problem:
+    except (EnvironmentProblem, StoreRefused, OSError) as problem:
         click.echo(f"{PROGRAM}: {problem}; to try again: {command_line('export', folder, '--out', 'DIR')}", err=True)
         return []
 
@@ -219,7 +227,7 @@ def _view(config: RunConfig) -> LiveView:
     return WithCache()
 
 
-def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int:
+def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.machine_fit import machine_notes
     from elastic_train.tools.planning.plan import plan_lines, plan_of
@@ -233,21 +241,27 @@ def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Path | None) -> int
     return 0
 
 
-def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Path | None) -> tuple[RunConfig, list[str]]:
+def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | None) -> tuple[RunConfig, list[str]]:
     """Refuse the data or the resume that the run would refuse, and return the config and notes that it would have."""
     from elastic_train.data.resumed_data import continued, tokens_read
     from elastic_train.data.run_data import settle
     from elastic_train.orchestrator.resume import refuse_step_without_run, resumption
     from elastic_train.orchestrator.run_folder import refuse_taken
+    from elastic_train.orchestrator.store_runs import require_store
     from elastic_train.tools.planning.input_notes import Resumed, input_notes
 
+    require_store(config, writes=False)
     if resume is None:
         refuse_step_without_run(config)
         return config, input_notes(config)
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
     data, remarks = continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)
-    resumed = Resumed(data, checkpoint.facts.step, tokens_read(config, data, checkpoint.path))
+
+    from elastic_train.replica.checkpoint.tensor_files import tensor_reader
+
+    tokens = tokens_read(config, data, checkpoint.path, tensor_reader(checkpoint.path))
+    resumed = Resumed(data, checkpoint.facts.step, tokens)
     return config, [*input_notes(config, resumed), *notes, *remarks]
 
 
@@ -259,10 +273,11 @@ _FOLDERS: tuple[click.Parameter, ...] = (
     ),
     click.Option(
         ["--resume"],
-        type=FOLDER,
+        type=FOLDER_OR_URL,
         metavar="DIR",
         help="Go on from a run's newest valid checkpoint, or from the one in this folder, such as "
-        "outputs/latest/checkpoint/step-500. --checkpoint.load_step chooses one of a run by its step.",
+        "outputs/latest/checkpoint/step-500. It may be an s3:// or gs:// URL. --checkpoint.load_step chooses one of a "
+        "run by its step.",
     ),
 )
 

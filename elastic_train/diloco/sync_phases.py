@@ -56,6 +56,7 @@ from elastic_train.diloco.votes_and_weights import (
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.store_path import StoreRefused
 
 logger = logging.getLogger(__name__)
 
@@ -399,7 +400,7 @@ class SyncPhases:
         # The user may read of the spike only days later.
         try:
             self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
-        except OSError as error:
+        except (OSError, StoreRefused) as error:
             self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
 
     def _note_large_updates(self, what: str, checkpoint: str | None) -> None:
@@ -418,7 +419,7 @@ class SyncPhases:
             checkpoint = None
             try:
                 checkpoint = next(filter(None, map(self._hooks.checkpoint_until, good_outer_steps)), None)
-            except OSError as error:
+            except (OSError, StoreRefused) as error:
                 logger.warning("the last good checkpoint is unknown: %s", error)
             tell(checkpoint)
 

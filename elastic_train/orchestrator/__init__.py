@@ -18,6 +18,7 @@
 - ``checkpoint_history``: what ``--resume`` names, and the checkpoints that led there
 - ``resume``: finds a checkpoint that matches the config
 - ``orphan_wait``: waits for the last write of a run whose controller has died
+- ``store_runs``: the runs whose checkpoints are at one URL, and their files there
 - ``resume_notes``: what a resumed run tells its user
 - ``run_start``: the first events of a run, with its tokens and the runs before it
 - ``evaluations``: asks for the first, the last and lost evaluations

@@ -24,6 +24,7 @@ from elastic_train.orchestrator.resume import refuse_step_without_run, toml_with
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE
 from elastic_train.orchestrator.scheduler.kubernetes_yaml import to_yaml
+from elastic_train.store_path import is_url
 
 Object = dict[str, Any]
 
@@ -81,7 +82,7 @@ def manifests(
         )
     if resume is None:
         refuse_step_without_run(config)
-    elif not _is_on_volume(config, resume):
+    elif not (is_url(resume) or _is_on_volume(config, resume)):
         raise ConfigError(
             f"--resume {resume!r} is on none of scheduler.kubernetes.volumes: give the absolute path that the pods see"
         )
@@ -126,12 +127,12 @@ def manifests(
 def manifest_notes(config: RunConfig) -> list[str]:
     """Return what the user may not expect of this config in a cluster."""
     notes = []
-    if not _is_on_volume(config, config.job.dump_folder):
-        notes.append(
-            f'job.dump_folder = "{config.job.dump_folder}" is on none of scheduler.kubernetes.volumes: results are '
-            "lost with the pods, and a controller that is evicted starts again from step 0"
-        )
-    elif not config.checkpoint.enable:
+    again = "a controller that is evicted starts again from step 0"
+    is_on_volume, is_on_store = _is_on_volume(config, config.job.dump_folder), is_url(config.checkpoint.folder)
+    if not is_on_volume:
+        lost = "logs are lost with the pods" if is_on_store else f"results are lost with the pods, and {again}"
+        notes.append(f'job.dump_folder = "{config.job.dump_folder}" is on none of scheduler.kubernetes.volumes: {lost}')
+    if (is_on_volume or is_on_store) and not config.checkpoint.enable:
         notes.append("checkpoint.enable = false: if all replicas die at once, the training is lost")
     if config.dashboard.enable and config.dashboard.host in _LOOPBACK and config.scheduler.kubernetes.host_network:
         notes.append(

@@ -22,6 +22,7 @@ from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CorruptCheckpoint, check, step_folders
+from elastic_train.store_path import StoreRefused, location
 
 logger = logging.getLogger(__name__)
 
@@ -187,14 +188,18 @@ def last_checkpoint(config: RunConfig, run_dir: Path, first: Checkpoint | None) 
         first: the checkpoint that the run resumed from; used until the run writes its own.
     """
     try:
-        return newest_checkpoint(config, run_dir, step_folders(run_dir / config.checkpoint.folder))[0], ""
-    except (ConfigError, EnvironmentProblem) as problem:
-        logger.warning("%s", problem)
-    if first is not None:
         try:
+            paths = step_folders(location(config.checkpoint.folder, run_dir))
+            return newest_checkpoint(config, run_dir, paths)[0], ""
+        except (ConfigError, EnvironmentProblem) as problem:
+            logger.warning("%s", problem)
+        if first is not None:
             return check(first.path), ""
-        except CorruptCheckpoint as corrupt:
-            logger.warning("%s", corrupt)
+    except CorruptCheckpoint as corrupt:
+        logger.warning("%s", corrupt)
+    except StoreRefused as refusal:
+        # Newer checkpoints than ``first`` may be there.
+        return None, str(refusal)
     return None, f"there is no checkpoint to go back to: {_advice(config)}"
 
 

@@ -42,6 +42,7 @@ from elastic_train.orchestrator.resume import (
 from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals, ending_as_ctrl_c
 from elastic_train.orchestrator.scheduler import check_scheduler
 from elastic_train.orchestrator.storage_notes import StorageNotes, last_lines
+from elastic_train.orchestrator.store_runs import publish_run_files, require_store
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import bypass_proxy, relayed_console, settle_temporary_folder, stderr_to
 from elastic_train.relay import Relay, RelayedLines
@@ -51,6 +52,7 @@ from elastic_train.replica.rank_proxy import server_socket
 from elastic_train.replica.segments import keeping_segments
 from elastic_train.replica.warm_start import serving_if_slow
 from elastic_train.replica.weights.initial import find_initial_weights
+from elastic_train.store_path import Location
 from elastic_train.system_calls import refused_call
 
 logger = logging.getLogger(__name__)
@@ -82,7 +84,7 @@ def run(
     *,
     name: str,
     run_dir: Path | None,
-    resume: Path | None,
+    resume: Location | None,
     view: View,
     job: JobRecord | None = None,
 ) -> RunResult:
@@ -111,7 +113,7 @@ def _check_and_run(
     notes: tuple[str, ...],
     name: str,
     run_dir: Path | None,
-    resume: Path | None,
+    resume: Location | None,
     view: View,
     job: JobRecord | None,
 ) -> RunResult:
@@ -119,6 +121,7 @@ def _check_and_run(
     _check_accelerators(config)
     check_scheduler(config)
     _check_tls(config)
+    require_store(config, writes=True)
     config = _with_seed(config)
     # The folder stores the config without these addresses, since it may be reused on another machine.
     addressed = with_addresses(config)
@@ -145,7 +148,7 @@ def _check_and_run(
     bypass_proxy(own_hosts(addressed))
     with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
         data, data_notes = _ready_data(config, checkpoint, view.progress)
-        config, folder_notes = with_own_checkpoints(config, folder.path, resume, job.id if job else "")
+        config, folder_notes = with_own_checkpoints(config, folder.path, resume, job.id if job else "", checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
         passed += data_notes + folder_notes
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))
@@ -170,6 +173,7 @@ def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folde
     copy_tokenizer(tokenizer_folder(config.model.hf_assets_path), folder.path / TOKENIZER)
     if data.chat_template:
         write_template(folder.path / TOKENIZER, data.chat_template)
+    publish_run_files(config, folder.path)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from pathlib import Path
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
@@ -25,6 +24,7 @@ from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
 from elastic_train.orchestrator.standbys import StandbyGate
 from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.store_path import Location
 
 
 @dataclass(kw_only=True)
@@ -43,7 +43,7 @@ class RunContext:
     """Called with every record of metrics.jsonl."""
     data: RunData | None = None
     """The run's data, fixed when the run began."""
-    earlier_checkpoints: tuple[tuple[int, Path], ...] = ()
+    earlier_checkpoints: tuple[tuple[int, Location], ...] = ()
     """As in ``Incarnation``."""
     lighthouse: str = ""
     """The Lighthouse's address, once it is known."""

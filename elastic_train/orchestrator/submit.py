@@ -33,8 +33,10 @@ from elastic_train.orchestrator.scheduler import check_scheduler, slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import TIME_IS_UP, controller_script
 from elastic_train.orchestrator.scheduler.slurm_site import job_environment, without_gpus
+from elastic_train.orchestrator.store_runs import job_on_store, require_store
 from elastic_train.replica.checkpoint.job_record import JobRecord, job_of
-from elastic_train.replica.checkpoint.storage import has_resumable
+from elastic_train.replica.checkpoint.storage import RUN_FILES, has_resumable
+from elastic_train.store_path import Location
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +49,7 @@ _MARGIN_S = 60.0
 _NUMBER = "SLURM_JOB_ID"
 
 
-def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path | None) -> str:
+def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None) -> str:
     """Return the script that :func:`submit` would submit. Nothing is written.
 
     Raises:
@@ -60,7 +62,7 @@ def describe(config: RunConfig, *, name: str, run_dir: Path | None, resume: Path
 
 
 def submit(
-    config: RunConfig, *, name: str, run_dir: Path | None, resume: Path | None, left_open: Collection[str] = ()
+    config: RunConfig, *, name: str, run_dir: Path | None, resume: Location | None, left_open: Collection[str] = ()
 ) -> tuple[str, Path]:
     """Submit the controller. Return its job id and its run folder.
 
@@ -71,6 +73,7 @@ def submit(
         EnvironmentProblem: the named checkpoint cannot be resumed, the folder not be written, or the job is not taken.
     """
     _require_slurm(config)
+    require_store(config, writes=True)
     config, resume = _settled(config, resume)
     check_scheduler(config)
     folder = run_folder.reserve(config, name, run_dir)
@@ -95,7 +98,7 @@ def submit(
         ) from error
 
 
-def _settled(config: RunConfig, resume: Path | None) -> tuple[RunConfig, Path | None]:
+def _settled(config: RunConfig, resume: Location | None) -> tuple[RunConfig, Location | None]:
     """Check a named checkpoint before the job waits in the queue, and name it by its folder alone.
 
     The newest checkpoint of a run is found when the job starts: that run may still be training now.
@@ -116,7 +119,7 @@ def _forget(folder: Path, name: str) -> None:
         folder.rmdir()
 
 
-def _script(config: RunConfig, name: str, folder: Path, resume: Path | None) -> str:
+def _script(config: RunConfig, name: str, folder: Path, resume: Location | None) -> str:
     # The controller needs SLURM's commands, so it runs outside the container that has scheduler.python.
     python = "" if config.scheduler.slurm.container_image else config.scheduler.python
     command = [
@@ -153,16 +156,16 @@ class JobRun:
     """One run of the job."""
 
     run_dir: Path
-    resume: Path | None
+    resume: Location | None
     """The run or checkpoint that it resumes."""
     resumes_own: bool
     """Whether that is a run of this job."""
     job: JobRecord
-    previous: Path | None
+    previous: Location | None
     """Folder of the job's latest run before it."""
 
 
-def next_job_run(run_dir: Path, resume: Path | None, folder_name: str) -> JobRun:
+def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> JobRun:
     """Return the job's next run.
 
     Args:
@@ -174,13 +177,16 @@ def next_job_run(run_dir: Path, resume: Path | None, folder_name: str) -> JobRun
     numbers = itertools.count(max(earlier, default=0) + 1)
     upcoming = next(path for number in numbers if not run_folder.holds_run(path := _numbered(run_dir, number)))
     runs = [earlier[number] for number in sorted(earlier, reverse=True)]
-    folders = {run: checkpoint_folder(run, folder_name) for run in runs}
+    folders: dict[Location, Location] = {run: checkpoint_folder(run, folder_name) for run in runs}
+    if (stored := job_on_store(folder_name, run_dir)) is not None and (not earlier or stored[0] == job_id):
+        # The run folders may have gone with their machines.
+        job_id, folders = stored[0], {folder / RUN_FILES: folder for folder in stored[1]}
     # The user may have deleted a folder, and another run have taken its path.
     folders = {run: path for run, path in folders.items() if (owner := owner_of(path)) is None or owner.job == job_id}
     to_prune = {
-        run.name: str(folder.relative_to(run) if folder.is_relative_to(run) else folder)
+        run.name if isinstance(run, Path) else run.parent.key: str(folder).removeprefix(f"{run}/")
         for run, folder in folders.items()
-        if any(folder.glob("*"))
+        if folder.is_dir() and any(folder.iterdir())
     }
     own = next((run for run, folder in folders.items() if has_resumable(folder)), None)
     return JobRun(
@@ -188,11 +194,11 @@ def next_job_run(run_dir: Path, resume: Path | None, folder_name: str) -> JobRun
         resume=own or resume,
         resumes_own=own is not None,
         job=JobRecord(id=job_id, earlier=to_prune),
-        previous=runs[0] if runs else None,
+        previous=runs[0] if runs else next(iter(folders), None),
     )
 
 
-def _runs_of_job(first: Path, resume: Path | None) -> tuple[str, dict[int, Path]]:
+def _runs_of_job(first: Path, resume: Location | None) -> tuple[str, dict[int, Path]]:
     """Return the job's id, and the folders of its runs by their numbers. The user may have deleted some."""
     if not run_folder.holds_run(first):
         return secrets.token_hex(8), {}

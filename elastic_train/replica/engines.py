@@ -12,7 +12,6 @@ import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import cache, lru_cache, partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -43,7 +42,7 @@ from elastic_train.peer_ckpt.torchft_transport import MeteredHTTPTransport
 from elastic_train.replica.accelerator_checks import rounding_of
 from elastic_train.replica.checkpoint.content import OuterContent, into_flat
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
-from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, spare
+from elastic_train.replica.checkpoint.storage import checkpoints_in, is_resumable, run_files, spare
 from elastic_train.replica.health.heartbeat import Phase
 from elastic_train.replica.titan.muon import Muon
 from elastic_train.replica.torchft_manager import (
@@ -68,6 +67,7 @@ from elastic_train.replica.trainer_state import (
     load_state,
     moments,
 )
+from elastic_train.store_path import location
 
 logger = logging.getLogger(__name__)
 
@@ -159,14 +159,15 @@ class ElasticAdapter:
     def checkpoint_until(self, outer_step: int) -> str | None:
         trainer = self._trainer
         incarnation, step = trainer.incarnation, trainer.schedule.start(outer_step)
-        own = checkpoints_in(incarnation.run_dir / trainer.run_config.checkpoint.folder)
+        own = checkpoints_in(location(trainer.run_config.checkpoint.folder, incarnation.run_dir))
         # The losses that a checkpoint stores reach back before it, and so may a rise.
         found = [*own, *incarnation.earlier_checkpoints]
         return next((str(path) for its_step, path in found if its_step <= step and is_resumable(path)), None)
 
     def spare_checkpoint(self, path: str, loss: float) -> None:
         run_dir, folder = self._trainer.incarnation.run_dir, self._trainer.run_config.checkpoint.folder
-        spare(run_dir / folder, Path(path), loss, earlier=earlier_checkpoint_folders(run_dir))
+        earlier = earlier_checkpoint_folders(run_dir, run_files(run_dir, folder))
+        spare(location(folder, run_dir), location(path), loss, earlier=earlier)
 
 
 def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> ElasticEngine:

@@ -12,7 +12,6 @@ import time
 import traceback
 from collections.abc import Iterator
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
@@ -53,6 +52,7 @@ from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_ste
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.trainer_state import anchor_hash
 from elastic_train.replica.weights.loading import load_weights
+from elastic_train.store_path import Location, location
 
 logger = logging.getLogger(__name__)
 
@@ -178,7 +178,7 @@ class ElasticTrainer(Trainer):
         if incarnation.resume is not None and not incarnation.joining:
             self.restored = read(self, incarnation.resume)
         elif config.checkpoint.initial_load_path is not None and not incarnation.joining:
-            self._load_initial_weights(Path(config.checkpoint.initial_load_path))
+            self._load_initial_weights(location(config.checkpoint.initial_load_path))
         self._data_events = DataEvents(self, events)
         if (incarnation.slot, incarnation.number) == (0, 0):
             self._data_events.began()
@@ -282,7 +282,7 @@ class ElasticTrainer(Trainer):
             self._engine.close()
         self._group.abort()
 
-    def _load_initial_weights(self, folder: Path) -> None:
+    def _load_initial_weights(self, folder: Location) -> None:
         """Load the weights of ``checkpoint.initial_load_path``."""
         spec, in_hf = self.config.model_spec, self.run_config.checkpoint.initial_load_in_hf
         load_weights(self.model_parts, folder, spec.state_dict_adapter(self.model_config, None) if in_hf else None)

@@ -31,6 +31,7 @@ from elastic_train.observe import messages
 from elastic_train.orchestrator.certificates import tls_note
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.replica.weights.initial import find_initial_weights
+from elastic_train.store_path import is_url
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 from elastic_train.tools.planning.memory import share_of
@@ -196,6 +197,8 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
         return
     yield ok(f"{folder.wanted} ({folder.filesystem or 'unknown file system'}, {messages.size(folder.free_bytes)} free)")
     checkpoint = config.checkpoint
+    if is_url(checkpoint.folder):
+        return
     elsewhere = config.scheduler.kind not in ON_THIS_MACHINE
     if elsewhere and not folder.filesystem.startswith(_SHARED):
         yield warning(
