@@ -69,7 +69,7 @@ def append(run_dir: Path, name: str, outer_step: int, **fields: Any) -> None:
         print(json.dumps(event | fields), file=file)
 
 
-def shown(run_dir: Path) -> str:
+def shown(run_dir: Path) -> list[str]:
     """Return all that status, dashboard, report and a resume take from the log."""
     page_state = PageState(run_dir, CLOCK)
     page_state.read()
@@ -83,8 +83,10 @@ def shown(run_dir: Path) -> str:
         figures_of(page_state.history),
         resumed.learning.of_this_log(0),
         resumed.tokens_until(50),
+        # What later records would show.
+        to_json(run_log.before_tail(run_dir, RunHistory), log_cache._classes()),
     )
-    return "\n".join(map(repr, views)).replace(", ", "\n")
+    return repr(views).split(", ")
 
 
 def records_read(monkeypatch: pytest.MonkeyPatch, read: Callable[[], object]) -> int:
@@ -119,7 +121,7 @@ def test_a_saved_state_changes_no_result(tmp_path: Path, seed: int) -> None:
     with_cache = shown(live)
     shutil.rmtree(live / "cache")
     (live / "cache").touch()
-    assert shown(live) == with_cache
+    assert next((pair for pair in zip(shown(live), with_cache, strict=True) if pair[0] != pair[1]), None) is None
 
 
 def test_the_state_after_every_kind_of_event_can_be_saved(tmp_path: Path) -> None:
