@@ -208,8 +208,8 @@ class Link:
             elif not self._is_closed:
                 self._outage.goes_on(failure)
                 self._fail(tried, failure)
-            # The jitter spreads the handshakes of all replicas.
-            self._wanted.wait(pause_s * random.uniform(0.5, 1.0))
+            # The jitter spreads the handshakes. The global generator is the training's, and alike on all replicas.
+            self._wanted.wait(pause_s * random.SystemRandom().uniform(0.5, 1.0))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
         with self._guard:
             left = list(self._calls)

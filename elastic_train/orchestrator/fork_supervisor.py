@@ -109,7 +109,8 @@ class ForkSupervisor:
                     stdin=subprocess.DEVNULL,
                     stdout=self._output,
                     stderr=self._output,
-                    env={**os.environ, **self._environment},
+                    # torchft reads its log level at its import, which here precedes ``monarch_env.configure``.
+                    env={"RUST_LOG": "warn", **os.environ, **self._environment},
                     process_group=0,
                 )
             except OSError as error:
