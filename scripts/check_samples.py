@@ -213,8 +213,9 @@ def samples_in(snapshot: Path, shards: int) -> list[int]:
         ConfigError: it has no positions, or those of more shards.
     """
     from elastic_train.data.position import stored_samples
+    from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 
-    samples = stored_samples(snapshot)
+    samples = stored_samples(snapshot, tensor_reader(snapshot))
     if len(samples) > shards:
         raise ConfigError(
             f"the checkpoint {snapshot} has no positions of {shards} virtual shards: put back what the run began with"

@@ -1,8 +1,8 @@
 """Which replicas a run waits for, and which it does not."""
 
-import fcntl
 import os
 import signal
+from pathlib import Path
 
 import psutil
 import pytest
@@ -14,6 +14,16 @@ from tests.process.logs import check_the_states, named
 END_S = 120
 ENDLESS = ("--training.steps", "100000", *LEISURELY)
 TORCHFT = ("--diloco.engine", "torchft", "--diloco.weighting", "uniform", "--peer_ckpt.transport", "http")
+HELD_UP = """
+import sys
+
+def wait_at_the_gate(event, arguments):
+    if event == "os.posix_spawn" and any(word.endswith("replica_1/rank_0.log") for word in arguments[1]):
+        open({gate!r}).read()
+
+sys.addaudithook(wait_at_the_gate)
+"""
+"""Holds a rank up where it opens its log, as a slow import would."""
 
 
 def test_no_sync_waits_for_a_replica_that_is_known_to_be_dead(launch: Launch) -> None:
@@ -53,26 +63,19 @@ def test_a_slower_member_is_waited_for_quietly_beyond_the_join_timeout(
 
 @pytest.mark.parametrize("flags", [("--orchestrator.procs_per_replica", "2"), TORCHFT], ids=["elastic", "torchft"])
 def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
-    launch: Launch, fork_server: psutil.Process, flags: tuple[str, ...]
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...]
 ) -> None:
-    fork_server.suspend()
-    try:
-        run = launch(
-            "llama3_tiny.toml", *ENDLESS, *flags, "--orchestrator.replicas", "2", "--orchestrator.start_timeout_s", "20"
-        )
-        run.wait_for_event("run_started", END_S)
-        # The rank cannot open its log before the pipe has a reader, as on a file system that hangs.
-        log = run.run_dir / "logs" / "replica_1" / "rank_0.log"
-        log.parent.mkdir(exist_ok=True)
-        os.mkfifo(log)
-    finally:
-        fork_server.resume()
+    os.mkfifo(gate := tmp_path / "gate")
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "sitecustomize.py").write_text(HELD_UP.format(gate=str(gate)))
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")]))
+    late = ("--orchestrator.replicas", "2", "--orchestrator.start_timeout_s", "30")
+    run = launch("llama3_tiny.toml", *ENDLESS, *flags, *late, own_server=True)
     assert run.wait_for_event("sync_committed", END_S)["participants"] == [0]
-    with log.open("rb") as pipe:
-        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1 << 20)
-        joined = run.wait_for_event("sync_committed", END_S, lambda event: event["replica"] == 1)
-        run.process.send_signal(signal.SIGTERM)
-        assert run.wait(END_S) == 130, run.tail()
+    gate.write_text("")
+    joined = run.wait_for_event("sync_committed", END_S, lambda event: event["replica"] == 1)
+    run.process.send_signal(signal.SIGTERM)
+    assert run.wait(END_S) == 130, run.tail()
     check_the_states(run)
     assert (joined["incarnation"], joined["participants"]) == (0, [0, 1])
     assert [event["replica"] for event in named(run, "heal_finished")] == [1]
