@@ -146,7 +146,7 @@ def controller_job(config: Path, run_dir: Path, resume: Location | None) -> int:
     limit.listen()
     job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
     if (latest := job_run.previous or job_run.resume) is not None:
-        await_orphans(loaded.config, latest, click.echo, SystemClock())
+        await_orphans(loaded.config, latest, click.echo, SystemClock(), is_requeue=job_run.previous is not None)
         job_run = next_job_run(run_dir, resume, loaded.config.checkpoint.folder)
     if (finished := job_run.previous) is not None and _has_finished(finished, loaded.config):
         click.echo(f"{finished} has trained this config to its last step: to train it again, change job.description")
@@ -170,16 +170,14 @@ def _has_finished(run_dir: Location, config: RunConfig) -> bool:
     from elastic_train.run_log import after_events
     from elastic_train.run_state import RunState
 
-    if isinstance(run_dir, StorePath):
-        # Its log has gone with its machine.
-        return any(step >= config.training.steps for step, _ in checkpoints_in(run_dir.parent))
-    run_state = after_events(run_dir, RunState)
-    if run_state.status == "succeeded":
+    if isinstance(run_dir, Path) and after_events(run_dir, RunState).status == "succeeded":
         return True
-    if run_state.committed_step < config.training.steps:
+    # The controller was stopped at the very end, or its log has gone with its machine. No run can resume from a
+    # checkpoint of the last step.
+    folder = checkpoint_folder(run_dir, config.checkpoint.folder)
+    if all(step < config.training.steps for step, _ in checkpoints_in(folder)):
         return False
-    # The controller was stopped at the very end. No run can resume from a checkpoint of the last step.
-    newest = next(valid_checkpoints(checkpoint_folder(run_dir, config.checkpoint.folder), []), None)
+    newest = next(valid_checkpoints(folder, [], whole=False), None)
     return newest is not None and newest.facts.step >= config.training.steps
 
 

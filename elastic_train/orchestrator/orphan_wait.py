@@ -26,17 +26,20 @@ def await_orphans(
     say: Callable[[str], None],
     clock: Clock,
     sleep: Callable[[float], None] = time.sleep,  # noqa: TID251
+    *,
+    is_requeue: bool = False,
 ) -> None:
     """Return when no replica of the run that ``resume`` names can write a checkpoint any more.
 
     Args:
         say: gets the reason of a wait.
+        is_requeue: whether it is an earlier run of this job. Its controller may have died even if no log says so.
     """
     if (run := resumed_run(resume)) is None:
         return
     folder = checkpoint_folder(run, config.checkpoint.folder)
     watch, has_said = watch_orphans(folder, clock), False
-    until = clock.monotonic() + _unnoticed_s(config, run, folder)
+    until = clock.monotonic() + _unnoticed_s(config, run, folder, is_requeue)
     while (is_alive := watch.is_alive()) or clock.monotonic() < until:
         if is_alive:
             # They have noticed, and the mark tells when they are done.
@@ -47,16 +50,15 @@ def await_orphans(
         sleep(POLL_S)
 
 
-def _unnoticed_s(config: RunConfig, run: Location, folder: Location) -> float:
+def _unnoticed_s(config: RunConfig, run: Location, folder: Location, is_requeue: bool) -> float:
     """Return how long replicas of the run may not yet know that they have lost their controller."""
+    # A host that loses its power closes no connection.
+    lease_s = 0.0 if config.scheduler.kind in ("local", "process") else config.recovery.isolation_timeout_s
     if not isinstance(run, Path):
-        return 0.0
+        return _NOTICE_S + lease_s if is_requeue else 0.0
     with contextlib.suppress(OSError):
         run_state = after_events(run, RunState)
-        if run_state.status != "running" or not run_state.committed_step:
-            return 0.0
-        is_stored = any(step >= run_state.committed_step for step, _ in checkpoints_in(folder))
-        # A host that loses its power closes no connection.
-        is_remote = config.scheduler.kind not in ("local", "process") and not is_stored
-        return _NOTICE_S + (config.recovery.isolation_timeout_s if is_remote else 0.0)
+        if run_state.status == "running" and run_state.committed_step:
+            is_stored = any(step >= run_state.committed_step for step, _ in checkpoints_in(folder))
+            return _NOTICE_S + (0.0 if is_stored else lease_s)
     return 0.0

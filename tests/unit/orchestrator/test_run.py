@@ -13,16 +13,17 @@ from tests.support.programs import finished
 
 # Tries one config after the other, each given as a mapping of keys to values.
 PROGRAM = """
-import json, pathlib, sys
+import json, pathlib, sys, types
 from elastic_train.config import EnvironmentProblem, load_config
 from elastic_train.orchestrator.run import run
 
 folder = pathlib.Path(sys.argv[1])
+view = types.SimpleNamespace(progress=print)
 (folder / "run.toml").write_text("")
 for overrides in json.loads(sys.argv[2]):
     loaded = load_config(folder / "run.toml", overrides, {})
     try:
-        run(loaded.config, loaded.notes, name="run", run_dir=folder / "run", resume=folder / "none", view=None)
+        run(loaded.config, loaded.notes, name="run", run_dir=folder / "run", resume=folder / "none", view=view)
     except EnvironmentProblem as problem:
         heavy = sorted({"torch", "monarch", "torchft", "torchtitan", "datasets", "numpy"} & sys.modules.keys())
         print(json.dumps({"text": str(problem), "heavy": heavy, "made": (folder / "run").exists()}))

@@ -63,6 +63,7 @@ def test_a_wait_for_a_quorum_goes_on_in_its_own_phase_until_the_replica_is_to_le
     drain_request = DrainRequest()
     trainer = Trainer(drain_request=drain_request, control=Alone())
     trainer.check_drain = partial(ElasticTrainer.check_drain, trainer)  # type: ignore[arg-type]
+    trainer._check_orphan = partial(ElasticTrainer._check_orphan, trainer)
     hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
     hooks.waiting()

@@ -1,12 +1,14 @@
 """After which sync a replica that was told to leave does."""
 
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from elastic_train.diloco.engine import NoPeerState, Sync, SyncKind
-from elastic_train.replica.drain_request import DrainRequest
+from elastic_train.replica import rank_parent
+from elastic_train.replica.drain_request import DrainNow, DrainRequest
 from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.replica_groups import Alone
 
@@ -17,7 +19,9 @@ def trainer(sync: Sync, *, told: bool) -> Any:
     if told:
         drain_request.give(60.0)
     engine = SimpleNamespace(due=True, sync=lambda: sync)
-    return SimpleNamespace(engine=engine, apply_sync=lambda sync: None, control=Alone(), drain_request=drain_request)
+    made = SimpleNamespace(engine=engine, apply_sync=lambda sync: None, control=Alone(), drain_request=drain_request)
+    made._check_orphan = partial(ElasticTrainer._check_orphan, made)
+    return made
 
 
 @pytest.mark.parametrize("told", [False, True])
@@ -30,6 +34,14 @@ def test_it_leaves_after_any_sync_that_leaves_it_nothing_to_bring(kind: SyncKind
 def test_what_it_carries_over_goes_into_one_more_sync() -> None:
     caught_up = Sync(kind=SyncKind.CAUGHT_UP, outer_step=3, carried=10)
     assert ElasticTrainer._train_interval(trainer(caught_up, told=True), iter(()), None)
+
+
+def test_an_orphan_begins_no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rank_parent, "is_orphan", lambda: True)
+    orphan = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False)
+    with pytest.raises(DrainNow):
+        ElasticTrainer._train_interval(orphan, iter(()), None)
+    assert orphan.is_orphan
 
 
 def test_a_joiner_that_gets_no_state_says_so() -> None:
