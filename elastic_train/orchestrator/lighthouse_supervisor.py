@@ -12,12 +12,12 @@ import logging
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 from urllib.parse import urlsplit
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
-from elastic_train.futures import result, within
+from elastic_train.futures import first_of, result, within
 from elastic_train.lighthouse.actor import LighthouseActor, Listening, Ports
 from elastic_train.lighthouse.gate import MOST_STRANGERS, gate_tls
 from elastic_train.lighthouse.liveness import is_responding
@@ -90,7 +90,9 @@ class LighthouseProcess:
             async with asyncio.timeout(self._run.config.orchestrator.start_timeout_s):
                 # First, so that a process which fails later is killed, and keeps no port.
                 self._watch = ProcessWatch(await result(self._actor.process.call_one()))
-                listening: Listening = await result(self._actor.start.call_one(ports, membership))
+                # A call to a dead process would wait for ever.
+                done = await first_of(result(self._actor.start.call_one(ports, membership)), self._raise_at_end())
+                listening: Listening = done.pop().result()
         except Exception as error:
             if isinstance(error, TimeoutError) or self._watch is None or self.is_gone:
                 raise EnvironmentProblem(
@@ -109,8 +111,13 @@ class LighthouseProcess:
             self._reporting = asyncio.ensure_future(self._report_strangers())
         return listening
 
+    async def _raise_at_end(self) -> NoReturn:
+        while not self.is_gone:
+            await asyncio.sleep(_POLL_S)
+        raise ProcessLookupError("the Lighthouse's process has ended")
+
     async def _report_strangers(self) -> None:
-        # The call fails when the process dies, which ``ended`` reports.
+        # The call may fail when the process dies, which ``ended`` reports.
         with contextlib.suppress(Exception):
             while True:
                 self._on_stranger(await result(self._actor.stranger.call_one()))

@@ -152,7 +152,7 @@ def _check_and_run(
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
         passed += data_notes + folder_notes
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))
-        monarch_env.configure(is_local=config.scheduler.kind == "local")
+        monarch_env.configure()
         view.start()
         try:
             here = range(config.orchestrator.replicas if config.scheduler.kind == "local" else 0)
