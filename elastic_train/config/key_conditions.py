@@ -247,6 +247,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "orchestrator.tls": KeyRule(when=_SCHEDULER("ssh", *_BATCH_SYSTEMS)),
         "recovery.host_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
         "recovery.isolation_timeout_s": KeyRule(when=_SCHEDULER("process", "ssh", *_BATCH_SYSTEMS)),
+        "recovery.save_mb_per_s": KeyRule(when=_SCHEDULER("slurm", "kubernetes")),
         "faults.kinds": KeyRule(when=_RANDOM_FAULTS),
         "faults.seed": KeyRule(when=_RANDOM_FAULTS),
         "scheduler.hosts": KeyRule(when=_SCHEDULER("ssh"), is_error=True),
