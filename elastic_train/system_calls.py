@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
 import signal
 from collections.abc import Callable
 
@@ -54,6 +55,11 @@ def memfd_create(name: str) -> int:
     if (machine := os.uname().machine) not in _MEMFD_CREATE:
         raise OSError(errno.ENOSYS, f"this Python lacks it, and its number on {machine} is unknown")
     return _call(_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
+
+
+def kernel_keeps_exit_status() -> bool:
+    """Return whether a pidfd tells a process's exit status after its parent has taken it."""
+    return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
 
 
 def refused_call() -> str:

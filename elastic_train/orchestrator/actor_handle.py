@@ -19,8 +19,7 @@ from elastic_train.futures import Endpoint, P, T, first_of, result, within
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
-from elastic_train.replica.health.failure import TOLD_S, ProcessEnd, ReplicaFailure, of_process, of_status
-from elastic_train.replica.health.process_watch import ProcessWatch
+from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, of_process, of_status
 from elastic_train.replica.incarnation_spec import Incarnation
 
 logger = logging.getLogger(__name__)
@@ -31,13 +30,13 @@ _ASK_EVERY_S = 0.5
 _SLICES = 10
 """A timeout is counted in slices. A suspended controller then loses only one slice, however long it was stopped."""
 
-_POLL_S = 0.1
 _ANSWER_S = 10.0
 """Timeout for a reply from an idle ReplicaActor."""
 _STARTED_S = 120.0
 """Timeout for the start of its process."""
-_HOST_S = 1.5
-"""How long after its actor's failure the loss of a host may be detected."""
+_REASON_S = 1.5
+"""How long after a failed call the end of the process, or the loss of its host, may be detected."""
+_UNKNOWN_END = ProcessEnd(cause="proc_exit", error="ended with an unknown exit status")
 
 
 class ReplicaActorLost(Exception):
@@ -73,10 +72,8 @@ class ReplicaActorHandle:
         command = serving_command("" if host.is_here else config.scheduler.python, warm=host.starts_warm)
         self._mesh = host.mesh.spawn_procs({"replica": 1}, name=name, bootstrap_command=command)
         self.actor: ReplicaActor = self._mesh.spawn("replica", ReplicaActor, slot, run_dir, host.place, isolation_s)
-        self._on_this_host = host.is_here
         self._answers: PortReceiver[int]
         self._host: HostMonitor | None = None
-        self._host_lost: asyncio.Future[str] | None = None
         if not host.is_here:
             port, self._answers = Channel.open()
             self.actor.answer_at.broadcast(port)
@@ -87,16 +84,16 @@ class ReplicaActorHandle:
                 start_s=config.scheduler.start_timeout_s,
                 clock=clock,
             )
-            self._host_lost = asyncio.ensure_future(self._host.lost())
-            self._host_lost.add_done_callback(lambda _: self._receiving.cancel())
         self.host_name = host.name
-        self._watch: ProcessWatch | None = None
-        self._identifying = asyncio.Lock()
+        self._identified = asyncio.Event()
+        self._gone = asyncio.ensure_future(self._until_gone(host))
+        """Ends with the actor's process or its host."""
         self._reply_port, replies = Channel[tuple[int, Any]].open()
         self._numbers = itertools.count()
         self._requests: dict[int, asyncio.Future[Any]] = {}
         self._receiving = asyncio.ensure_future(self._receive(replies))
         """Runs until the actor is known to be gone."""
+        self._gone.add_done_callback(lambda _: self._receiving.cancel())
 
     @property
     def heard_at(self) -> float | None:
@@ -109,13 +106,24 @@ class ReplicaActorHandle:
         Raises:
             ReplicaActorLost: its process has ended, or the actor has failed.
         """
-        async with self._identifying:
-            if self._on_this_host and self._watch is None:
-                try:
-                    self._watch = ProcessWatch(await asyncio.wait_for(self._call(self.actor.identity), _STARTED_S))
-                except TimeoutError as error:
-                    raise ReplicaActorLost(None, f"its process did not start within {_STARTED_S:.0f} s") from error
-        return await self._call(endpoint, *args, **kwargs)
+        work = asyncio.ensure_future(self._call(endpoint, *args, **kwargs))
+        try:
+            await asyncio.wait({work, self._gone}, return_when=asyncio.FIRST_COMPLETED)
+            if not work.done():
+                raise self._loss()
+            if (error := work.exception()) is None:
+                return work.result()
+            # Otherwise the actor itself has answered.
+            if not isinstance(error, ActorError):
+                await asyncio.wait({self._gone}, timeout=_REASON_S)
+                if self._gone.done():
+                    raise self._loss() from error
+            lost = _loss_by(error)
+            if lost.end is not None:
+                self._receiving.cancel()
+            raise lost from error
+        finally:
+            work.cancel()
 
     async def ask_soon(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """As ``ask``, with a timeout. For endpoints that return at once.
@@ -169,18 +177,15 @@ class ReplicaActorHandle:
 
     async def close(self, grace_s: float) -> bool:
         """End the ranks on this host, but not the actor. Return whether the actor confirmed their end."""
-        if self._host_lost is not None and self._host_lost.done():
+        if self._gone.done():
             return False
-        ending = self.actor.shut_down.call_one(grace_s)
+        ending = self.ask(self.actor.shut_down, grace_s)
         return await within(grace_s + _ANSWER_S, ending, "a replica does not shut down")
 
     async def stop(self) -> None:
         """End the actor's process."""
         self._receiving.cancel()
-        if self._watch is not None:
-            self._watch.close()
-        if self._host_lost is not None:
-            self._host_lost.cancel()
+        self._gone.cancel()
         await within(_ANSWER_S, self._mesh.stop("its slot is done with it"), "a ReplicaActor does not stop")
 
     async def _hold(self, heard: int) -> int:
@@ -188,58 +193,50 @@ class ReplicaActorHandle:
         return await result(self._answers.recv())
 
     async def _call(self, endpoint: Endpoint[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        work = asyncio.ensure_future(result(endpoint.call_one(*args, **kwargs)))
-        gone = asyncio.ensure_future(self._ended())
+        # The process must be watched before a call can end it.
+        await self._identified.wait()
+        if self._gone.done():
+            raise self._loss()
+        return await endpoint.call_one(*args, **kwargs)
+
+    def _loss(self) -> ReplicaActorLost:
+        """Return the error for a call to an actor that is gone."""
+        if self._gone.cancelled():
+            return ReplicaActorLost(None, "it was stopped")
+        lost = self._gone.result()
+        return ReplicaActorLost(lost.end, str(lost))
+
+    async def _until_gone(self, host: Host) -> ReplicaActorLost:
+        ends = [self._exit(host), *([] if self._host is None else [self._host_loss(self._host)])]
+        return (await first_of(*ends)).pop().result()
+
+    async def _exit(self, host: Host) -> ReplicaActorLost:
         try:
-            await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
-            if work.done():
-                return work.result()
-            raise ReplicaActorLost(await self._end(work), "its process has ended")
-        except ReplicaActorLost:
-            raise
+            # On another host, the first heartbeat has a timeout.
+            async with asyncio.timeout(_STARTED_S if host.is_here else None):
+                process = await self.actor.identity.call_one()
+        except TimeoutError:
+            return ReplicaActorLost(None, f"its process did not start within {_STARTED_S:.0f} s")
         except Exception as error:
-            text = str(error).strip()
-            raise ReplicaActorLost(await self._end(work), text.splitlines()[-1] if text else repr(error)) from error
-        finally:
-            work.cancel()
-            gone.cancel()
+            logger.warning("a ReplicaActor did not start: %s", error)
+            # The loss of its host would be the better reason.
+            await asyncio.sleep(0.0 if host.is_here else _REASON_S)
+            return _loss_by(error)
+        self._identified.set()
+        status = await host.exit_status(process)
+        return ReplicaActorLost(_UNKNOWN_END if status is None else of_status(status), "its process has ended")
 
-    async def _ended(self) -> None:
-        """Wait until the local actor's process ends, or the remote host is lost. Monarch reports other failures."""
-        if self._host_lost is not None:
-            await asyncio.wait({self._host_lost})
-            return
-        while self._watch is None or not self._watch.ended:
-            await asyncio.sleep(_POLL_S)
+    async def _host_loss(self, monitor: HostMonitor) -> ReplicaActorLost:
+        error = f"is lost with its host {self.host_name}: {await monitor.lost()}"
+        return ReplicaActorLost(ProcessEnd(cause="host_lost", error=error), "its host is lost")
 
-    async def _end(self, call: asyncio.Future[Any]) -> ProcessEnd | None:
-        """Return how the process ended, after a call has failed or can get no answer; None if it runs."""
-        if call.done() and isinstance(call.exception(), ActorError):
-            # The actor itself has answered. An exit status in its error is that of a rank.
-            return None
-        end = await self._find_end(call)
-        if end is not None:
-            self._receiving.cancel()
-        return end
 
-    async def _find_end(self, call: asyncio.Future[Any]) -> ProcessEnd | None:
-        if self._host_lost is not None:
-            # Monarch may detect the loss first.
-            await asyncio.wait({self._host_lost}, timeout=_HOST_S)
-            if self._host_lost.done() and not self._host_lost.cancelled():
-                return ProcessEnd(
-                    cause="host_lost", error=f"is lost with its host {self.host_name}: {self._host_lost.result()}"
-                )
-        for _ in range(round(TOLD_S / _POLL_S)):
-            if self._watch is not None and (status := self._watch.status()) is not None:
-                return of_status(status)
-            # Before Linux 6.15 only the parent, Monarch, gets the exit status.
-            if call.done() and (end := of_process(str(call.exception()))):
-                return end
-            if self._watch is None or not self._watch.ended:
-                break
-            await asyncio.sleep(_POLL_S)
-        return None
+def _loss_by(error: BaseException) -> ReplicaActorLost:
+    """Return the loss that a call's error describes."""
+    text = str(error).strip()
+    # An exit status in the actor's own answer is that of a rank.
+    end = None if isinstance(error, ActorError) else of_process(text)
+    return ReplicaActorLost(end, text.splitlines()[-1] if text else repr(error))
 
 
 class HostMonitor:

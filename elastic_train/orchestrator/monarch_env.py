@@ -2,14 +2,14 @@
 
 Every variable must be set before monarch is imported, here and so, by inheritance, in every process that it starts.
 
-Monarch finds a dead process by polling, and 0.7 leaks about 2.5 kB per poll and mesh. So it polls often only where
-nothing else detects a death.
+Monarch finds a dead process by polling, and 0.7 keeps about 3 kB of each poll of each mesh. Even one poll an hour would
+cost the controller of 32 hosts 70 MB a month. So it practically never polls, and we watch every process ourselves. A
+call to a dead process then waits for ever: each needs a timeout, or a watch beside it.
 """
 
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Mapping, MutableMapping
 
 from elastic_train.orchestrator.addresses import bracketed
@@ -17,19 +17,17 @@ from elastic_train.peer_ckpt.tls import Tls
 from elastic_train.process_setup import limit_dns_timeout
 
 POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
-RARELY = "25s"
+_YEAR_S = 365 * 24 * 3600
 
 SETTINGS = {
-    POLL: "2s",
-    # Silence that Monarch treats as death. An exit is seen at once, and heartbeats reveal a stopped process. So these
-    # are a fallback, and must tolerate a loaded machine.
+    POLL: f"{_YEAR_S}s",
+    # Silence that Monarch treats as death, when it does ask. These must tolerate a loaded machine.
     "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "30s",
     "HYPERACTOR_MESH_GET_PROC_STATE_MAX_IDLE": "31s",
-    # At least the sum of the three above.
-    "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT": "90s",
-    # An actor whose controller is silent for so long stops itself. Trainers of a dead ReplicaActor do not wait for
-    # it: its successor ends them by pid.
-    "HYPERACTOR_MESH_ORPHAN_TIMEOUT": "90s",
+    # Only a poll resets these two, so each must be at least the sum of the three above. Processes end with their
+    # controller anyway, and the ranks of a dead ReplicaActor by their proxies.
+    "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT": f"{2 * _YEAR_S}s",
+    "HYPERACTOR_MESH_ORPHAN_TIMEOUT": f"{2 * _YEAR_S}s",
     "HYPERACTOR_MESH_TERMINATE_TIMEOUT": "2s",
     "HYPERACTOR_CLEANUP_TIMEOUT": "500ms",
     "HYPERACTOR_STOP_ACTOR_TIMEOUT": "1s",
@@ -39,13 +37,7 @@ SETTINGS = {
 
 
 def configure(environ: MutableMapping[str, str] = os.environ, *, is_local: bool = False) -> None:
-    """Set Monarch's timeouts, the DNS timeout and torchft's log level. Keep variables that are already set.
-
-    Args:
-        is_local: whether all processes of the run are on this host.
-    """
-    if is_local and _kernel_tells_exit_status():
-        environ.setdefault(POLL, RARELY)
+    """Set Monarch's timeouts, the DNS timeout and torchft's log level. Keep variables that are already set."""
     limit_dns_timeout(environ)
     # Otherwise torchft logs all members on every replica at every sync.
     environ.setdefault("RUST_LOG", "warn")
@@ -61,15 +53,6 @@ def use_tls(tls: Tls) -> None:
 def monarch_address(host: str, port: int, *, tls: bool) -> str:
     """Return the address of a worker or of the root. With ``tls``, its certificate must name ``host``."""
     return f"{'tls' if tls else 'tcp'}://{bracketed(host)}:{port}"
-
-
-def configure_for_ranks(environ: MutableMapping[str, str] = os.environ) -> None:
-    """Set how often a ReplicaActor's ranks are polled: it needs that only for unforked ranks on an old kernel."""
-    environ[POLL] = RARELY if _kernel_tells_exit_status() else "5s"
-
-
-def _kernel_tells_exit_status() -> bool:
-    return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
 
 
 def trainer_environment(

@@ -2,6 +2,9 @@
 
 A preemption sends SIGTERM to every process on the host. The ranks then drain at their next sync, and need the
 ReplicaActor and the Lighthouse until then.
+
+Before Linux 6.15 an exit status is gone once the parent has taken it, and Monarch passes it on only when it polls. So
+there the process stays behind as a small parent, which leaves its dead child a zombie until the watchers have looked.
 """
 
 from __future__ import annotations
@@ -10,10 +13,12 @@ import os
 import runpy
 import signal
 import threading
-from typing import Any
+from typing import Any, NoReturn
 
-from elastic_train.orchestrator.monarch_env import configure_for_ranks
+from elastic_train.replica.health.failure import TOLD_S
+from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.warm_start import bootstrap_command
+from elastic_train.system_calls import kernel_keeps_exit_status
 
 
 def serving_command(python: str = "", *, warm: bool) -> Any:
@@ -25,9 +30,29 @@ def main() -> None:
     """Ignore SIGTERM unless it comes from the parent, then run Monarch's main program."""
     # In the main thread and so, by inheritance, in all that are started from now on.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    child = 0 if kernel_keeps_exit_status() else _fork()
     threading.Thread(target=_take, args=(os.getppid(),), name="SIGTERM", daemon=True).start()
-    configure_for_ranks()
+    if child:
+        _keep_status(child)
     runpy.run_module("monarch._src.actor.bootstrap_main", run_name="__main__", alter_sys=True)
+
+
+def _fork() -> int:
+    """As ``os.fork``. Each of the two processes ends with its parent."""
+    end_with(os.getppid())
+    parent = os.getpid()
+    if (child := os.fork()) == 0:
+        end_with(parent)
+    return child
+
+
+def _keep_status(child: int) -> NoReturn:
+    ended = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+    has_failed = ended is not None and ended.si_status != 0
+    if has_failed:
+        threading.Event().wait(TOLD_S)
+    os.waitpid(child, 0)
+    os._exit(int(has_failed))
 
 
 def _take(parent: int) -> None:

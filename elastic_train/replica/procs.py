@@ -10,16 +10,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from enum import StrEnum
 from typing import Any
 
-from monarch.actor import this_host
+from monarch.actor import Channel, this_host
 
 from elastic_train.futures import result, within
 from elastic_train.replica.health.process_watch import ProcessId, ProcessWatch, end_all, is_alive
-from elastic_train.replica.rank_proxy import exit_file
+from elastic_train.replica.rank_proxy import OWNER_VARIABLE, exit_file
 from elastic_train.replica.trainer_actor import DrainActor, PreloadActor, ProcessActor
 from elastic_train.replica.warm_start import bootstrap_command, is_serving
 
@@ -44,7 +45,8 @@ class Procs:
 
     def __init__(self, name: str, ranks: int, environment: Mapping[str, str]) -> None:
         """Start the processes, without waiting for them."""
-        command = bootstrap_command("elastic_train.replica.rank_process", warm=is_serving()).with_env(dict(environment))
+        command = bootstrap_command("elastic_train.replica.rank_process", warm=is_serving())
+        command = command.with_env({**environment, OWNER_VARIABLE: str(os.getpid())})
         self.mesh: Any = this_host().spawn_procs({"gpus": ranks}, name=name, bootstrap_command=command)
         self.actor: ProcessActor = self.mesh.spawn("process", ProcessActor)
         """Serves requests in each process, even while its trainer is busy."""
@@ -54,6 +56,10 @@ class Procs:
         """By rank; empty until they have started."""
         self.watches: list[ProcessWatch] = []
         self._stop: asyncio.Task[bool] | None = None
+        self._echo_port, self._echoes = Channel[int].open()
+        self._asked = 0
+        self._echo: asyncio.Task[int] | None = None
+        """Waits for the next reply. It is kept between questions: a cancelled one might still take a reply."""
 
     async def started(self) -> None:
         """Wait until all of them run."""
@@ -84,16 +90,22 @@ class Procs:
 
     async def answer(self, timeout_s: float) -> bool:
         """Return whether all processes reply within ``timeout_s``. Stopped and dead ones do not."""
-        answers = asyncio.ensure_future(result(self.actor.identity.call()))
-        deadline = time.monotonic() + timeout_s
+        self._asked += 1
+        number, missing, deadline = self._asked, len(self.identities), time.monotonic() + timeout_s
         try:
-            while self.all_alive and time.monotonic() < deadline:
-                done, _ = await asyncio.wait({answers}, timeout=_REPLY_POLL_S)
-                if done:
-                    return answers.exception() is None
+            if self.all_alive:
+                self.actor.echo.broadcast(self._echo_port, number)
+        except Exception as error:  # Monarch's errors, whatever they are
+            logger.warning("the processes cannot be asked: %s", error)
             return False
-        finally:
-            answers.cancel()
+        while missing and self.all_alive and time.monotonic() < deadline:
+            echo = self._echo = self._echo or asyncio.ensure_future(result(self._echoes.recv()))
+            await asyncio.wait({echo}, timeout=_REPLY_POLL_S)
+            if echo.done():
+                self._echo = None
+                if not echo.cancelled() and echo.result() == number:
+                    missing -= 1
+        return not missing and bool(self.identities)
 
     async def end(self) -> None:
         """Kill all processes and wait until they are dead.
@@ -101,6 +113,8 @@ class Procs:
         Raises:
             RuntimeError: one survives SIGKILL.
         """
+        if self._echo is not None:
+            self._echo.cancel()
         if self._stop is None:
             # Stopping a mesh with a dead or stopped process can take long; the kill below does not wait for it.
             self._stop = asyncio.ensure_future(within(_STOP_S, self.mesh.stop("replaced"), "a mesh does not stop"))

@@ -17,14 +17,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from elastic_train.replica.rank_proxy import end_with, exit_file
-from elastic_train.system_calls import pidfd_open
+from elastic_train.replica.rank_proxy import end_with, exit_file, readable
+from elastic_train.system_calls import kernel_keeps_exit_status, pidfd_open
 
 NAME = "rank parent"
 """The process name, by which the lease and the host's worker tell what they must spare."""
 
 _SILENCE_S = 60.0
 """An orphan shows progress every second. A stopped one, or one that holds the GIL, cannot end itself."""
+_ZOMBIE_S = 1.0
+"""How long a dead rank stays a zombie, if nothing else can tell its status to the ReplicaActor."""
 _PR_SET_NAME = 15
 
 _parent: socket.socket | None = None
@@ -74,23 +76,20 @@ def _be_parent(rank: int, proxy: socket.socket, child: socket.socket) -> NoRetur
     ctypes.CDLL(None).prctl(_PR_SET_NAME, NAME.encode(), 0, 0, 0)
     ended = pidfd_open(rank)
     reply(proxy, pid=rank)
-    if ended not in _readable([ended, proxy.fileno()], None):
+    if ended not in readable([ended, proxy.fileno()], None):
         child.shutdown(socket.SHUT_WR)
         patience_s = 0.0
-        while _readable([ended, child.fileno()], patience_s) == [child.fileno()] and child.recv(1 << 12):
+        while readable([ended, child.fileno()], patience_s) == [child.fileno()] and child.recv(1 << 12):
             patience_s = _SILENCE_S
         os.kill(rank, signal.SIGKILL)
+    path = exit_file(rank)
+    if not kernel_keeps_exit_status() and (path is None or not path.exists()):
+        readable([ended], None)
+        readable([], _ZOMBIE_S)
     _, status = os.waitpid(rank, 0)
-    _record(exit_file(rank), status)
+    _record(path, status)
     reply(proxy, status=status)
     os._exit(0)
-
-
-def _readable(descriptors: list[int], timeout_s: float | None) -> list[int]:
-    waiting = select.poll()
-    for descriptor in descriptors:
-        waiting.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in waiting.poll(None if timeout_s is None else timeout_s * 1000)]
 
 
 def _record(path: Path | None, status: int) -> None:

@@ -30,7 +30,11 @@ SERVER_VARIABLE = "ELASTIC_TRAIN_FORK_SERVER"
 """Holds the path of the fork server's socket, in all processes that may start ranks."""
 NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
 """Holds the reason why a rank was not forked."""
+OWNER_VARIABLE = "ELASTIC_TRAIN_OWNER"
+"""Holds the pid of a rank's ReplicaActor."""
 
+_OWNERLESS_S = 90.0
+"""How long a proxy outlives its ReplicaActor. The successor kills the ranks long before, if it knows of them."""
 _IMPORT_S = 120.0
 """Timeout for the server's imports on a busy machine."""
 _ANSWER_S = 20.0
@@ -99,6 +103,8 @@ def run_apart(fork_rank: Callable[[socket.socket], None]) -> None:
 def _stand_in_for(rank: int, answers: BinaryIO) -> NoReturn:
     """Forward signals to the rank with this pidfd, and end as it does."""
     _pass_signals_on(rank)
+    if _outlives_owner(rank):
+        _end_by(signal.SIGKILL)
     with suppress(OSError):
         if "status" in (end := _answer(answers)):
             _end_by(end["status"])
@@ -107,6 +113,23 @@ def _stand_in_for(rank: int, answers: BinaryIO) -> NoReturn:
         pidfd_send_signal(rank, signal.SIGKILL)
     select.select([rank], [], [])
     _end_by(signal.SIGKILL)
+
+
+def _outlives_owner(rank: int) -> bool:
+    """Wait until the rank with this pidfd ends (False), or its ReplicaActor has been dead for long (True)."""
+    if OWNER_VARIABLE not in os.environ:
+        return False
+    with suppress(ProcessLookupError):
+        readable([rank, pidfd_open(int(os.environ[OWNER_VARIABLE]))], None)
+    return not readable([rank], _OWNERLESS_S)
+
+
+def readable(descriptors: Collection[int], timeout_s: float | None) -> list[int]:
+    """Wait until some of the descriptors are readable or closed, and return those; none after the timeout."""
+    waiting = select.poll()
+    for descriptor in descriptors:
+        waiting.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in waiting.poll(None if timeout_s is None else timeout_s * 1000)]
 
 
 def end_with(parent: int, by: int = signal.SIGKILL) -> None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Concatenate
 
 import monarch.actor
 import psutil
-from monarch.actor import Actor, current_rank
+from monarch.actor import Actor, Port, current_rank
 
 from elastic_train.clock import SystemClock
 from elastic_train.config.fault_spec import FaultSpec
@@ -206,6 +206,11 @@ class ProcessActor(Actor):
     def identity(self) -> ProcessId:
         """Return the pid and the creation time (unix seconds). Together they identify a process."""
         return os.getpid(), psutil.Process().create_time()
+
+    @endpoint
+    def echo(self, replies: Port[int], number: int) -> None:
+        """Send the number to a port. Each ordinary call with a result leaks memory in the caller."""
+        replies.send(number)
 
     @endpoint
     def arm(self, spec: FaultSpec) -> bool:

@@ -123,7 +123,6 @@ os.uname = lambda: os.uname_result((*names[:2], "5.15.0", *names[3:]))
 """
 
 
-@pytest.mark.timeout(3 * END_S)
 def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,20 +130,23 @@ def test_causes_are_told_on_a_kernel_that_gives_no_exit_status(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     faults = ("--faults.at", '["0.0@2:segfault", "1.0@2:replica_actor", "2.0@2:lighthouse"]')
 
-    def losses(name: str) -> list[dict]:
-        run = launch("llama3_tiny.toml", "--training.steps", "100000", *LEISURELY, *faults, name=name)
-        run.wait_until(lambda: len(named(run, "failure_detected", "lighthouse_lost")) >= 3, END_S)
-        found = named(run, "failure_detected", "lighthouse_lost")
-        run.end()
-        return found
-
-    # Monarch loses the exit status of a process that dies during one of its polls. A test cannot avoid those.
-    for name in ("first", "second", "third"):
-        lost = losses(name)
-        if not any(
-            e["error"].endswith(("is gone, with an unknown exit status", "ReplicaActor failed: its process has ended"))
-            for e in lost
-        ):
-            break
+    run = launch("llama3_tiny.toml", "--training.steps", "100000", *LEISURELY, *faults)
+    run.wait_until(lambda: len(named(run, "failure_detected", "lighthouse_lost")) >= 3, END_S)
+    lost = named(run, "failure_detected", "lighthouse_lost")
     signals = {e.get("replica"): e.get("signal") for e in lost}
     assert signals == {0: "SIGSEGV", 1: "SIGKILL", None: "SIGKILL"}
+
+
+def test_the_worker_of_another_host_reports_how_its_replica_actor_died(
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    hosts = ("--scheduler.kind", "process", "--orchestrator.replicas", "2", "--faults.at", '["1.0@2:replica_actor"]')
+    run = launch("llama3_tiny.toml", "--training.steps", "100000", *LEISURELY, *hosts, own_server=True)
+
+    run.wait_for_event("joined", END_S)
+
+    (failure,) = named(run, "failure_detected")
+    assert (failure["replica"], failure["cause"], failure["signal"]) == (1, "signal", "SIGKILL")
+    assert [event["level"] for event in named(run, "restart_scheduled")] == ["restart_in_place"]

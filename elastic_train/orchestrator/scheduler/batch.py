@@ -43,6 +43,7 @@ from elastic_train.orchestrator.scheduler.worker_link import (
     WorkerRendezvous,
     reached_at,
 )
+from elastic_train.replica.health.process_watch import ProcessId
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +72,9 @@ class BatchHost(Host):
         await self.link.over()
         how = "its connection ended"
         return f"{how} ({reason})" if (reason := await self.why()) else how
+
+    async def exit_status(self, process: ProcessId) -> int | None:
+        return await self.link.exit_status(process)
 
     def strike(self) -> None:
         self.link.strike()

@@ -2,8 +2,8 @@
 
 Monarch's worker runs as its child, so it can end all processes even while Monarch is busy. It does so when the
 controller releases the host. If the link closes without that, or the heartbeats (one line a second) stop, the ranks
-first get the time to write their last commit. Over the link it gets its certificate, reports the worker's port, and
-finally confirms that all processes have ended.
+first get the time to write their last commit. Over the link it gets its certificate, reports the worker's port and
+the death of a ReplicaActor, and finally confirms that all processes have ended.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import contextlib
 import ctypes
 import logging
 import os
+import re
 import select
 import signal
 import socket
@@ -30,9 +31,11 @@ from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, monarch_address, trainer_environment
 from elastic_train.orchestrator.scheduler.controller_link import (
     ENDED,
+    EXITED,
     LISTENING,
     STRIKE,
     WARM,
+    WATCH,
     ControllerLink,
     Released,
     call,
@@ -40,8 +43,9 @@ from elastic_train.orchestrator.scheduler.controller_link import (
 from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder
+from elastic_train.replica.health.process_watch import ProcessWatch
 from elastic_train.replica.lease import descendants_but_ranks, rank_parents
-from elastic_train.replica.rank_proxy import end_with
+from elastic_train.replica.rank_proxy import end_with, readable
 from elastic_train.replica.segments import keeping_segments
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
 from elastic_train.system_calls import pidfd_open, refused_call
@@ -50,6 +54,9 @@ logger = logging.getLogger(__name__)
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ORPHANS_POLL_S = 0.2
+_SETTLE_S = 0.3
+"""How long the report of a death is held back. If the whole host is going down, this process ends meanwhile."""
+_WATCH_LINE = re.compile(rf"{WATCH} ([1-9][0-9]{{0,6}}) ([0-9]{{1,15}})")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -169,21 +176,27 @@ def _work(address: str, link: ControllerLink) -> None:
 
 def _wait(worker: int, link: ControllerLink, isolation_s: float) -> bool:
     """Wait until the link closes or times out (True), or the worker ends (False). May raise ``Released``."""
-    ended = pidfd_open(worker)
-    waiting = select.poll()
-    waiting.register(link, select.POLLIN)
-    waiting.register(ended, select.POLLIN)
+    ended, watches = pidfd_open(worker), list[ProcessWatch]()
     while True:
-        found = waiting.poll(isolation_s * 1000)
+        found = readable([ended, link.fileno(), *(watch.descriptor for watch in watches)], isolation_s)
         _reap_orphans()
         if not found:
             logger.error("no heartbeat from the controller for %g s: ending all processes on this host", isolation_s)
             return True
-        for descriptor, _ in found:
-            if descriptor == ended:
-                return False
-            if not _read(link):
+        if link.fileno() in found:
+            if (lines := _read(link)) is None:
                 return True
+            orders = filter(None, map(_WATCH_LINE.fullmatch, lines))
+            watches += [ProcessWatch((int(order[1]), int(order[2]) / 1000)) for order in orders]
+        dead = [watch for watch in watches if watch.descriptor < 0 or watch.descriptor in found or watch.ended]
+        # Processes die with Monarch's worker. That is the loss of the host.
+        if readable([ended], _SETTLE_S if dead else 0.0):
+            return False
+        for watch in dead:
+            status = watch.status()
+            link.send(f"{EXITED} {watch.process[0]} {'' if status is None else status}")
+            watch.close()
+            watches.remove(watch)
 
 
 def _await_orphans(link: ControllerLink) -> None:
@@ -194,25 +207,25 @@ def _await_orphans(link: ControllerLink) -> None:
     waiting = select.poll()
     waiting.register(link, select.POLLIN)
     while rank_parents(psutil.Process()):
-        if waiting.poll(_ORPHANS_POLL_S * 1000) and not _read(link):
+        if waiting.poll(_ORPHANS_POLL_S * 1000) and _read(link) is None:
             waiting.unregister(link)
 
 
-def _read(link: ControllerLink) -> bool:
-    """Read what has arrived, and return whether the link is still open. May raise ``Released``."""
+def _read(link: ControllerLink) -> list[str] | None:
+    """Return the lines that have arrived; None if the link has closed. May raise ``Released``."""
     try:
         lines = link.read()
     except Released:
         raise
     except (EOFError, OSError) as error:
         logger.error("the input broke off: %s", error)
-        return False
+        return None
     if STRIKE in lines:
         _kill_all_below()
         os.kill(os.getpid(), signal.SIGKILL)
         # The first process of a container cannot kill itself.
         os._exit(1)
-    return True
+    return lines
 
 
 def _reap_orphans() -> None:

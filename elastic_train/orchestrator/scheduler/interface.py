@@ -10,6 +10,8 @@ from typing import Any
 
 from tenacity import AsyncRetrying, RetryCallState, retry_if_exception_type, wait_exponential
 
+from elastic_train.replica.health.process_watch import ProcessId, exit_status
+
 PAUSE_S = 1.0
 """Delay before the first retry; it doubles with each further one."""
 
@@ -42,6 +44,13 @@ class Host:
         """Wait until the host is lost, and return the reason. Never returns if a loss cannot be detected."""
         await asyncio.Event().wait()
         raise AssertionError("the event is never set")
+
+    async def exit_status(self, process: ProcessId) -> int | None:
+        """Wait until a process on the host has ended, and return its wait status; None if that is unknown.
+
+        Never returns for a process that is lost with its host.
+        """
+        return await exit_status(process)
 
     def strike(self) -> None:
         """Inject a host failure: kill everything on it at once."""

@@ -1,7 +1,8 @@
 """The controller's connection to a host's worker, over a pipe or a socket.
 
 The controller sends heartbeats, and at last the order to end everything on the host. The worker has its key signed,
-reports its port, and finally that all processes have ended. A broken connection means that the host is lost.
+reports its port, the death of a ReplicaActor, and finally that all processes have ended. A broken connection means that
+the host is lost.
 
 Workers of a batch job connect to the controller, which does not have their addresses. Their first line gives the run's
 token, the job and the host's index in it.
@@ -29,14 +30,17 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     CERTIFICATE,
     END,
     ENDED,
+    EXITED,
     KEY,
     LISTENING,
     STRIKE,
     WARM,
+    WATCH,
     as_word,
     from_word,
 )
 from elastic_train.peer_ckpt.tls import host_tls
+from elastic_train.replica.health.process_watch import ProcessId
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +78,8 @@ class WorkerLink:
         self._writer = writer
         self._port: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._over = asyncio.Event()
+        self._exits: dict[str, asyncio.Future[int | None]] = {}
+        """The statuses of the watched processes, by pid."""
         self._reading = asyncio.ensure_future(self._read(reader))
         self._beating = asyncio.ensure_future(self._beat())
         self.starts_warm = False
@@ -105,6 +111,18 @@ class WorkerLink:
     async def over(self) -> None:
         """Returns when the connection has ended."""
         await self._over.wait()
+
+    async def exit_status(self, process: ProcessId) -> int | None:
+        """As ``Host.exit_status``."""
+        pid = str(process[0])
+        status = self._exits[pid] = asyncio.get_running_loop().create_future()
+        try:
+            # No line may follow the order to end.
+            if not self._beating.done() and not self._beating.cancelling():
+                self._writer.write(f"{WATCH} {pid} {round(process[1] * 1000)}\n".encode())
+            return await status
+        finally:
+            self._exits.pop(pid, None)
 
     async def end(self) -> bool:
         """End everything on the host. Return whether the host confirmed it."""
@@ -144,6 +162,9 @@ class WorkerLink:
                         self._dialled = name[0] if name else self._address
                         self.starts_warm = name[1:] == [WARM]
                         self._port.set_result(int(port))
+                    case [word, pid, *status] if word == EXITED and all(map(_is_status, status)):
+                        if pid in self._exits and not self._exits[pid].done():
+                            self._exits[pid].set_result(int(status[0]) if status else None)
                     case [word] if word == ENDED:
                         self.has_ended = True
                     case _:
@@ -288,6 +309,10 @@ def reached_at(address: str, port: int) -> str:
 
 def _is_port(text: str) -> bool:
     return text.isdecimal() and len(text) <= 5 and 0 < int(text) < 1 << 16
+
+
+def _is_status(text: str) -> bool:
+    return text.isdecimal() and len(text) <= 5 and int(text) < 1 << 16
 
 
 def _is_address(text: str) -> bool:

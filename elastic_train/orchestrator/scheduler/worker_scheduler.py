@@ -27,6 +27,7 @@ from elastic_train.orchestrator.scheduler.interface import (
 )
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
 from elastic_train.relay import Relay
+from elastic_train.replica.health.process_watch import ProcessId
 
 _LOG_TAIL_BYTES = 400
 _LOG_WAIT_S = 3.0
@@ -117,6 +118,11 @@ class RemoteWorker:
         code = await self._process.wait()
         return f"{self._program} ended by signal {-code}" if code < 0 else f"{self._program} ended with code {code}"
 
+    async def exit_status(self, process: ProcessId) -> int | None:
+        """As ``Host.exit_status``."""
+        assert self._link is not None
+        return await self._link.exit_status(process)
+
     async def end(self) -> bool:
         """End everything on the host. Return whether the host confirmed it."""
         process, link = self._process, self._link
@@ -166,6 +172,9 @@ class WorkerHost(Host):
 
     async def lost(self) -> str:
         return await self.worker.lost()
+
+    async def exit_status(self, process: ProcessId) -> int | None:
+        return await self.worker.exit_status(process)
 
     def strike(self) -> None:
         self.worker.strike()

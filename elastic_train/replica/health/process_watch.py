@@ -1,8 +1,8 @@
 """Detects how processes on this host exit, including those of other parents.
 
 Ranks are children of Monarch's host agent, so the ReplicaActor cannot wait for them. A pidfd signals an exit at once,
-and from Linux 6.15 also gives the status. On older kernels a forked rank's parent writes the status to a file. For
-other processes it comes from Monarch's supervision.
+and from Linux 6.15 also gives the status. On older kernels a forked rank's parent writes the status to a file. Where
+there is no such file, the parent leaves a zombie for a while, whose status anyone can read.
 
 An out-of-memory kill looks like any SIGKILL, so ``OomWatch`` reads the kernel's counter.
 """
@@ -17,7 +17,7 @@ import signal
 import struct
 import time
 from collections.abc import Collection, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import psutil
@@ -40,6 +40,10 @@ _STORAGE_WAITS = re.compile(rb"nfs|rpc|fuse|request_wait_answer|folio_wait|wait_
 _GONE_S = 10.0
 """How long the kernel may take to remove a process that was killed."""
 _POLL_S = 0.005
+_HELD_UP_S = 0.5
+"""How often to look for an exit that waits for a file system. No pidfd signals that."""
+_TAKEN_S = 0.5
+"""How long to wait for a status that no zombie shows."""
 
 ProcessId = tuple[int, float]
 """Pid and creation time (unix seconds), which together identify a process uniquely."""
@@ -123,6 +127,9 @@ class ProcessWatch:
                 return int(self._exit_file.read_bytes())
         if self.descriptor < 0:
             return None
+        # In this order: the parent may take the zombie at any time.
+        if (status := self._zombie_status()) is not None:
+            return status
         info = bytearray(_INFO_BYTES)
         struct.pack_into("=Q", info, 0, _WANTS_EXIT)
         try:
@@ -131,6 +138,15 @@ class ProcessWatch:
             return None
         has_status = struct.unpack_from("=Q", info, 0)[0] & _WANTS_EXIT
         return int(struct.unpack_from("=i", info, _EXIT_OFFSET)[0]) if has_status else self._held_up_status()
+
+    def _zombie_status(self) -> int | None:
+        """Return the status of a process that has failed, until its parent takes it."""
+        with suppress(OSError, IndexError, psutil.NoSuchProcess):
+            fields = Path(f"/proc/{self.process[0]}/stat").read_bytes().rpartition(b")")[2].split()
+            if fields[0] == b"Z" and abs(psutil.Process(self.process[0]).create_time() - self.process[1]) < 1.0:
+                # exit_code of proc(5). Sandboxes always show 0.
+                return int(fields[49]) or None
+        return None
 
     def _held_up_status(self) -> int | None:
         """Return the status of a process whose exit waits for a file system. Its parent is told only afterwards."""
@@ -165,6 +181,18 @@ async def until_exit(watches: Collection[ProcessWatch], timeout_s: float) -> Non
         for descriptor in descriptors:
             loop.remove_reader(descriptor)
             os.close(descriptor)
+
+
+async def exit_status(process: ProcessId) -> int | None:
+    """Wait until a process has ended, and return its wait status; None if that is lost."""
+    with closing(ProcessWatch(process)) as watch:
+        while not watch.ended:
+            await until_exit([watch], _HELD_UP_S)
+        for _ in range(round(_TAKEN_S / _POLL_S)):
+            if (status := watch.status()) is not None:
+                return status
+            await asyncio.sleep(_POLL_S)
+        return None
 
 
 class OomWatch:

@@ -12,6 +12,7 @@ from elastic_train.clock import SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator import actor_handle
 from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.scheduler import Host
 from elastic_train.replica.actor import ReplicaActor
 
 KILLED = "the process this actor was running on failed: Killed(sig=9)"
@@ -40,9 +41,7 @@ def host_whose_actor_raises(error):
         reply_at=SimpleNamespace(broadcast=lambda port, number, method: port.put_nowait((number, "events"))),
     )
     procs = SimpleNamespace(spawn=lambda *_: actor, stop=lambda _: asyncio.sleep(0))
-    return SimpleNamespace(
-        name="here", place="", is_here=True, starts_warm=False, mesh=SimpleNamespace(spawn_procs=lambda *_, **__: procs)
-    )
+    return Host(name="here", address="", mesh=SimpleNamespace(spawn_procs=lambda *_, **__: procs))
 
 
 @pytest.fixture

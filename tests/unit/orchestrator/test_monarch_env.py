@@ -1,17 +1,13 @@
-import os
 import re
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from elastic_train.orchestrator.monarch_env import (
     POLL,
-    RARELY,
     SETTINGS,
     configure,
-    configure_for_ranks,
     trainer_environment,
 )
 
@@ -35,11 +31,21 @@ def test_a_name_server_that_does_not_answer_is_not_waited_for_long() -> None:
     assert environ["RES_OPTIONS"] == "timeout:1 attempts:2"
 
 
-def test_the_watchdog_waits_longer_than_what_it_watches() -> None:
-    at = {name.removeprefix("HYPERACTOR_MESH_"): duration(text) for name, text in (SETTINGS | {POLL: RARELY}).items()}
+@pytest.mark.parametrize("timeout", ["SUPERVISION_WATCHDOG_TIMEOUT", "ORPHAN_TIMEOUT"])
+def test_what_only_a_poll_resets_waits_longer_than_a_poll_takes(timeout: str) -> None:
+    at = {name.removeprefix("HYPERACTOR_MESH_"): duration(text) for name, text in SETTINGS.items()}
 
     watched = ("SUPERVISION_POLL_FREQUENCY", "GET_ACTOR_STATE_MAX_IDLE", "GET_PROC_STATE_MAX_IDLE")
-    assert at["SUPERVISION_WATCHDOG_TIMEOUT"] >= sum((at[name] for name in watched), timedelta())
+    assert at[timeout] >= sum((at[name] for name in watched), timedelta())
+
+
+def test_the_polls_of_a_month_on_32_hosts_leak_less_than_10_megabytes() -> None:
+    environ: dict[str, str] = {}
+    configure(environ)
+
+    polls = timedelta(days=30) / duration(environ[POLL])
+    # The Lighthouse's process is polled as a host is.
+    assert polls * (32 + 1) * 3000 < 10e6
 
 
 def environment(*, replicas: int = 3, procs: int = 2, **settings: Any) -> dict[str, str]:
@@ -64,16 +70,3 @@ def test_threads_that_the_user_has_set_hold() -> None:
 def test_gloo_takes_the_interface_that_is_known() -> None:
     assert environment()["GLOO_SOCKET_IFNAME"] == "lo"
     assert "GLOO_SOCKET_IFNAME" not in environment(interface="")
-
-
-@pytest.mark.parametrize(
-    ("kernel", "is_local", "polls"),
-    [("6.15.0", True, ("25s", "25s")), ("7.0.1-x", False, ("2s", "25s")), ("6.8.0-51-generic", True, ("2s", "5s"))],
-)
-def test_monarch_polls_often_only_where_nothing_else_tells_of_a_death(monkeypatch, kernel, is_local, polls) -> None:
-    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=kernel))
-    controller = {}
-    configure(controller, is_local=is_local)
-    actor = dict(controller)
-    configure_for_ranks(actor)
-    assert (controller[POLL], actor[POLL]) == polls

@@ -18,7 +18,13 @@ import pytest
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.replica.fork_server import driver_files
 from elastic_train.replica.health import process_watch
-from elastic_train.replica.rank_proxy import NOT_FORKED_VARIABLE, SERVER_VARIABLE, exit_file, is_importing
+from elastic_train.replica.rank_proxy import (
+    NOT_FORKED_VARIABLE,
+    OWNER_VARIABLE,
+    SERVER_VARIABLE,
+    exit_file,
+    is_importing,
+)
 from elastic_train.system_calls import pidfd_open
 from tests.support.waiting import wait_until
 
@@ -194,6 +200,16 @@ def test_whichever_process_is_killed_none_is_left(start: Start, killed: str) -> 
     assert ended()
 
 
+def test_it_does_not_outlive_its_replica_actor_for_long(start: Start) -> None:
+    impatient = "from elastic_train.replica import rank_proxy; rank_proxy._OWNERLESS_S = 0.0; "
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
+        process = start(WAIT, impatient, env={OWNER_VARIABLE: str(owner.pid)})
+        ended = exits(begun(process))
+        assert process.poll() is None
+    assert process.wait(GONE_S) == -signal.SIGKILL
+    assert ended()
+
+
 def test_it_outlives_the_server_and_the_next_one_comes_of_another(start: Start) -> None:
     process = start(WAIT)
     rank = begun(process)
@@ -293,6 +309,20 @@ def test_its_exit_status_is_known_where_the_kernel_does_not_tell(start: Start, m
     assert watch.status() == signal.SIGUSR2
     watch.close()
     assert not exit_file(rank.pid).exists()
+
+
+def test_an_old_kernel_tells_the_status_without_a_server(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_watch, "_GET_INFO", 0)
+    old = "from elastic_train.replica import rank_parent as p; p.kernel_keeps_exit_status = bool; p._ZOMBIE_S = 600; "
+    rank = begun(start(WAIT, old, env={SERVER_VARIABLE: ""}))
+    parent, watch = rank.parent(), process_watch.ProcessWatch((rank.pid, rank.create_time()))
+    try:
+        rank.send_signal(signal.SIGUSR2)
+        assert exits(rank)()
+        assert watch.status() == signal.SIGUSR2
+    finally:
+        parent.kill()
+        watch.close()
 
 
 def test_a_rank_that_is_not_forked_knows_why(start: Start) -> None:

@@ -172,6 +172,20 @@ def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
 
 
 @fuzz()
+@given(damaged(b"exited 7 9\nexited 7\n"))
+@example(b"exited 7 65536\n")
+def test_a_workers_lines_give_a_wait_status_or_none(content: bytes) -> None:
+    async def scene() -> int | None:
+        reader = asyncio.StreamReader(limit=1 << 30)
+        link = WorkerLink("host", reader, mock.Mock())
+        reader.feed_data(content + b"\nexited 7\n")
+        return await link.exit_status((7, 1.0))
+
+    status = asyncio.run(scene())
+    assert status is None or 0 <= status < 65536
+
+
+@fuzz()
 @given(damaged(b"call token job-1 0 127.0.0.1 node\n"))
 @example(b"call token job-1 0 127.0.0.1 no")
 def test_a_greeting_adds_a_worker_or_ends_the_connection(content: bytes) -> None:

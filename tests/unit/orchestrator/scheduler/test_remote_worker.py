@@ -1,7 +1,10 @@
 """One worker by a remote shell: here a shell of this machine."""
 
 import asyncio
+import os
 import shlex
+import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -140,3 +143,28 @@ def test_the_program_on_the_host_ends_all_that_it_has_started(tmp_path: Path, wa
     has_ended, below = asyncio.run(scene())
     assert has_ended
     assert psutil.wait_procs(below, timeout=TIMEOUT_S)[1] == []
+
+
+def test_the_program_on_the_host_reports_deaths_unless_its_own_worker_has_died(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
+
+    async def scene(first: psutil.Process, second: psutil.Process) -> None:
+        worker = RemoteWorker("a", command, tmp_path / "a.log")
+        await worker.start(TIMEOUT_S)
+        try:
+            told, untold = (
+                asyncio.ensure_future(worker.exit_status((p.pid, p.create_time()))) for p in (first, second)
+            )
+            first.terminate()
+            assert await asyncio.wait_for(told, TIMEOUT_S) == signal.SIGTERM
+            # Another process has this pid now.
+            assert await asyncio.wait_for(worker.exit_status((os.getpid(), 1.0)), TIMEOUT_S) is None
+            for process in (*psutil.Process(worker._process.pid).children(), second):
+                process.kill()
+            await asyncio.wait_for(worker.lost(), TIMEOUT_S)
+            assert not untold.done()
+        finally:
+            await worker.end()
+
+    with psutil.Popen(["cat"], stdin=subprocess.PIPE) as first, psutil.Popen(["cat"], stdin=subprocess.PIPE) as second:
+        asyncio.run(scene(first, second))
