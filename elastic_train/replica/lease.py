@@ -18,6 +18,7 @@ from contextlib import suppress
 import psutil
 
 from elastic_train.replica import rank_parent, warm_start
+from elastic_train.system_calls import kernel_keeps_exit_status
 
 logger = logging.getLogger(__name__)
 
@@ -78,15 +79,17 @@ class Fence:
 
 def kill_host_processes() -> None:
     """Kill Monarch's worker, all that it has started, and this process. The ranks become orphans, and end soon."""
+    # On an old kernel this process has a parent of its own (``serving_process.py``), and dies with it.
+    own = psutil.Process(os.getpid() if kernel_keeps_exit_status() else os.getppid())
     if warm_start.is_serving():
         # This process is no child of Monarch's worker then. Its own parent comes last, as that takes it along.
-        parent = os.getppid()
+        parent = own.ppid()
         doomed = sorted(descendants_but_ranks(warm_start.owner()), key=lambda process: process.pid == parent)
     else:
-        worker = psutil.Process().parent()
+        worker = own.parent()
         doomed = [] if worker is None else [*descendants_but_ranks(worker), worker]
     for process in doomed:
-        if process.pid != os.getpid():
+        if process.pid not in (os.getpid(), own.pid):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
     os.kill(os.getpid(), signal.SIGKILL)
