@@ -21,13 +21,29 @@ def serve(*arguments, **others):
 runpy.run_module = serve
 serving_process.main()
 """
+KERNEL = "import os; names = os.uname(); os.uname = lambda: os.uname_result((*names[:2], {!r}, *names[3:]))"
+# In the place of Monarch's worker: it starts a process whose lease expires.
+WORKER = """
+import subprocess, sys
+subprocess.run([sys.executable, "-c", sys.argv[1]])
+"""
+FENCED = """
+import runpy
+from elastic_train.orchestrator import serving_process
+from elastic_train.replica.lease import kill_host_processes
+
+runpy.run_module = lambda *arguments, **others: kill_host_processes()
+serving_process.main()
+"""
+
+kernels = pytest.mark.parametrize("kernel", ["5.15.0", "6.15.0"])
 
 Server = subprocess.Popen[str]
 
 
 @pytest.fixture
-def server() -> Iterator[Server]:
-    command = [sys.executable, "-c", PROGRAM]
+def server(kernel: str) -> Iterator[Server]:
+    command = [sys.executable, "-c", KERNEL.format(kernel) + PROGRAM]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert answers(process)
         yield process
@@ -42,12 +58,20 @@ def answers(server: Server) -> bool:
     return server.stdout.readline() == "there?\n"
 
 
+@kernels
 def test_a_signal_to_all_processes_of_a_host_ends_none_of_them(server: Server) -> None:
     subprocess.run(["kill", "-TERM", str(server.pid)], check=True, timeout=END_S)
     assert answers(server)
     assert answers(server)
 
 
+@kernels
 def test_the_parent_may_end_them(server: Server) -> None:
     os.kill(server.pid, signal.SIGTERM)
     assert server.wait(END_S) == -signal.SIGTERM
+
+
+@kernels
+def test_an_expired_lease_ends_monarchs_worker(kernel: str) -> None:
+    command = [sys.executable, "-c", WORKER, KERNEL.format(kernel) + FENCED]
+    assert subprocess.run(command, timeout=END_S, check=False).returncode == -signal.SIGKILL
