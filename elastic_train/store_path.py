@@ -1,4 +1,4 @@
-"""Paths on object stores (``s3://``, ``gs://``), with the part of ``pathlib.Path`` that checkpoints need.
+"""Paths on object stores (``s3://``, ``gs://``), with the part of ``pathlib.Path`` that checkpoints and data need.
 
 fsspec makes the requests. Its own ``exists`` and ``isdir``, and the path classes built on them, answer False when a
 store is away. Here a request waits for the store, as on a hard NFS mount. A refusal is no OSError, so that no caller
@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import count
 from pathlib import Path
-from typing import IO, Any, Literal, TypeVar
+from typing import IO, Any, Literal, NamedTuple, TypeVar
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +50,14 @@ _CLIENTS_LOCK = threading.Lock()
 
 class StoreRefused(RuntimeError):
     """A store cannot be used: its client, the bucket or the permission is missing. The message says what to do."""
+
+
+class Version(NamedTuple):
+    """An object as it is now."""
+
+    size: int
+    tag: str
+    """Changes with the content. The same content, uploaded in the same way, has the same one as a rule."""
 
 
 @dataclass(frozen=True, order=True)
@@ -103,18 +111,26 @@ class StorePath:
 
     def sizes(self) -> dict[StorePath, int]:
         """Return the bytes of all objects below this prefix, at any depth."""
+        return {path: version.size for path, version in self.versions().items()}
+
+    def versions(self) -> dict[StorePath, Version]:
+        """Return all objects below this prefix, at any depth."""
         found = self._ask(lambda client: client.find(self.key, detail=True))
         keys = (key for key in found if key.startswith(f"{self.key}/") and not key.endswith("/"))
-        return {StorePath(self.scheme, key): int(found[key]["size"]) for key in keys}
+        return {StorePath(self.scheme, key): _version(found[key]) for key in keys}
 
     def size(self) -> int:
         """Return the bytes of this object, or raise FileNotFoundError."""
+        return self.version().size
+
+    def version(self) -> Version:
+        """Raise FileNotFoundError if this is no object."""
         info = self._info()
         if info is None or info["type"] != "file":
             raise self._missing()
-        return int(info["size"])
+        return _version(info)
 
-    def open(self, mode: Literal["rb"]) -> IO[bytes]:
+    def open(self, mode: Literal["rb"]) -> io.BufferedReader:
         return io.BufferedReader(_Download(self), _READ_AHEAD)
 
     def read_bytes(self, start: int | None = None, end: int | None = None) -> bytes:
@@ -325,6 +341,11 @@ def is_same_place(one: Location, other: Location) -> bool:
 def without_secrets(text: str) -> str:
     """Return a text without the user, password and query of the URLs in it."""
     return _SECRETS.sub("...", text) if "://" in text else text
+
+
+def _version(info: dict[str, Any]) -> Version:
+    # Google's own ETag also changes with an object's metadata.
+    return Version(int(info["size"]), str(info.get("crc32c") or info.get("ETag", "")).strip('"'))
 
 
 def _client(scheme: str) -> Any:

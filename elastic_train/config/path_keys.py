@@ -17,7 +17,7 @@ from elastic_train.config.keys import Problem, keys, value_of, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
-from elastic_train.store_path import is_url, parse_url, without_secrets
+from elastic_train.store_path import StorePath, is_url, parse_url, without_secrets
 
 MAX_PATH = 4096
 
@@ -28,6 +28,7 @@ _ALL = (*_SAME_PATHS, "kubernetes", "skypilot")
 
 _TORCHTITAN_DATASETS = ("c4", "c4_test", "c4_validation")
 _ON_STORES = ("checkpoint.folder", "checkpoint.initial_load_path")
+_DATASETS = ("training.dataset", "training.dataset_path", "validation.dataset", "validation.dataset_path")
 _SECRET_VARIABLES = ("AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _VARIABLE = re.compile(r"\$[A-Za-z_{]")
 
@@ -100,7 +101,8 @@ def _store_problems(config: RunConfig) -> Iterator[Problem]:
             ("checkpoint.initial_load_in_hf", "checkpoint.initial_load_path"),
             "weights in Hugging Face's format are read from folders only: download them, and write that path",
         )
-    if any(is_url(value_of(config, key) or "") for key in _ON_STORES):
+    mixed = [place for source in config.training.sources for place in (source.dataset, source.dataset_path)]
+    if any(map(is_url, [*mixed, *(value_of(config, key) or "" for key in (*_ON_STORES, *_DATASETS))])):
         for name, has_value, _ in (entry.partition("=") for entry in config.scheduler.environment):
             if has_value and name in _SECRET_VARIABLES:
                 yield Problem(
@@ -126,9 +128,11 @@ def _settled(key: str, written: str, scheduler: str) -> str:
     is_name = key.endswith(".dataset") and (written == "stdlib" or written.lower() in _TORCHTITAN_DATASETS)
     if not written or written == keys()[key].default or is_name:
         return written
-    if key in _ON_STORES and is_url(written):
+    # The search for a dataset explains a URL of the hub.
+    is_data_url = key in _DATASETS and (written.startswith(("s3://", "gs://")) or without_secrets(written) != written)
+    if is_url(written) and (key in _ON_STORES or is_data_url):
         try:
-            return str(parse_url(written))
+            return str(parse_data_url(written, key.removesuffix("_path")) if is_data_url else parse_url(written))
         except ValueError as error:
             raise ConfigError(str(error)) from None
     _check_spelling(written, rule)
@@ -150,6 +154,14 @@ def _settled(key: str, written: str, scheduler: str) -> str:
     except FileNotFoundError:
         raise ConfigError("is relative to the current folder, which was deleted: change to one that exists") from None
     return written if NOT_UTF8.search(place) else place
+
+
+def parse_data_url(url: str, key: str) -> StorePath:
+    """Return the file or folder that the URL of a dataset names. Raises as ``parse_url`` does."""
+    place = parse_url(url.replace("*", "x"))
+    if "*" in url:
+        raise ValueError(f"is a pattern: set it to the folder, and {key.rpartition('.')[2]}_files to the pattern")
+    return place
 
 
 def names_data(path: str) -> bool:

@@ -42,8 +42,8 @@ class TrainingConfig:
     download; a file or a folder of text (.txt, .md, .py), JSON (.jsonl, .ndjson, .json) or CSV (.csv, .tsv), which may
     be compressed, or of .parquet or .arrow files; token files: Megatron's .bin with its .idx, or flat arrays of uint16
     or uint32 (.bin, .npy, .ds); a dataset on the Hugging Face hub, as org/name; or torchtitan's c4, c4_test,
-    c4_validation. Records hold a text, or a conversation in a column messages. For several datasets, see
-    training.sources. torchtitan's default is c4_test."""
+    c4_validation. A file or folder may be an s3:// or gs:// URL. Records hold a text, or a conversation in a column
+    messages. For several datasets, see training.sources. torchtitan's default is c4_test."""
 
     dataset_path: str = ""
     """Location of c4, c4_test or c4_validation, only for these; empty: the default one."""

@@ -20,6 +20,7 @@
 - ``sources``: finds and checks the dataset that a config names
 - ``input_checks``: checks a config's datasets against each other, the holdout and the tokenizer
 - ``selection``: the keys that select a column, split, subset and files
+- ``file_ranges``: reads parts of files, on a disk or on an object store
 - ``folder_listing``: lists a folder's files once each
 - ``folder_layout``: chooses a folder's subset, split and format
 - ``split_names``: tells the split of a file from the names in its folder
@@ -37,6 +38,7 @@
 - ``conversation_files``: finds and reads the conversations in files
 - ``conversations``: recognizes conversations, and gives each one stored form
 - ``token_files``: reads tokens that were made beforehand, by memory map
+- ``token_copies``: copies those of an object store into the cache
 - ``token_formats``: finds the ids in such files, by header, index or metadata
 - ``token_content``: infers the width of ids from a file's bytes
 - ``tokenizer``: reads, identifies and copies a tokenizer's files

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.conversations import conversation_text, is_conversation
@@ -12,6 +11,7 @@ from elastic_train.data.csv_files import read_csv
 from elastic_train.data.file_formats import TABLES
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.text_files import Cell, Record, json_cells
+from elastic_train.store_path import Location
 
 _ROWS = 256
 """Of a table, at a time."""
@@ -19,7 +19,7 @@ _PEEKED_RECORDS = 16
 _NOTHING: tuple[object, ...] = (None, "", [], "[]")
 
 
-def holds_conversations(paths: Sequence[Path], kind: str, selection: Selection) -> bool | None:
+def holds_conversations(paths: Sequence[Location], kind: str, selection: Selection) -> bool | None:
     """Return whether the first value of the selected column is a conversation; None if the column cannot be read."""
     try:
         for path in paths:
@@ -34,12 +34,12 @@ def holds_conversations(paths: Sequence[Path], kind: str, selection: Selection) 
     return False
 
 
-def read_conversations(path: Path, kind: str, selection: Selection) -> Iterator[Record]:
+def read_conversations(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
     """Yield the conversations of a file in their stored form. Raises as ``conversations_in`` does."""
     return conversations_in(path, _cells(path, kind, selection))
 
 
-def conversations_in(path: Path, cells: Iterable[Cell]) -> Iterator[Record]:
+def conversations_in(path: Location, cells: Iterable[Cell]) -> Iterator[Record]:
     """Yield the conversations in some records of a file. Records without messages are skipped.
 
     Raises:
@@ -53,7 +53,7 @@ def conversations_in(path: Path, cells: Iterable[Cell]) -> Iterator[Record]:
                 raise EnvironmentProblem(f"{path}, {unit} {number}: {error}") from error
 
 
-def _cells(path: Path, kind: str, selection: Selection) -> Iterator[Cell]:
+def _cells(path: Location, kind: str, selection: Selection) -> Iterator[Cell]:
     if kind in TABLES:
         # The import takes a quarter of a second, so do it only for tables.
         from elastic_train.data.table_files import table_values

@@ -1,14 +1,17 @@
 """Converts part of a dataset's files to Arrow. Also the main program of the conversion workers.
 
-A worker reads one JSON request per line from standard input, and writes one result line for each. It exits at the end
-of its input, so it never outlives its parent.
+A worker reads one JSON request per line from standard input, and writes one result line for each, after any lines of
+progress. It never outlives its parent.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
+import select
 import sys
+import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -21,10 +24,12 @@ from elastic_train.atomic_file import flush
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.conversation_files import conversations_in, read_conversations
 from elastic_train.data.file_formats import TABLES
+from elastic_train.data.file_ranges import place_of, reporting_waits
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import read_records
 from elastic_train.data.table_files import read_table
 from elastic_train.data.text_files import Record, json_line_cells, texts_of_cells
+from elastic_train.store_path import Location, StoreRefused
 
 SCHEMA = pa.schema([(TEXT_COLUMN, pa.string()), ("file", pa.int32()), ("record", pa.int64())])
 """A document, the number of its file in the dataset's list, and its record there, counted from 1."""
@@ -104,7 +109,7 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
             column = pa.array([text for text, _ in pairs], pa.string())
         if isinstance(column, pa.ChunkedArray):
             _, longest = max((len(text), place) for place, text in enumerate(texts))
-            raise _too_long(Path(part.paths[files[longest] - part.first]), numbers[longest])
+            raise _too_long(place_of(part.paths[files[longest] - part.first]), numbers[longest])
         yield (
             pa.record_batch([column, pa.array(files, pa.int32()), pa.array(numbers, pa.int64())], schema=SCHEMA),
             mended,
@@ -113,12 +118,12 @@ def _text_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
 
 def _documents(part: ConversionPart) -> Iterator[tuple[int, int, str]]:
     """Yield file, record and text of each document."""
-    for file, path in enumerate(map(Path, part.paths), start=part.first):
+    for file, path in enumerate(map(place_of, part.paths), start=part.first):
         for number, text in _records(part, path):
             yield file, number, text
 
 
-def _records(part: ConversionPart, path: Path) -> Iterator[Record]:
+def _records(part: ConversionPart, path: Location) -> Iterator[Record]:
     if part.start or part.stop is not None:
         cells = json_line_cells(path, part.selection, part.start, part.stop, part.lines_before)
         return conversations_in(path, cells) if part.is_chat else texts_of_cells(path, cells, part.selection)
@@ -140,7 +145,7 @@ def _grouped(documents: Iterable[tuple[int, int, str]]) -> Iterator[list[tuple[i
 
 
 def _table_batches(part: ConversionPart) -> Iterator[tuple[pa.RecordBatch, int]]:
-    for file, path in enumerate(map(Path, part.paths), start=part.first):
+    for file, path in enumerate(map(place_of, part.paths), start=part.first):
         record = 1
         for texts, mended in read_table(path, part.kind, part.selection, _BATCH_ROWS):
             for place, piece in enumerate(_within_limit(texts)):
@@ -164,7 +169,7 @@ def _within_limit(texts: pa.Array) -> Iterator[pa.Array]:
         yield from _within_limit(texts[half:])
 
 
-def _too_long(path: Path, record: int) -> EnvironmentProblem:
+def _too_long(path: Location, record: int) -> EnvironmentProblem:
     return EnvironmentProblem(f"{path}, record {record} has a text of 2 GiB or more: divide it")
 
 
@@ -173,7 +178,7 @@ def answer(line: str) -> dict[str, Any]:
     request = json.loads(line)
     try:
         return asdict(convert(ConversionPart(**request["part"]), Path(request["target"])))
-    except EnvironmentProblem as problem:
+    except (EnvironmentProblem, StoreRefused) as problem:
         return {"problem": str(problem)}
     except OSError as error:
         return {"errno": error.errno, "strerror": error.strerror, "filename": error.filename}
@@ -181,9 +186,23 @@ def answer(line: str) -> dict[str, Any]:
 
 def main() -> None:
     """Serve until standard input ends."""
-    for line in iter(sys.stdin.readline, ""):
-        sys.stdout.write(json.dumps(answer(line)) + "\n")
-        sys.stdout.flush()
+    threading.Thread(target=_end_with_parent, daemon=True).start()
+    with reporting_waits(lambda text: _say({"progress": text})):
+        for line in iter(sys.stdin.readline, ""):
+            _say(answer(line))
+
+
+def _end_with_parent() -> None:
+    """A part may wait for its store for ever. The output's pipe reports an error once its reader is gone."""
+    poll = select.poll()
+    poll.register(1, 0)
+    poll.poll()
+    os._exit(1)
+
+
+def _say(reply: dict[str, Any]) -> None:
+    sys.stdout.write(json.dumps(reply) + "\n")
+    sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""Converts a dataset's local files to Arrow on a host, which any process then opens instantly.
+"""Converts a dataset's files to Arrow on a host, which any process then opens instantly.
 
 Each dataset has a folder in the cache, named by its content. The folder appears by a rename once it is complete. An
-interrupted preparation keeps its finished parts, and the next one resumes from them.
+interrupted preparation keeps its finished parts, and the next one resumes from them. Files on an object
+store are converted as they are read, without a copy.
 """
 
 from __future__ import annotations
@@ -16,18 +17,22 @@ import time
 from collections.abc import Generator, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import asdict, dataclass, replace
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.atomic_file import flush, write_atomically
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data import read_monitor
 from elastic_train.data.cache import Progress, cache_folder, cache_problems, locked
 from elastic_train.data.file_formats import is_plain
-from elastic_train.data.folder_listing import sampled, size_text
+from elastic_train.data.file_ranges import in_parallel, place_of, reporting_waits
+from elastic_train.data.folder_listing import DataFile, place_in, sampled, single_file, size_text
 from elastic_train.data.run_data import settled
-from elastic_train.data.sources import Source, find_source, name_bad_encodings
+from elastic_train.data.sources import Source, find_files, find_source, name_bad_encodings
 from elastic_train.data.text_files import spans_lines
 from elastic_train.machine_limits import usable_cores
+from elastic_train.store_path import StoreRefused
 
 if TYPE_CHECKING:
     from elastic_train.data.conversion import ConversionPart
@@ -69,11 +74,12 @@ def ensure_prepared(source: Source, progress: Progress) -> Prepared:
             home.parent.mkdir(parents=True, exist_ok=True)
             with locked(home, progress):
                 if not os.path.isdir(home):
-                    _Preparation(with_its_files(source), home, progress).run()
+                    with reading(source, progress) as whole:
+                        _Preparation(whole, home, progress).run()
     index = json.loads((home / _INDEX).read_text(encoding="utf-8"))
     return Prepared(
         parts=tuple(home / name for name in index["parts"]),
-        files=tuple(os.path.join(source.path, name) if name else source.path for name in index["files"]),
+        files=tuple(place_in(source.path, name) for name in index["files"]),
         documents=index["documents"],
         mended=index["mended"],
     )
@@ -86,6 +92,7 @@ class _Preparation:
         self._source = source
         self._home = home
         self._work = home.with_name(f"{home.name}.unfinished")
+        self._report = progress
         self._progress = ThrottledProgress(progress)
         self._total = sum(file.size for file in source.files)
         self._part_size = min(_PART_BYTES, max(_SMALL_PART_BYTES, self._total // _PARTS))
@@ -97,17 +104,22 @@ class _Preparation:
         results = [self._result_of(number) for number in range(len(parts))]
         open_parts = [number for number, result in enumerate(results) if result is None]
         done = self._total - sum(parts[number].size for number in open_parts)
-        conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts})
+        conversion = _converted({number: (parts[number], self._target(number)) for number in open_parts}, self._report)
         with name_bad_encodings(self._source), contextlib.closing(conversion):
             for number, result in conversion:
+                if self._source.is_on_store:
+                    # Before the part counts: the file may be put back before the next attempt.
+                    first, count = parts[number].first, len(parts[number].paths)
+                    check_files(replace(self._source, files=self._source.files[first : first + count]))
                 write_atomically(self._target(number).with_suffix(".json"), json.dumps(result).encode())
                 results[number] = result
                 done += parts[number].size
                 self._progress.report(
                     f"data: {size_text(done)} of {size_text(self._total)} in {self._source.name} converted"
                 )
-        # The files may have changed during the conversion.
-        check_files(self._source)
+        if not self._source.is_on_store:
+            # The files may have changed during the conversion.
+            check_files(self._source)
         finished = [result for result in results if result is not None]
         documents = sum(result["documents"] for result in finished)
         if not documents:
@@ -158,7 +170,13 @@ class _Preparation:
         kind, small, first, size = self._source.kind, list[str](), 0, 0
         for number, file in enumerate(self._source.files):
             path = file.place(self._source.path)
-            is_divided = kind == "json" and file.size > self._part_size and _has_lines(Path(path))
+            # To find the lines of an object, one core would have to fetch all of it.
+            is_divided = (
+                kind == "json"
+                and not self._source.is_on_store
+                and file.size > self._part_size
+                and _has_lines(Path(path))
+            )
             if small and (is_divided or size + file.size > self._part_size):
                 yield ConversionPart(kind=kind, first=first, paths=tuple(small), size=size)
                 small, size = [], 0
@@ -218,17 +236,21 @@ def check_files(source: Source) -> None:
     Raises:
         EnvironmentProblem: a file is not the one that the run began with.
     """
-    folder, doubtful = source.path, []
-    for file in source.files:
+    folder = source.path
+
+    def is_doubtful(file: DataFile) -> bool:
         try:
-            found = os.stat(file.place(folder))
+            found = single_file(place_of(file.place(folder)))
         except OSError as error:
             raise _changed(file.place(folder), error.strerror or str(error)) from error
-        if found.st_size != file.size:
-            raise _changed(file.place(folder), f"it has {found.st_size} bytes, and had {file.size}")
-        if found.st_mtime_ns != file.modified_ns:
-            # Another host's copy, or written again.
-            doubtful.append(file)
+        if found.size != file.size:
+            raise _changed(file.place(folder), f"it has {found.size} bytes, and had {file.size}")
+        if found.modified_ns != file.modified_ns and source.is_on_store:
+            raise _changed(file.place(folder), f"it{', or its index,' * (source.kind == 'tokens')} was written again")
+        # Another host's copy, or written again.
+        return found.modified_ns != file.modified_ns
+
+    doubtful = list(compress(source.files, in_parallel(is_doubtful, source.files, on_store=source.is_on_store)))
     for file, again in zip(doubtful, sampled(Path(folder), doubtful), strict=True):
         if not file.is_like(again):
             raise _changed(file.place(folder), "its content differs")
@@ -247,7 +269,9 @@ class ThrottledProgress:
             self._progress(text)
 
 
-def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple[int, dict[str, Any]]]:
+def _converted(
+    parts: dict[int, tuple[ConversionPart, Path]], progress: Progress
+) -> Generator[tuple[int, dict[str, Any]]]:
     """Convert parts in worker processes on all cores, and yield the results as they complete.
 
     Raises:
@@ -261,7 +285,7 @@ def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple
         for number, (part, target) in parts.items():
             yield number, asdict(convert(part, target))
         return
-    with _Workers() as workers, ThreadPoolExecutor(count) as pool:
+    with _Workers(progress) as workers, ThreadPoolExecutor(count) as pool:
         waiting = {pool.submit(workers.convert, part, target): number for number, (part, target) in parts.items()}
         try:
             while waiting:
@@ -277,7 +301,8 @@ def _converted(parts: dict[int, tuple[ConversionPart, Path]]) -> Generator[tuple
 class _Workers:
     """One conversion worker process for each calling thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, progress: Progress) -> None:
+        self._progress = progress
         self._local = threading.local()
         self._started: list[subprocess.Popen[str]] = []
 
@@ -303,7 +328,8 @@ class _Workers:
         with contextlib.suppress(BrokenPipeError):
             process.stdin.write(json.dumps({"part": asdict(part), "target": str(target)}) + "\n")
             process.stdin.flush()
-        answer = process.stdout.readline()
+        while (answer := process.stdout.readline()).startswith('{"progress"'):
+            self._progress(json.loads(answer)["progress"])
         if not answer:
             raise EnvironmentProblem(
                 f"the process that converts {part.paths[0]} ended with code {process.wait()}: it may lack memory"
@@ -332,12 +358,36 @@ def _home(source: Source) -> Path:
     return cache_folder() / "data" / f"{source.key}-{FORMAT_VERSION}"
 
 
-def with_its_files(source: Source) -> Source:
+@contextlib.contextmanager
+def reading(source: Source, progress: Progress) -> Iterator[Source]:
+    """Yield a dataset with its file list, to fill the cache from it. A rank that does so may wait for a store."""
+    if not source.is_on_store:
+        yield _with_its_files(source)
+        return
+    try:
+        with read_monitor.current().remote(source.name), reporting_waits(progress):
+            whole = _with_its_files(source)
+            try:
+                yield whole
+            except (EnvironmentProblem, StoreRefused, FileNotFoundError):
+                # An object that is replaced while it is read looks damaged.
+                check_files(whole)
+                raise
+    except StoreRefused as refusal:
+        raise EnvironmentProblem(f"{source.selection.key}: {refusal}") from None
+
+
+def _with_its_files(source: Source) -> Source:
     """Return a dataset with its file list. Ranks do not get the list, so rebuild it and check that it matches."""
     if source.files:
         return source
-    again = settled(replace(source, files=find_source(source.path, "", source.selection).files))
-    if again.key.partition("-")[0] != source.key.partition("-")[0]:
+    if source.is_on_store:
+        found = find_files(source.name, place_of(source.path), source.selection)
+    else:
+        found = find_source(source.path, "", source.selection)
+    again = settled(replace(source, files=found.files))
+    # The hosts' copies on disks have times of their own.
+    if again.key != source.key and (source.is_on_store or again.key.partition("-")[0] != source.key.partition("-")[0]):
         raise EnvironmentProblem(
             f"the files in {source.path} are not those that the run began with: put them back, or begin a new run"
         )

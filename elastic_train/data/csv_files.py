@@ -6,12 +6,12 @@ import csv
 import re
 from collections.abc import Iterator
 from itertools import chain, islice
-from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import format_suffix, open_text, without_nul
 from elastic_train.data.selection import EVERYTHING, Selection
 from elastic_train.data.text_files import Record
+from elastic_train.store_path import Location
 
 _DELIMITERS = ",;\t|"
 _ONE_COLUMN = "\x1f"
@@ -24,7 +24,7 @@ _QUOTE_LINES = 1000
 _FIELD_CHARS = (1 << 31) - 1
 
 
-def read_csv(path: Path, selection: Selection = EVERYTHING) -> Iterator[Record]:
+def read_csv(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
     """Yield the selected column of each row, with the number of the row's first line. Blank rows are skipped."""
     csv.field_size_limit(_FIELD_CHARS)
     with open_text(path) as file:
@@ -62,7 +62,7 @@ def read_csv(path: Path, selection: Selection = EVERYTHING) -> Iterator[Record]:
             ) from error
 
 
-def _header(path: Path, head: list[str], selection: Selection) -> tuple[int, str, list[str]]:
+def _header(path: Location, head: list[str], selection: Selection) -> tuple[int, str, list[str]]:
     """Find the first line that names the column. Return its number, its delimiter and its names."""
     declared = _DECLARED.fullmatch(head[0])
     usual = "\t" if format_suffix(path.name) == ".tsv" else ","
@@ -80,7 +80,7 @@ def _header(path: Path, head: list[str], selection: Selection) -> tuple[int, str
     raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', seen)}; a header row must name it")
 
 
-def _place(path: Path, names: list[str], selection: Selection) -> int:
+def _place(path: Location, names: list[str], selection: Selection) -> int:
     """Return the index of the column. Its exact name wins over one in another case."""
     exact = [place for place, name in enumerate(names) if name == selection.column]
     places = exact or [place for place, name in enumerate(names) if _folded(name) == _folded(selection.column)]

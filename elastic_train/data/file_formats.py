@@ -16,10 +16,10 @@ import re
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import IO, Literal, cast
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.store_path import Location
 
 FileKind = Literal["text", "json", "csv", "parquet", "arrow", "tokens"]
 
@@ -56,7 +56,7 @@ _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v\d+\r?\n")
 _HEAD_BYTES = 64
 _PEEK_BYTES = 8192
 _PIECE = 1 << 20
-_SCAN_BYTES = 1 << 30
+SCAN_BYTES = 1 << 30
 _SCAN_FILE_BYTES = 1 << 16
 _NAMED = 20
 
@@ -76,7 +76,7 @@ def kind_of(name: str) -> FileKind | None:
     return SUFFIXES.get(format_suffix(name))
 
 
-def refuse_pointer(path: Path, head: bytes) -> None:
+def refuse_pointer(path: Location, head: bytes) -> None:
     """Raise ``EnvironmentProblem`` if a file that begins with ``head`` is a Git LFS pointer."""
     if _POINTER.match(head):
         raise EnvironmentProblem(
@@ -84,14 +84,14 @@ def refuse_pointer(path: Path, head: bytes) -> None:
         )
 
 
-def is_plain(path: Path) -> bool:
+def is_plain(path: Location) -> bool:
     """Return whether a file is neither compressed nor marked as UTF-16 or UTF-32, so that it can be cut at any line."""
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     return not _COMPRESSION.match(head) and _encoding(head) == UTF8
 
 
-def is_binary(path: Path) -> bool:
+def is_binary(path: Location) -> bool:
     """Return whether the beginning of a file shows that it is no text. Raises as ``open_bytes`` does."""
     with open_bytes(path) as (file, encoding):
         head = file.read(_PEEK_BYTES)
@@ -100,7 +100,7 @@ def is_binary(path: Path) -> bool:
 
 
 @contextmanager
-def open_bytes(path: Path) -> Iterator[tuple[IO[bytes], str]]:
+def open_bytes(path: Location) -> Iterator[tuple[IO[bytes], str]]:
     """Yield the decompressed content of a text file, and its encoding.
 
     Raises:
@@ -130,14 +130,14 @@ def open_bytes(path: Path) -> Iterator[tuple[IO[bytes], str]]:
 
 
 @contextmanager
-def open_text(path: Path) -> Iterator[io.TextIOWrapper]:
+def open_text(path: Location) -> Iterator[io.TextIOWrapper]:
     """Yield a file as text, with any system's line ends as line feeds. Raises as ``open_bytes`` does."""
     # The conversion replaces and counts lone surrogates.
     with open_bytes(path) as (file, encoding), io.TextIOWrapper(file, encoding, errors="surrogatepass") as text:
         yield text
 
 
-def without_nul(path: Path, text: str) -> str:
+def without_nul(path: Location, text: str) -> str:
     """Return a piece of a file. Raises ``EncodingProblem`` if it has a NUL."""
     if "\0" in text:
         raise EncodingProblem(
@@ -155,14 +155,14 @@ def undecodable(place: str, error: UnicodeDecodeError, encoding: str = UTF8) -> 
     )
 
 
-def check_encodings(paths: Sequence[Path], at_least: int = 1) -> None:
-    """Decode the beginning of every text file: 1 GiB in all, but 64 KiB or more of each.
+def check_encodings(paths: Sequence[Location], at_least: int = 1, budget: int = SCAN_BYTES) -> None:
+    """Decode the beginning of every text file: ``budget`` bytes in all, but 64 KiB or more of each.
 
     Raises:
         EncodingProblem: ``at_least`` files or more are not Unicode text. The message lists them.
     """
-    limit = max(_SCAN_FILE_BYTES, _SCAN_BYTES // max(1, len(paths)))
-    bad: dict[Path, EncodingProblem] = {}
+    limit = max(_SCAN_FILE_BYTES, budget // max(1, len(paths)))
+    bad: dict[Location, EncodingProblem] = {}
     for path in paths:
         try:
             with open_text(path) as file:

@@ -6,21 +6,23 @@ files without a word. Here every file that is left out has a reason.
 
 from __future__ import annotations
 
+import io
 import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import SUFFIXES, FileKind, format_suffix, is_binary, kind_of
+from elastic_train.data.file_ranges import is_there, place_of
 from elastic_train.data.folder_listing import DataFile, is_token_file, size_text
 from elastic_train.data.selection import VALIDATION, Selection, listed
 from elastic_train.data.split_names import SPLITS, splits_by_name
 from elastic_train.data.token_formats import describe, is_companion
+from elastic_train.store_path import Location
 
 _ALL = "all"
 _HELD_OUT = ("validation", "test")
@@ -54,7 +56,7 @@ class ChosenFiles:
     """The other files, by reason; empty if there are none."""
 
 
-def choose_files(path: Path, name: str, files: Sequence[DataFile], selection: Selection) -> ChosenFiles:
+def choose_files(path: Location, name: str, files: Sequence[DataFile], selection: Selection) -> ChosenFiles:
     """Choose among the files of the folder at ``path``, which the config calls ``name``.
 
     Raises:
@@ -77,10 +79,10 @@ def choose_files(path: Path, name: str, files: Sequence[DataFile], selection: Se
     return choice.finish(path)
 
 
-def refuse_lone_index(index: Path, subject: str) -> None:
+def refuse_lone_index(index: Location, subject: str) -> None:
     """Raise ``EnvironmentProblem`` if ``index`` describes a token file that is missing."""
     name = _token_file_of(index.name)
-    if not name or os.path.lexists(tokens := index.with_name(name)) or not index.is_file():
+    if not name or is_there(tokens := index.parent / name) or not index.is_file():
         return
     if index.suffix == ".idx":
         with index.open("rb") as file:
@@ -91,7 +93,7 @@ def refuse_lone_index(index: Path, subject: str) -> None:
     )
 
 
-def _refuse_lone_indexes(path: Path, files: Sequence[DataFile], subject: str, pattern: str) -> None:
+def _refuse_lone_indexes(path: Location, files: Sequence[DataFile], subject: str, pattern: str) -> None:
     """An index is never named as left out, so the run would lack its tokens without a word."""
     names = {file.name for file in files}
     for file in files:
@@ -124,7 +126,7 @@ class _Choice:
             (kept if wanted(file) else self._reasons[reason]).append(file)
         self.files = kept
 
-    def finish(self, path: Path) -> ChosenFiles:
+    def finish(self, path: Location) -> ChosenFiles:
         """Keep one subset, split and format."""
         if any(_is_data(file) and self._kinds[file.name] for file in self.files):
             self.keep(_is_data, "of metadata")
@@ -134,14 +136,14 @@ class _Choice:
             self._offer_tokens(path)
         return self.result(kind, split)
 
-    def _offer_tokens(self, path: Path) -> None:
+    def _offer_tokens(self, path: Location) -> None:
         """Say how to read the token files that lie beside the documents, as in a folder of nanoGPT."""
         found = [file for file in self._reasons.get(_OTHER_FORMAT, ()) if is_token_file(file.name)]
         if not found:
             return
         largest = max(found, key=lambda file: file.size)
         try:
-            describe([Path(largest.place(path))])
+            describe([place_of(largest.place(path))])
         except EnvironmentProblem:
             # Weights and embeddings have these suffixes too.
             return
@@ -163,7 +165,7 @@ class _Choice:
                 f'{self._subject} has no file that matches {key} = "{pattern}": it has {listed(names, 5) or "none"}'
             )
 
-    def is_mostly_tokens(self, path: Path) -> bool:
+    def is_mostly_tokens(self, path: Location) -> bool:
         """Return whether the token files are the data. Documents that can be read without them come first."""
         names, is_named = {file.name for file in self.files}, bool(self._selection.files)
         tokens = _size(file for file in self.files if is_token_file(file.name))
@@ -192,13 +194,13 @@ class _Choice:
             if not files:
                 del self._reasons[reason]
 
-    def with_named_text(self, path: Path) -> None:
+    def with_named_text(self, path: Location) -> None:
         """Take the files of unknown formats that the pattern names as text, unless it names mostly records."""
         sizes = self._sizes(filter(_is_data, self.files))
         if sizes and sizes.most_common(1)[0][0] != "text":
             return
         unknown = [file for file in self.files if not self._kinds[file.name]]
-        self._kinds |= {file.name: "text" for file in unknown if _is_text(Path(file.place(path)))}
+        self._kinds |= {file.name: "text" for file in unknown if _is_text(place_of(file.place(path)))}
         if not self._sizes(self.files):
             raise EnvironmentProblem(
                 f'{self._subject}: {self._selection.key}_files = "{self._selection.files}" matches only files that '
@@ -327,7 +329,7 @@ def _size(files: Iterable[DataFile]) -> int:
     return sum(file.size for file in files)
 
 
-def _is_text(path: Path) -> bool:
+def _is_text(path: Location) -> bool:
     try:
         return not is_binary(path)
     except (EnvironmentProblem, OSError):
@@ -335,11 +337,11 @@ def _is_text(path: Path) -> bool:
         return False
 
 
-def _card(folder: Path) -> _Card:
+def _card(folder: Location) -> _Card:
     """Return the subsets that the header of the folder's README.md declares."""
     readme = folder / "README.md"
     try:
-        with readme.open(encoding="utf-8-sig", errors="replace") as file:
+        with io.TextIOWrapper(readme.open("rb"), "utf-8-sig", errors="replace") as file:
             if file.readline(16).strip() != "---":
                 return {}
             header = file.read(1 << 22).partition("\n---")[0]

@@ -5,20 +5,19 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from itertools import repeat
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import xxhash
 
 from elastic_train.data.file_formats import kind_of
+from elastic_train.data.file_ranges import in_parallel, is_there, open_ranges, place_of
 from elastic_train.data.token_formats import SUFFIXES as TOKEN_SUFFIXES
+from elastic_train.data.token_formats import companions_of
+from elastic_train.store_path import Location, StorePath, Version
 
 _SAMPLE = 4096
-# Opening a file of a network file system is mostly waiting.
-_READERS = 16
-_AT_A_TIME = 256
 
 _Identity = tuple[int, int, int]
 """Device and inode, and how surely the name is read (``_rank``)."""
@@ -32,19 +31,35 @@ class DataFile(NamedTuple):
     """Its path below the dataset's, with slashes; empty if the dataset is this one file."""
     size: int
     modified_ns: int
+    """On a store, whose times are coarse: a hash of the tags (ETags) of the object and of its index."""
     sample: str = ""
     """xxh3 of its beginning, middle and end, which shows a changed file without reading all of it; empty: not read."""
 
-    def place(self, path: Path | str) -> str:
+    def place(self, path: Location | str) -> str:
         """Return where the file is, with the dataset at ``path``."""
-        return os.path.join(path, self.name) if self.name else str(path)
+        return place_in(str(path), self.name)
 
     def is_like(self, other: DataFile) -> bool:
         """Return whether both have the same content, wherever they are and whenever they were written."""
         return (self.size, self.sample) == (other.size, other.sample)
 
 
-def list_folder(path: Path) -> list[DataFile]:
+def place_in(path: str, name: str) -> str:
+    """Return where the file of this name is, with the dataset at ``path``."""
+    # The name of an object may begin with a slash.
+    return f"{path.removesuffix('/')}/{name}" if name else path
+
+
+def single_file(path: Location) -> DataFile:
+    """Return a file as it is now, without a name. Raises OSError."""
+    if isinstance(path, Path):
+        found = path.stat()
+        return DataFile("", found.st_size, found.st_mtime_ns)
+    companions = [StorePath(path.scheme, key) for key in companions_of(path.key)]
+    return _stored_file("", [each.version() for each in (path, *filter(is_there, companions))])
+
+
+def list_folder(path: Location) -> list[DataFile]:
     """List the files, also behind links. Hidden files and READMEs are not looked at.
 
     A file or folder that can be reached by several names has the first one that leads over no link. But a name
@@ -53,6 +68,8 @@ def list_folder(path: Path) -> list[DataFile]:
     Raises:
         OSError: a folder or a link cannot be followed.
     """
+    if isinstance(path, StorePath):
+        return _list_prefix(path)
     walk = _Walk()
     walk.visit(path)
     if walk.met_link:
@@ -70,15 +87,13 @@ def is_token_file(name: str) -> bool:
     return name.lower().endswith(TOKEN_SUFFIXES)
 
 
-def sampled(path: Path, files: Sequence[DataFile]) -> tuple[DataFile, ...]:
+def sampled(path: Location, files: Sequence[DataFile]) -> tuple[DataFile, ...]:
     """Read a little of each file of a dataset, and return them with their samples.
 
     Raises:
         OSError: a file cannot be read.
     """
-    with ThreadPoolExecutor(_READERS) as pool:
-        batches = [files[start : start + _AT_A_TIME] for start in range(0, len(files), _AT_A_TIME)]
-        return tuple(file for batch in pool.map(_with_samples, repeat(path), batches) for file in batch)
+    return tuple(in_parallel(partial(_with_sample, path), files, on_store=isinstance(path, StorePath)))
 
 
 def size_text(count: int) -> str:
@@ -87,6 +102,21 @@ def size_text(count: int) -> str:
     while value >= 1000 and len(units) > 1:
         value, units = value / 1000, units[1:]
     return f"{value:.0f} B" if units[0] == "B" else f"{value:.1f} {units[0]}"
+
+
+def _list_prefix(prefix: StorePath) -> list[DataFile]:
+    """List the objects that a copy on a disk would show, in the same order."""
+    versions = {path.key.removeprefix(f"{prefix.key}/"): version for path, version in prefix.versions().items()}
+    files = []
+    for folders, last, name in sorted((name.split("/")[:-1], name.rpartition("/")[2], name) for name in versions):
+        if not last.startswith("README") and not any(part.startswith((".", "_")) for part in (*folders, last)):
+            files.append(_stored_file(name, [versions[key] for key in (name, *companions_of(name)) if key in versions]))
+    return files
+
+
+def _stored_file(name: str, versions: Sequence[Version]) -> DataFile:
+    """``versions``: of the object, and then of its companions."""
+    return DataFile(name, versions[0].size, xxhash.xxh3_64_intdigest(" ".join(each.tag for each in versions).encode()))
 
 
 class _Walk:
@@ -148,16 +178,9 @@ def _visible(folder: Path | str) -> Iterator[os.DirEntry[str]]:
         yield from sorted((entry for entry in entries if entry.name[0] not in "._"), key=lambda entry: entry.name)
 
 
-def _with_samples(path: Path, files: Sequence[DataFile]) -> list[DataFile]:
-    return [file._replace(sample=_sample(file.place(path), file.size)) for file in files]
-
-
-def _sample(path: str, size: int) -> str:
-    digest = xxhash.xxh3_64()
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
+def _with_sample(path: Location, file: DataFile) -> DataFile:
+    digest, size = xxhash.xxh3_64(), file.size
+    with open_ranges(place_of(file.place(path)), size) as opened:
         for offset in sorted({0, max(0, (size - _SAMPLE) // 2), max(0, size - _SAMPLE)}):
-            digest.update(os.pread(descriptor, _SAMPLE, offset))
-    finally:
-        os.close(descriptor)
-    return digest.hexdigest()
+            digest.update(opened.read(_SAMPLE, offset))
+    return file._replace(sample=digest.hexdigest())

@@ -15,12 +15,14 @@ from elastic_train.atomic_file import flush
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data import holdout_files
 from elastic_train.data.cache import Progress, cache_folder, made_once
-from elastic_train.data.converted import ThrottledProgress, check_files, ensure_prepared, with_its_files
+from elastic_train.data.converted import ThrottledProgress, check_files, ensure_prepared, reading
 from elastic_train.data.corpus import ensure_corpus, tokenizer_folder
 from elastic_train.data.encoding import Encoder
+from elastic_train.data.folder_listing import place_in
 from elastic_train.data.run_data import RunData, settled
 from elastic_train.data.sequences import split_sequences
 from elastic_train.data.sources import Source
+from elastic_train.data.token_copies import copies_folder, ensure_copies
 from elastic_train.data.token_formats import TokenFile, describe
 from elastic_train.data.tokenizer import Tokenizer, copy_tokenizer
 from elastic_train.data.tokenizer_trial import ensure_single_file
@@ -56,8 +58,9 @@ def prepare(data: RunData, progress: Progress) -> None:
     folder = None if data.tokenizer is None else ensure_tokenizer(data.tokenizer)
     for source in data.sources:
         if source.kind == "tokens":
-            # They are read in place, so the cache cannot vouch for them.
-            check_files(source)
+            if not source.is_on_store:
+                # They are read in place, so the cache cannot vouch for them.
+                check_files(source)
             split_sequences(source, sum(file.tokens for file in ensure_token_list(source, progress)), data.seq_len)
             continue
         if source.kind == "stdlib":
@@ -134,20 +137,21 @@ def ensure_counted(
 
 def ensure_token_list(source: Source, progress: Progress) -> list[TokenFile]:
     """Return the layout of each file of a settled dataset of tokens. Raises as ``prepare`` does."""
+    base = str(copies_folder()) if source.is_on_store else source.path
 
     def write(folder: Path) -> None:
-        whole = with_its_files(source)
+        with reading(source, progress) as whole:
+            names = ensure_copies(whole, progress) if source.is_on_store else [file.name for file in whole.files]
         # By their names, since the data may move.
-        listed = [
-            layout._replace(path=file.name) for layout, file in zip(describe(whole.paths), whole.files, strict=True)
-        ]
+        layouts = describe([Path(place_in(base, name)) for name in names])
+        listed = [layout._replace(path=name) for layout, name in zip(layouts, names, strict=True)]
         folder.mkdir()
         (folder / _FILES).write_text(json.dumps(listed), encoding="utf-8")
         flush(folder / _FILES)
 
     home = made_once(cache_folder() / "tokens" / f"{source.key}-{_FORMAT_VERSION}", write, progress)
     stored = [TokenFile(*file) for file in json.loads((home / _FILES).read_text(encoding="utf-8"))]
-    return [file._replace(path=os.path.join(source.path, file.path) if file.path else source.path) for file in stored]
+    return [file._replace(path=place_in(base, file.path)) for file in stored]
 
 
 def ensure_holdout(source: Source, progress: Progress) -> holdout_files.HeldOut:

@@ -6,10 +6,10 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elastic_train.config import ConfigError, RunConfig
+from elastic_train.data.file_ranges import place_of
 from elastic_train.data.folder_listing import DataFile, sampled
 from elastic_train.data.run_data import DATA_FILE, RunData, data_of, readers_of, settled, with_files
 from elastic_train.data.selection import Selection
@@ -216,7 +216,7 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
         # An earlier release may have chosen them by other rules.
         now = replace(now, left_out="")
         present = [file for name, file in listed_files(now).items() if name in left_out]
-        found |= {file.name: file for file in sampled(Path(now.path), present)}
+        found |= {file.name: file for file in sampled(place_of(now.path), present)}
     differing = [_how_it_differs(file, found.get(file.name)) for file in before.files]
     if changes := [
         f"{file.name or before.path} {how}" for file, how in zip(before.files, differing, strict=True) if how
@@ -228,12 +228,28 @@ def _with_stored_files(before: Source, now: Source, refusal: str, listing: Locat
             "data can join the old in [[training.sources]]"
         )
     kept = with_files(now, [found.pop(file.name) for file in before.files])
+    notes = _rewritten_notes(before, kept)
     if not found:
-        return kept, []
+        return kept, notes
     some = ", ".join(list(found)[:_NAMED]) + (", ..." if len(found) > _NAMED else "")
     return kept, [
+        *notes,
         f"not read: {len(found)} file{'s' * (len(found) > 1)} of {now.path} that the run did not begin with, as its "
-        f"positions count the others: {some}"
+        f"positions count the others: {some}",
+    ]
+
+
+def _rewritten_notes(before: Source, now: Source) -> list[str]:
+    """Name the objects that may have changed between their samples. Another upload alone can change a tag too."""
+    if not now.is_on_store or before.path != now.path:
+        return []
+    pairs = zip(before.files, now.files, strict=True)
+    if not (names := [new.place(now.path) for old, new in pairs if old.modified_ns != new.modified_ns]):
+        return []
+    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
+    return [
+        f"written again since the run began: {', '.join(names[:_NAMED])}{more}. Size, beginning, middle and end are "
+        "the same, so the run goes on with the new content"
     ]
 
 

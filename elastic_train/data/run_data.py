@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from typing import Any
 
 import xxhash
@@ -16,6 +15,7 @@ import xxhash
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.validation_checks import names_held_out_data
 from elastic_train.data.corpus import corpus_name, tokenizer_folder
+from elastic_train.data.file_ranges import place_of
 from elastic_train.data.folder_listing import DataFile, sampled, size_text
 from elastic_train.data.selection import TEXT_COLUMN, Selection
 from elastic_train.data.sources import Source, source_of, training_sources_found
@@ -112,7 +112,7 @@ def settled(source: Source) -> Source:
     if not source.is_local:
         return source
     try:
-        return with_files(source, sampled(Path(source.path), source.files))
+        return with_files(source, sampled(place_of(source.path), source.files))
     except OSError as error:
         raise EnvironmentProblem(f"{error.filename} cannot be read ({error.strerror}): repair or remove it") from error
 

@@ -12,12 +12,14 @@ from elastic_train.config import EnvironmentProblem
 from elastic_train.data.corpus import ensure_corpus
 from elastic_train.data.encoding import Encoder
 from elastic_train.data.file_formats import TABLES
+from elastic_train.data.file_ranges import size_of
 from elastic_train.data.selection import TEXT_COLUMN
 from elastic_train.data.sequences import split_sequences
 from elastic_train.data.sources import Source, spread_files, texts_in
 from elastic_train.data.stored_texts import open_parts
 from elastic_train.data.token_counts import padded_length, windows
 from elastic_train.data.token_formats import describe
+from elastic_train.store_path import Location
 
 _FILES = 64
 _READ_BYTES = 1 << 25
@@ -48,18 +50,18 @@ def estimated_tokens(source: Source, encoder: Encoder, seq_len: int) -> int | No
                 total += _chat_tokens(texts, encoder, _SAMPLES // len(paths), seq_len) / share
             else:
                 total += _text_tokens(texts, encoder, _SAMPLES // len(paths)) / share
-        total *= sum(file.size for file in source.files) / max(1, sum(path.stat().st_size for path in paths))
+        total *= sum(file.size for file in source.files) / max(1, sum(size_of(path) for path in paths))
     return round(total * (1 - source.holdout)) or None
 
 
-def _beginning(source: Source, path: Path, files: int) -> tuple[list[str], float]:
+def _beginning(source: Source, path: Location, files: int) -> tuple[list[str], float]:
     """Return the first documents of one of that many files, and which share of it they are."""
-    size, most = path.stat().st_size, _READ_BYTES // files
+    size, most = size_of(path), _READ_BYTES // files
     if size <= most:
         return _first(texts_in(source, path, _SAMPLES), most)
     if source.kind in TABLES:
         texts, _ = _first(islice(texts_in(source, path, _SAMPLES), _TABLE_ROWS // files), most)
-        return texts, max(1, len(texts)) / max(1, _rows(path, source.kind))
+        return texts, max(1, len(texts)) / max(1, _rows(path, source.kind, size, most))
     # No reader tells how far it is in a compressed file. In a copy of the beginning it comes to a known end.
     with tempfile.TemporaryDirectory() as folder, path.open("rb") as file:
         (copy := Path(folder, path.name)).write_bytes(file.read(most))
@@ -79,17 +81,28 @@ def _first(texts: Iterable[str], most: int) -> tuple[list[str], float]:
     return kept, chars / total if total else 1.0
 
 
-def _rows(path: Path, kind: str) -> int:
+def _rows(path: Location, kind: str, size: int, most: int) -> float:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from elastic_train.data.table_files import ARROW_FILE
+    from elastic_train.data.table_files import ARROW_FILE, arrow_input, parquet_input
 
     if kind == "parquet":
-        return int(pq.read_metadata(path).num_rows)
-    with pa.memory_map(str(path)) as file:
-        is_stream = file.read_at(len(ARROW_FILE), 0) != ARROW_FILE
-        return len((pa.ipc.open_stream if is_stream else pa.ipc.open_file)(file).read_all())
+        with parquet_input(path) as opened:
+            return int(pq.read_metadata(opened).num_rows)
+    with arrow_input(path) as file:
+        is_stream = file.read(len(ARROW_FILE)) != ARROW_FILE
+        file.seek(0)
+        reader = (pa.ipc.open_stream if is_stream else pa.ipc.open_file)(file)
+        if isinstance(path, Path):
+            return len(reader.read_all())
+        # Arrow stores no count, and a store would have to send the whole file.
+        rows = read = 0
+        for batch in reader if is_stream else map(reader.get_batch, range(reader.num_record_batches)):
+            rows, read = rows + batch.num_rows, file.tell() if is_stream else read + batch.nbytes
+            if read >= most:
+                return rows * size / read
+        return rows
 
 
 def _text_tokens(texts: Sequence[str], encoder: Encoder, samples: int) -> float:

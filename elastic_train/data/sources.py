@@ -17,35 +17,45 @@ from typing import Literal
 
 from elastic_train.config import EnvironmentProblem, RunConfig, TrainingConfig, ValidationConfig
 from elastic_train.config.mixture import training_sources
+from elastic_train.config.path_keys import parse_data_url
 from elastic_train.config.source_schema import SourceConfig
 from elastic_train.data.conversation_files import holds_conversations, read_conversations
 from elastic_train.data.conversations import CHAT_COLUMN
 from elastic_train.data.csv_files import read_csv
 from elastic_train.data.file_formats import SUFFIXES, TABLES, FileKind, check_encodings, is_binary, kind_of
+from elastic_train.data.file_ranges import place_of
 from elastic_train.data.folder_layout import choose_files, refuse_lone_index
 from elastic_train.data.folder_listing import DataFile as DataFile  # noqa: PLC0414
-from elastic_train.data.folder_listing import is_token_file, list_folder
+from elastic_train.data.folder_listing import is_token_file, list_folder, sampled, single_file
 from elastic_train.data.selection import EVERYTHING, TEXT_COLUMN, Selection, listed
 from elastic_train.data.text_files import Record, read_json, read_text
 from elastic_train.data.token_formats import describe, is_companion
+from elastic_train.store_path import Location, StorePath, StoreRefused, is_url, without_secrets
 
 Kind = Literal["stdlib", "torchtitan", "hub"] | FileKind
 
 STDLIB = "stdlib"
 # torchtitan's registry, repeated because importing it takes seconds: names, and the folders that they need.
 TITAN_DATASETS = {"c4": "", "c4_test": "tests/assets/c4_test", "c4_validation": ""}
+_TITAN_PARTS = {"c4": ("en", "train"), "c4_test": ("", "train"), "c4_validation": ("en", "validation")}
+"""The subset and the split that torchtitan reads of each."""
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/[\w.-]+")
-_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
 _WITH_COLUMNS = ("json", "csv", *TABLES)
 _CHECKED_FILES = 32
 """The quick check opens this many files, spread over the dataset. The conversion reads all."""
+_STORE_SCAN_BYTES = 1 << 25
+"""What a search for wrong encodings reads of that many files on a store."""
 _COMPARED_NAMES = 10_000
 """Of a folder, in the search for a name that was mistyped."""
 
 
 class DataError(Exception):
     """Reading failed: a record has no text, the dataset changed, or its source does not respond."""
+
+
+class NothingAtUrl(EnvironmentProblem):
+    """The store answers, and has no object of that name or below it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +67,7 @@ class Source:
     """As the user wrote it."""
 
     path: str = ""
-    """Where local files are, as an absolute path; or another place for one of torchtitan's datasets, empty: its own."""
+    """Where the files are, as an absolute path or a URL; or another place for a dataset of torchtitan, if any."""
 
     selection: Selection = EVERYTHING
 
@@ -101,8 +111,13 @@ class Source:
 
     @property
     def is_local(self) -> bool:
-        """Return whether the dataset is made of files of the user's."""
+        """Return whether the dataset is made of files of the user's, on a disk or on a store."""
         return self.kind == "tokens" or self.kind in SUFFIXES.values()
+
+    @property
+    def is_on_store(self) -> bool:
+        """Return whether its files are on an object store. Ranks then read nothing but their host's cache."""
+        return is_url(self.path)
 
     @property
     def subject(self) -> str:
@@ -110,9 +125,9 @@ class Source:
         return f'{self.selection.key} "{self.name}"'
 
     @property
-    def paths(self) -> list[Path]:
+    def paths(self) -> list[Location]:
         """Return where its files are."""
-        return [Path(file.place(self.path)) for file in self.files]
+        return [place_of(file.place(self.path)) for file in self.files]
 
     def brief(self) -> Source:
         """Return the dataset without the list of its files."""
@@ -139,20 +154,26 @@ def find_source(dataset: str, dataset_path: str, selection: Selection = EVERYTHI
         EnvironmentProblem: nothing is there that can be read, or the selection does not apply to it.
     """
     key, path = selection.key, Path(dataset).expanduser()
-    if dataset.lower() in TITAN_DATASETS:
+    if dataset.lower() in TITAN_DATASETS and is_url(dataset_path):
+        _check_selection(Source(kind="torchtitan", name=dataset.lower(), selection=selection))
+        subset, split = _TITAN_PARTS[dataset.lower()]
+        source = _find_on_store(dataset_path, f"{key}_path", replace(selection, subset=subset, split=split))
+    elif dataset.lower() in TITAN_DATASETS:
         source = _find_titan(dataset, dataset_path, selection)
     elif dataset_path:
         raise EnvironmentProblem(
-            f'{key}_path "{dataset_path}" is another place for {listed(TITAN_DATASETS)}, and {key} is "{dataset}": '
-            f"write the path into {key}"
+            f'{key}_path "{without_secrets(dataset_path)}" is another place for {listed(TITAN_DATASETS)}, and {key} is '
+            f'"{without_secrets(dataset)}": write the path into {key}'
         )
+    elif is_url(dataset):
+        source = _find_on_store(dataset, key, selection)
     elif dataset == STDLIB:
         source = Source(kind="stdlib", name=dataset, selection=selection)
     elif dataset and path.exists():
-        source = _find_files(dataset, path.absolute(), selection)
+        source = find_files(dataset, path.absolute(), selection)
     elif dataset and os.path.isfile(f"{path}.bin"):
         # Megatron names a pair of files by their prefix.
-        source = _find_files(dataset, Path(f"{path}.bin").absolute(), selection)
+        source = find_files(dataset, Path(f"{path}.bin").absolute(), selection)
     else:
         with _unreadable_named(subject := f'{key} "{dataset}"'):
             refuse_lone_index(Path(f"{path}.idx"), subject)
@@ -172,7 +193,7 @@ def listed_files(source: Source) -> dict[str, DataFile]:
         EnvironmentProblem: the folder cannot be listed.
     """
     with _unreadable_named(source.subject):
-        files = list_folder(Path(source.path)) if os.path.isdir(source.path) else source.files
+        files = list_folder(place) if (place := place_of(source.path)).is_dir() else source.files
     return {file.name: file for file in files}
 
 
@@ -221,7 +242,11 @@ def check_source(source: Source) -> None:
 
 def check_all_encodings(source: Source, at_least: int = 1) -> None:
     """Raise ``EnvironmentProblem`` if ``at_least`` files of a dataset are not Unicode text, and list them."""
-    if source.kind not in (*TABLES, "tokens"):
+    if source.kind in (*TABLES, "tokens"):
+        return
+    if source.is_on_store:
+        check_encodings(spread_files(source, _CHECKED_FILES), at_least, _STORE_SCAN_BYTES)
+    else:
         check_encodings(source.paths, at_least)
 
 
@@ -236,27 +261,27 @@ def name_bad_encodings(source: Source) -> Iterator[None]:
         raise
 
 
-def read_records(path: Path, kind: str, selection: Selection) -> Iterator[Record]:
+def read_records(path: Location, kind: str, selection: Selection) -> Iterator[Record]:
     """Yield the documents of a text, JSON or CSV file."""
     if kind == "text":
         return read_text(path)
     return read_json(path, selection) if kind == "json" else read_csv(path, selection)
 
 
-def spread_files(source: Source, count: int) -> list[Path]:
+def spread_files(source: Source, count: int) -> list[Location]:
     """Return up to ``count`` files that are not empty, from the first to the last."""
     files = [file for file in source.files if file.size]
     if len(files) > count:
         files = [files[number * (len(files) - 1) // (count - 1)] for number in range(count)]
-    return [Path(file.place(source.path)) for file in files]
+    return [place_of(file.place(source.path)) for file in files]
 
 
-def first_texts(source: Source, path: Path, count: int) -> list[str]:
+def first_texts(source: Source, path: Location, count: int) -> list[str]:
     """Return the first documents of a file."""
     return list(islice(texts_in(source, path, count), count))
 
 
-def texts_in(source: Source, path: Path, rows: int) -> Iterator[str]:
+def texts_in(source: Source, path: Location, rows: int) -> Iterator[str]:
     """Yield the documents of a file. A table is read ``rows`` at a time."""
     try:
         if source.is_chat or source.kind not in TABLES:
@@ -309,7 +334,32 @@ def _find_titan(dataset: str, dataset_path: str, selection: Selection) -> Source
     return Source(kind="torchtitan", name=dataset.lower(), path=dataset_path, selection=selection)
 
 
-def _find_files(dataset: str, path: Path, selection: Selection) -> Source:
+def _find_on_store(url: str, key: str, selection: Selection) -> Source:
+    subject = f'{key} "{without_secrets(url)}"'
+    if url.startswith(("hf://", "https://huggingface.co/", "https://hf.co/")):
+        raise EnvironmentProblem(f'{subject} is a URL, which is not read: write its name on the hub, like "org/name"')
+    try:
+        place = parse_data_url(url, selection.key)
+    except ValueError as error:
+        raise EnvironmentProblem(f"{subject} {error}") from None
+    try:
+        place.require()
+        # Megatron names a pair of files by their prefix.
+        found = next((each for each in (place, StorePath(place.scheme, f"{place.key}.bin")) if each.exists()), None)
+        if found is None:
+            refuse_lone_index(StorePath(place.scheme, f"{place.key}.idx"), subject)
+            raise NothingAtUrl(f"{subject} does not exist: check the URL, or upload the data")
+        source = find_files(url, found, selection)
+        # To read objects takes another permission than to list them.
+        with _unreadable_named(subject):
+            sampled(place_of(source.path), source.files[:1])
+    except StoreRefused as refusal:
+        raise EnvironmentProblem(f"{key}: {refusal}") from None
+    return source
+
+
+def find_files(dataset: str, path: Location, selection: Selection) -> Source:
+    """Find a dataset at a place that exists. It waits for a store that is away. Raises as ``find_source`` does."""
     with _unreadable_named(f'{selection.key} "{dataset}"'):
         if not path.is_dir():
             return _find_file(dataset, path, selection)
@@ -325,10 +375,11 @@ def _find_files(dataset: str, path: Path, selection: Selection) -> Source:
     )
 
 
-def _find_file(dataset: str, path: Path, selection: Selection) -> Source:
+def _find_file(dataset: str, path: Location, selection: Selection) -> Source:
     if is_companion(path.name):
         refuse_lone_index(path, f'{selection.key} "{dataset}"')
-        beside = (path.with_suffix(""), path.with_suffix(".bin"))
+        stem = path.name.removesuffix(path.suffix)
+        beside = (path.parent / stem, path.parent / f"{stem}.bin")
         path = next((each for each in beside if is_token_file(each.name) and each.is_file()), path)
     kind: FileKind | None = "tokens" if is_token_file(path.name) else kind_of(path.name)
     # Reading a pipe would wait, and take its beginning away.
@@ -338,9 +389,7 @@ def _find_file(dataset: str, path: Path, selection: Selection) -> Source:
             f"that is read: save it as UTF-8 text, or use a file in {', '.join(SUFFIXES)}; text, JSON and CSV may be "
             "compressed as .gz, .zst, .bz2 or .xz"
         )
-    found = path.stat()
-    files = (DataFile("", found.st_size, found.st_mtime_ns),)
-    return Source(kind=kind or "text", name=dataset, path=str(path), selection=selection, files=files)
+    return Source(kind=kind or "text", name=dataset, path=str(path), selection=selection, files=(single_file(path),))
 
 
 @contextmanager
@@ -362,10 +411,6 @@ def _has_suffix(name: str) -> bool:
 
 
 def _unknown(dataset: str, key: str) -> str:
-    if _URL.match(dataset):
-        is_hub = dataset.startswith(("hf://", "https://huggingface.co/", "https://hf.co/"))
-        remedy = 'write its name on the hub, like "org/name"' if is_hub else "mount or download it, and write that path"
-        return f'{key} "{dataset}" is a URL, which is not read: {remedy}'
     if "*" in dataset:
         return f'{key} "{dataset}" does not exist: set it to the folder, and {key}_files to the pattern'
     if "/" in dataset or _has_suffix(dataset):

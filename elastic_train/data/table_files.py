@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import pyarrow as pa
@@ -14,6 +13,7 @@ import pyarrow.parquet as pq
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import refuse_pointer
 from elastic_train.data.selection import Selection
+from elastic_train.store_path import Location, StorePath
 
 ARROW_FILE = b"ARROW1"
 """Begins Arrow's file format. ``datasets`` writes the stream format, which has no such mark."""
@@ -21,7 +21,7 @@ _STRINGS = ("string", "large_string", "string_view", "binary", "large_binary", "
 """Older Parquet writers store strings as binary."""
 
 
-def read_table(path: Path, kind: str, selection: Selection, rows: int) -> Iterator[tuple[pa.Array, int]]:
+def read_table(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[tuple[pa.Array, int]]:
     """Yield the selected column as valid UTF-8, at most ``rows`` at a time, and how many texts were repaired.
 
     A file without rows may have any columns, as the empty parts of Spark have.
@@ -40,14 +40,24 @@ def read_table(path: Path, kind: str, selection: Selection, rows: int) -> Iterat
             yield _valid(texts)
 
 
-def table_values(path: Path, kind: str, selection: Selection, rows: int) -> Iterator[Any]:
+def table_values(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[Any]:
     """Yield the values of the selected column, whatever its type. Raises as ``read_table`` does."""
     for values in _column(path, kind, selection, rows):
         with _damage_named(path, kind):
             yield from values.to_pylist()
 
 
-def _column(path: Path, kind: str, selection: Selection, rows: int) -> Iterator[pa.Array]:
+def parquet_input(path: Location) -> AbstractContextManager[Any]:
+    """Return what pyarrow reads a Parquet file from. Given a URL, it would use a client of its own."""
+    return path.open("rb") if isinstance(path, StorePath) else nullcontext(path)
+
+
+def arrow_input(path: Location) -> pa.NativeFile:
+    """Open an Arrow file."""
+    return pa.PythonFile(path.open("rb"), "r") if isinstance(path, StorePath) else pa.memory_map(str(path))
+
+
+def _column(path: Location, kind: str, selection: Selection, rows: int) -> Iterator[pa.Array]:
     with path.open("rb") as file:
         head = file.read(256)
     if not head:
@@ -60,7 +70,7 @@ def _column(path: Path, kind: str, selection: Selection, rows: int) -> Iterator[
 
 
 @contextmanager
-def _damage_named(path: Path, kind: str) -> Iterator[None]:
+def _damage_named(path: Location, kind: str) -> Iterator[None]:
     try:
         yield
     except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
@@ -71,17 +81,17 @@ def _damage_named(path: Path, kind: str) -> Iterator[None]:
         raise EnvironmentProblem(f"{path} cannot be read as {kind.capitalize()} ({reason}): replace it") from error
 
 
-def _parquet(path: Path, selection: Selection, rows: int) -> Iterator[pa.Array]:
+def _parquet(path: Location, selection: Selection, rows: int) -> Iterator[pa.Array]:
     # Without a buffer pyarrow reads a whole row group, also for one row.
-    with pq.ParquetFile(path, buffer_size=1 << 20, pre_buffer=False) as file:
+    with parquet_input(path) as opened, pq.ParquetFile(opened, buffer_size=1 << 20, pre_buffer=False) as file:
         if file.metadata.num_rows:
             _check_column(path, file.schema_arrow, selection)
             for batch in file.iter_batches(batch_size=rows, columns=[selection.column]):
                 yield batch.column(0)
 
 
-def _arrow(path: Path, selection: Selection, head: bytes) -> Iterator[pa.Array]:
-    with pa.memory_map(str(path)) as file:
+def _arrow(path: Location, selection: Selection, head: bytes) -> Iterator[pa.Array]:
+    with arrow_input(path) as file:
         if head.startswith(ARROW_FILE):
             reader = pa.ipc.open_file(file)
             batches = map(reader.get_batch, range(reader.num_record_batches))
@@ -93,7 +103,7 @@ def _arrow(path: Path, selection: Selection, head: bytes) -> Iterator[pa.Array]:
                 yield batch.column(selection.column)
 
 
-def _check_column(path: Path, schema: pa.Schema, selection: Selection) -> None:
+def _check_column(path: Location, schema: pa.Schema, selection: Selection) -> None:
     if schema.names.count(selection.column) != 1:
         raise EnvironmentProblem(f"{path} has {selection.lacks_column('column', schema.names)}")
 

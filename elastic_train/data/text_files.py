@@ -11,12 +11,12 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import UTF8, open_bytes, open_text, undecodable, without_nul
 from elastic_train.data.selection import EVERYTHING, Selection
+from elastic_train.store_path import Location
 
 # Long texts are cut, so that one large file reaches every virtual shard and a restart re-tokenizes little.
 DOCUMENT_CHARS = 32_768
@@ -57,7 +57,7 @@ def cut(lines: Iterable[str], limit: int = DOCUMENT_CHARS) -> Iterator[str]:
         yield "".join(held)
 
 
-def read_text(path: Path, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
+def read_text(path: Location, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
     """Yield the documents of a text file: the whole file, cut if it is long."""
     with open_text(path) as file:
         # A line is read in pieces as well. Multiples of the limit are cut where the whole line would be.
@@ -65,7 +65,7 @@ def read_text(path: Path, limit: int = DOCUMENT_CHARS) -> Iterator[Record]:
             yield number, without_nul(path, text)
 
 
-def read_json(path: Path, selection: Selection = EVERYTHING) -> Iterator[Record]:
+def read_json(path: Location, selection: Selection = EVERYTHING) -> Iterator[Record]:
     """Yield the texts of a JSON file: one object a line, one array of objects, or indented objects in a row.
 
     A record's number is that of its line, or else its place in the file. A text that is null is empty. Memory is
@@ -74,7 +74,7 @@ def read_json(path: Path, selection: Selection = EVERYTHING) -> Iterator[Record]
     return texts_of_cells(path, json_cells(path, selection), selection)
 
 
-def texts_of_cells(path: Path, cells: Iterable[Cell], selection: Selection) -> Iterator[Record]:
+def texts_of_cells(path: Location, cells: Iterable[Cell], selection: Selection) -> Iterator[Record]:
     """Yield the texts in some records of a JSON file."""
     for unit, number, value in cells:
         if value is not None and not isinstance(value, str):
@@ -85,13 +85,13 @@ def texts_of_cells(path: Path, cells: Iterable[Cell], selection: Selection) -> I
         yield number, value or ""
 
 
-def json_cells(path: Path, selection: Selection) -> Iterator[Cell]:
+def json_cells(path: Location, selection: Selection) -> Iterator[Cell]:
     """Yield the selected field of each record of a JSON file, whatever its type."""
     return _read_values(path, selection) if spans_lines(path) else json_line_cells(path, selection)
 
 
 def json_line_cells(
-    path: Path, selection: Selection, start: int = 0, stop: int | None = None, lines_before: int = 0
+    path: Location, selection: Selection, start: int = 0, stop: int | None = None, lines_before: int = 0
 ) -> Iterator[Cell]:
     """Yield the selected field of the lines between two offsets. These are beginnings of lines in a plain file."""
     for number, line in _lines(path, start, stop, lines_before):
@@ -108,7 +108,7 @@ def json_line_cells(
                 yield _cell(path, "line", number, record, selection)
 
 
-def spans_lines(path: Path) -> bool:
+def spans_lines(path: Location) -> bool:
     """Return whether the first value of a JSON file is an array, or an object of several lines."""
     # The reader reports bad bytes, with their line.
     with open_bytes(path) as (file, encoding), io.TextIOWrapper(file, encoding, errors="replace") as text:
@@ -118,7 +118,7 @@ def spans_lines(path: Path) -> bool:
     return False
 
 
-def _lines(path: Path, start: int, stop: int | None, lines_before: int) -> Iterator[tuple[int, str]]:
+def _lines(path: Location, start: int, stop: int | None, lines_before: int) -> Iterator[tuple[int, str]]:
     with open_bytes(path) as (file, encoding):
         if encoding != UTF8:
             with io.TextIOWrapper(file, encoding, errors="surrogatepass") as text:
@@ -137,7 +137,7 @@ def _lines(path: Path, start: int, stop: int | None, lines_before: int) -> Itera
                 return
 
 
-def _read_values(path: Path, selection: Selection) -> Iterator[Cell]:
+def _read_values(path: Location, selection: Selection) -> Iterator[Cell]:
     with open_text(path) as file:
         text = _ArrayText(file)
         is_array = text.following() == "["
@@ -218,7 +218,7 @@ def _reason(error: Exception) -> str:
     return error.msg if isinstance(error, json.JSONDecodeError) else "a value is too long or nested too deeply"
 
 
-def _cell(path: Path, unit: str, number: int, record: Any, selection: Selection) -> Cell:
+def _cell(path: Location, unit: str, number: int, record: Any, selection: Selection) -> Cell:
     column = selection.column
     if not isinstance(record, dict):
         fault = f'no "{column}" field, since it is no object; {_LIST_FORMS}'

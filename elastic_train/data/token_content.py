@@ -6,9 +6,10 @@ Most writers of token files record no width, and ``.bin`` is also the suffix of 
 from __future__ import annotations
 
 import codecs
-import os
 import re
 from typing import NamedTuple
+
+from elastic_train.data.file_ranges import ReadAt
 
 _WINDOW = 1024
 _LARGEST_VOCABULARY = 1 << 20
@@ -31,13 +32,13 @@ class Width(NamedTuple):
     certain: bool
 
 
-def sample_of(descriptor: int, offset: int, size: int) -> bytes:
+def sample_of(read: ReadAt, offset: int, size: int) -> bytes:
     """Return the beginning, middle and end of what follows ``offset``. Ids of any width keep their alignment."""
     length = size - offset
     if length <= 3 * _WINDOW:
-        return os.pread(descriptor, 3 * _WINDOW, offset) if length > 0 else b""
+        return read(3 * _WINDOW, offset) if length > 0 else b""
     places = (0, length // 16 * 8, (length - _WINDOW) // 8 * 8)
-    return b"".join(os.pread(descriptor, _WINDOW, offset + place) for place in places)
+    return b"".join(read(_WINDOW, offset + place) for place in places)
 
 
 def width_of(sample: bytes) -> Width:

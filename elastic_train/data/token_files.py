@@ -11,11 +11,12 @@ import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elastic_train.config import EnvironmentProblem
+from elastic_train.data.file_ranges import in_parallel, is_there, open_ranges, place_of
 from elastic_train.data.token_formats import MEGATRON_HEADER, SUFFIXES, TokenFile, describe, index_path, is_companion
+from elastic_train.store_path import Location, is_url
 
 if TYPE_CHECKING:
     import numpy as np
@@ -222,7 +223,7 @@ class TokenFiles:
         return ids, np.array(list(dict.fromkeys(begins)), np.int64)
 
 
-def check_token_files(paths: Sequence[Path], vocabulary: int | None) -> list[str]:
+def check_token_files(paths: Sequence[Location], vocabulary: int | None) -> list[str]:
     """Check the files, and ids from places spread over each: all ids of small data. Return notes for the user.
 
     Raises:
@@ -230,17 +231,23 @@ def check_token_files(paths: Sequence[Path], vocabulary: int | None) -> list[str
     """
     files = describe(paths)
     total = sum(file.tokens for file in files)
-    highest = 0
-    unfinished = []
-    for file in files:
+    on_store = any(is_url(file.path) for file in files)
+
+    def check(file: TokenFile) -> tuple[int, bool, bool]:
+        highest, is_unfinished = 0, False
         for first, ids in _samples(file, total):
             highest = max(highest, int(ids.max()))
             if vocabulary is not None and (highest >= vocabulary or ids.min() < 0):
                 raise EnvironmentProblem(_beyond(file, first, ids, vocabulary))
             # nanoGPT and dolma create a file at its full size, and then fill it.
             if first + len(ids) == file.tokens >= _LEAST_CHECKED and not ids[-_LEAST_CHECKED:].any():
-                unfinished.append(file)
-    masked = [file for file in files if file.path.endswith(".ds") and os.path.exists(f"{file.path}.loss")]
+                is_unfinished = True
+        return highest, is_unfinished, file.path.endswith(".ds") and is_there(place_of(f"{file.path}.loss"))
+
+    checked = list(zip(files, in_parallel(check, files, on_store=on_store), strict=True))
+    highest = max((its for _, (its, _, _) in checked), default=0)
+    unfinished = [file for file, (_, is_unfinished, _) in checked if is_unfinished]
+    masked = [file for file, (_, _, is_masked) in checked if is_masked]
     remarks = {
         "no tokens": [file for file in files if not file.tokens],
         "only zeros at the end, as after an interrupted tokenization; they are trained on": unfinished,
@@ -271,10 +278,9 @@ def _samples(file: TokenFile, total: int) -> Iterator[tuple[int, NDArray[np.inte
         length = share // windows
         places = [(file.tokens - length) * number // (windows - 1) for number in range(windows)]
     try:
-        with open(file.path, "rb") as opened:
+        with open_ranges(place_of(file.path)) as opened:
             for place in places:
-                opened.seek(file.offset + place * file.width)
-                data = opened.read(length * file.width)
+                data = opened.read(length * file.width, file.offset + place * file.width)
                 if len(data) < length * file.width:
                     raise EnvironmentProblem(f"{file.path} shrank while it was read: wait until it is written")
                 yield place, np.frombuffer(data, file.dtype)

@@ -16,7 +16,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import stat
 import struct
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
@@ -25,7 +24,9 @@ from typing import Literal, NamedTuple
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.data.file_formats import refuse_pointer
+from elastic_train.data.file_ranges import ReadAt, in_parallel, is_there, open_ranges, place_of
 from elastic_train.data.token_content import Width, other_content, sample_of, width_of
+from elastic_train.store_path import Location, StorePath
 
 SUFFIXES = (".bin", ".npy", ".ds")
 
@@ -69,19 +70,19 @@ class TokenFile(NamedTuple):
 
 
 class _Opened(NamedTuple):
-    path: Path
-    descriptor: int
+    path: Location
+    read: ReadAt
     size: int
     head: bytes
 
     def number(self, code: str, place: int) -> int:
-        return struct.unpack(code, os.pread(self.descriptor, struct.calcsize(code), place))[0]
+        return struct.unpack(code, self.read(struct.calcsize(code), place))[0]
 
 
 class _Bare(NamedTuple):
     """A file of which nothing states the width."""
 
-    path: Path
+    path: Location
     size: int
     width: Width
 
@@ -97,18 +98,26 @@ def is_companion(name: str, beside: Container[str] = ()) -> bool:
     return name.lower().endswith((".idx", ".ds.index", ".ds.metadata", ".ds.loss")) or Path(name).name == "meta.pkl"
 
 
-def index_path(path: str | Path, kind: IndexKind) -> str:
+def index_path(path: str | Location, kind: IndexKind) -> str:
     """Return where a token file has its index of this kind."""
-    return f"{os.path.splitext(path)[0]}.idx" if kind == "megatron" else f"{path}.index"
+    return f"{os.path.splitext(str(path))[0]}.idx" if kind == "megatron" else f"{path}.index"
 
 
-def describe(paths: Sequence[Path]) -> list[TokenFile]:
+def companions_of(name: str) -> list[str]:
+    """Return the files that decide how a file of this name is read, if they are there."""
+    suffix = os.path.splitext(name)[1].lower()
+    if suffix == ".bin":
+        return [index_path(name, "megatron")]
+    return [index_path(name, "datatrove"), f"{name}.metadata"] if suffix == ".ds" else []
+
+
+def describe(paths: Sequence[Location]) -> list[TokenFile]:
     """Return where the ids of each file are, from a few KiB of it. Some files may be empty, but not all.
 
     Raises:
         EnvironmentProblem: a file is unreadable, truncated, of a wrong width or variant, or holds no ids.
     """
-    found = [_describe(path) for path in paths]
+    found = in_parallel(_describe, paths, on_store=any(isinstance(path, StorePath) for path in paths))
     stated = {each.width: each.path for each in found if isinstance(each, TokenFile) and each.tokens}
     bare = [each for each in found if isinstance(each, _Bare)]
     certain = [each for each in bare if each.width.certain]
@@ -133,40 +142,34 @@ def describe(paths: Sequence[Path]) -> list[TokenFile]:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[_Opened]:
+def _opened(path: Location) -> Iterator[_Opened]:
     try:
-        # Opening a pipe would wait for its writer.
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        try:
-            status = os.fstat(descriptor)
-            if not stat.S_ISREG(status.st_mode):
+        with open_ranges(path) as (read, size, is_regular):
+            if not is_regular:
                 raise EnvironmentProblem(f"{path} is no regular file: {_LEAVE_OUT}")
-            head = os.pread(descriptor, _HEAD_BYTES, 0)
+            head = read(_HEAD_BYTES, 0)
             refuse_pointer(path, head)
-            yield _Opened(path, descriptor, status.st_size, head)
-        finally:
-            os.close(descriptor)
+            yield _Opened(path, read, size, head)
     except OSError as error:
         raise EnvironmentProblem(f"{path} cannot be read ({error.strerror}): check its path and rights") from error
 
 
-def _describe(path: Path) -> TokenFile | _Bare:
+def _describe(path: Location) -> TokenFile | _Bare:
     suffix = path.suffix.lower()
     with _opened(path) as file:
         if file.head.startswith(_NUMPY_MAGIC):
             return _numpy(file)
         if found := _llmc(file):
             return found
-        # A link without a target counts, so that the error names it.
-        if suffix == ".bin" and os.path.lexists(index := index_path(path, "megatron")):
-            return _megatron(file, Path(index))
+        if suffix == ".bin" and is_there(index := place_of(index_path(path, "megatron"))):
+            return _megatron(file, index)
         if suffix == ".ds" and (found := _datatrove(file)):
             return found
         if file.head.startswith(b"LITPKDS"):
             raise EnvironmentProblem(
                 f"{path} is a packed dataset of LitGPT, which is not read: save it as a flat array"
             )
-        sample = sample_of(file.descriptor, 0, file.size)
+        sample = sample_of(file.read, 0, file.size)
         if other := other_content(sample):
             remedy = "decompress it" if other == "compressed" else _LEAVE_OUT
             raise EnvironmentProblem(f"{path} is not an array of token ids, but {other}: {remedy}")
@@ -178,7 +181,7 @@ def _with_width(file: _Bare, width: int) -> TokenFile:
     return TokenFile(str(file.path), f"<u{width}", 0, file.size // width, inferred=True)
 
 
-def _check_multiple(path: Path, size: int, width: int) -> None:
+def _check_multiple(path: Location, size: int, width: int) -> None:
     if size % width:
         raise EnvironmentProblem(
             f"{path} is truncated: its {size:,} bytes are no whole number of ids of {8 * width} bits; {_AGAIN}"
@@ -187,7 +190,7 @@ def _check_multiple(path: Path, size: int, width: int) -> None:
 
 def _checked(file: _Opened, found: TokenFile, witness: str) -> TokenFile:
     """Return ``found`` if the file's content and size agree with it. ``witness`` names what it was read from."""
-    seen = width_of(sample_of(file.descriptor, found.offset, file.size))
+    seen = width_of(sample_of(file.read, found.offset, file.size))
     # Content cannot tell single bytes from pairs, nor negative ids from narrow ones.
     comparable = found.width > 1 and (seen.size > found.width or not _has_negative_ids(file, found))
     if seen.certain and comparable and seen.size != found.width:
@@ -207,7 +210,7 @@ def _checked(file: _Opened, found: TokenFile, witness: str) -> TokenFile:
 
 
 def _has_negative_ids(file: _Opened, found: TokenFile) -> bool:
-    return found.dtype[1] == "i" and b"\xff" * (found.width - 1) in sample_of(file.descriptor, found.offset, file.size)
+    return found.dtype[1] == "i" and b"\xff" * (found.width - 1) in sample_of(file.read, found.offset, file.size)
 
 
 def _llmc(file: _Opened) -> TokenFile | None:
@@ -248,7 +251,7 @@ def _numpy(file: _Opened) -> TokenFile:
     return _checked(file, TokenFile(str(file.path), dtype, offset, math.prod(shape)), "its header")
 
 
-def _megatron(file: _Opened, path: Path) -> TokenFile:
+def _megatron(file: _Opened, path: Location) -> TokenFile:
     with _opened(path) as index:
         again = "tokenize the data again, with a current Megatron-LM or datatrove"
         if not _MEGATRON_MAGIC.startswith(index.head[: len(_MEGATRON_MAGIC)]):
@@ -290,10 +293,10 @@ def _megatron(file: _Opened, path: Path) -> TokenFile:
 def _datatrove(file: _Opened) -> TokenFile | None:
     width = tokens = None
     kind: IndexKind = ""
-    witness = metadata = Path(f"{file.path}.metadata")
-    if os.path.lexists(metadata):
+    witness = metadata = place_of(f"{file.path}.metadata")
+    if is_there(metadata):
         width, tokens = _datatrove_metadata(metadata)
-    if os.path.lexists(path := Path(index_path(file.path, "datatrove"))):
+    if is_there(path := place_of(index_path(file.path, "datatrove"))):
         with _opened(path) as index:
             end = index.number("<Q", index.size - 8) if index.size >= 8 else 0
             if index.size % 8 or (tokens is not None and end < tokens):
@@ -307,12 +310,12 @@ def _datatrove(file: _Opened) -> TokenFile | None:
         return None
     if width is None:
         # The size alone would take the first half of a wide file for a whole narrow one.
-        seen = width_of(sample_of(file.descriptor, 0, file.size))
+        seen = width_of(sample_of(file.read, 0, file.size))
         width = min(seen.size, 4) if seen.certain else 4 if file.size > 2 * tokens else 2
     return _checked(file, TokenFile(str(file.path), f"<u{width}", 0, tokens, kind), str(witness))
 
 
-def _datatrove_metadata(path: Path) -> tuple[int | None, int]:
+def _datatrove_metadata(path: Location) -> tuple[int | None, int]:
     """Return the width, which early versions do not write, and the count."""
     with _opened(path) as file:
         lines = file.head.splitlines()

@@ -137,7 +137,9 @@ class ObjectStore:
                 self.client.exceptions.BucketAlreadyExists, self.client.exceptions.BucketAlreadyOwnedByYou
             ):
                 self.client.create_bucket(Bucket=BUCKET)
-            self.client.put_object(Bucket=BUCKET, Key="ready", Body=bytes(1 << 16))
+            # A new server takes one object, and then no other until it is 15 s old.
+            for _ in range(2):
+                self.client.put_object(Bucket=BUCKET, Key="ready", Body=bytes(1 << 16))
         except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError):
             return False
         return True

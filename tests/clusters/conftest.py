@@ -1,12 +1,15 @@
 """Tests on a real Kubernetes. `make test-clusters` runs them; `make test` does not."""
 
+import contextlib
 import os
 from collections.abc import Iterator
 
 import pytest
 
+from elastic_train import store_path
 from scripts.testbed.kubernetes import KubernetesTestbed
 from scripts.testbed.kubernetes_programs import NoCluster
+from scripts.testbed.object_store import ObjectStore
 
 
 @pytest.fixture(scope="session")
@@ -28,3 +31,21 @@ def namespace(cluster: KubernetesTestbed) -> Iterator[str]:
     cluster.make_namespace(name)
     yield name
     cluster.kubectl("delete", f"--namespace={name}", "jobs,pods", "--all", "--now")
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
+    """An S3 server, and an environment that leads clients to it alone."""
+    server = ObjectStore(tmp_path_factory.mktemp("s3"))
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+        for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+            patch.delenv(name)
+        for name, value in server.environment.items():
+            patch.setenv(name, value)
+        stack.callback(server.down)
+        try:
+            server.up()
+        except NoCluster as reason:
+            (pytest.fail if os.environ.get("CI") else pytest.skip)(str(reason))
+        stack.callback(store_path._client_of.cache_clear)
+        yield server

@@ -1,6 +1,5 @@
 """Checkpoints on a real S3 server. OUTAGE_S in the environment lengthens its outages."""
 
-import contextlib
 import json
 import os
 import shutil
@@ -29,11 +28,11 @@ from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folde
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, step_folders, writes_under_way
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
 from elastic_train.store_path import StoreRefused, location
-from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
-from scripts.testbed.object_store import BUCKET, ObjectStore
+from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
 from tests.support.groups import group_of_one
+from tests.support.ssh import SEPARATE_HOST
 from tests.support.waiting import wait_until
 
 END_S = 200
@@ -42,22 +41,10 @@ PART = 50 << 20
 """Bytes of a part of an upload."""
 
 
-@pytest.fixture(scope="module")
-def store(tmp_path_factory):
-    server = ObjectStore(tmp_path_factory.mktemp("s3"))
-    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
-        for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
-            patch.delenv(name)
-        for name, value in server.environment.items():
-            patch.setenv(name, value)
-        stack.callback(server.down)
-        try:
-            server.up()
-        except NoCluster as reason:
-            (pytest.fail if os.environ.get("CI") else pytest.skip)(str(reason))
-        stack.enter_context(group_of_one())
-        stack.callback(store_path._client_of.cache_clear)
-        yield server
+@pytest.fixture(scope="module", autouse=True)
+def process_group():
+    with group_of_one():
+        yield
 
 
 @pytest.fixture
@@ -270,17 +257,10 @@ def command(*words, **variables):
     return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=END_S, check=False)
 
 
-SHELL = """#!/bin/sh
-# A host that has an empty folder in the place of the runs, and no credentials of its own.
-unset AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
-exec unshare --mount sh -c 'mount -t tmpfs none "$0" && exec sh -c "$1"' {runs} "$2"
-"""
-
-
 def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, store, tmp_path):
     runs, shell = tmp_path / "runs", tmp_path / "shell"
     runs.mkdir()
-    shell.write_text(SHELL.format(runs=runs))
+    shell.write_text(SEPARATE_HOST.format(runs=runs))
     shell.chmod(0o755)
     flags = {
         "checkpoint.folder": folder,

@@ -69,3 +69,10 @@ def _client(folder: Path) -> dict[str, object]:
         "LogLevel": "ERROR",
         "SendEnv": " ".join(_VARIABLES),
     }
+
+
+SEPARATE_HOST = """#!/bin/sh
+# A host that has an empty folder in the place of the runs, and no credentials of its own.
+unset AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
+exec unshare --mount sh -c 'mount -t tmpfs none "$0" && exec sh -c "$1"' {runs} "$2"
+"""

@@ -21,7 +21,7 @@ _NOTE_AFTER_S = 5.0
 
 def input_folders(data: RunData | None) -> list[Path]:
     """Return where ranks read while they train. Libraries import modules at any time."""
-    own = [Path(source.path) for source in (data.sources if data else ()) if source.is_local]
+    own = [Path(source.path) for source in (data.sources if data else ()) if source.is_local and not source.is_on_store]
     return list(dict.fromkeys([*own, cache_folder(), Path(sys.prefix), Path(__file__).parent]))
 
 

@@ -102,7 +102,8 @@ def judge_data(config: RunConfig | None) -> Iterator[Finding]:
             )
         else:
             read = f" ({extent(source)})" if source.is_local else ""
-            yield ok(f"{section}: {dataset}{read}" + _everywhere(config))
+            hosts = ", which each host fetches into its cache" if source.is_on_store else _everywhere(config)
+            yield ok(f"{section}: {dataset}{read}{hosts}")
         yield from map(ok, held_out)
     notes = source_warnings(config, list(found.values()))
     if validation := found.pop(VALIDATION, None):

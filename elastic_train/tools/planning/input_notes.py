@@ -24,10 +24,12 @@ from elastic_train.data.input_checks import (
 from elastic_train.data.run_data import RunData, extent
 from elastic_train.data.selection import VALIDATION
 from elastic_train.data.sources import (
+    NothingAtUrl,
     Source,
     check_source,
     source_of,
 )
+from elastic_train.store_path import is_url
 
 
 class Resumed(NamedTuple):
@@ -51,7 +53,8 @@ def input_notes(config: RunConfig, resumed: Resumed | None = None) -> list[str]:
         try:
             source = kept.get(section) or source_of(settings, section)
         except EnvironmentProblem as problem:
-            notes.append(_unless_present(settings.dataset, problem))
+            place = settings.dataset_path if is_url(settings.dataset_path) else settings.dataset
+            notes.append(_unless_present(place, problem))
             continue
         check_source(source)
         found[section] = source
@@ -96,6 +99,6 @@ def _epochs_notes(config: RunConfig, training: Sequence[Source], resumed: Resume
 
 
 def _unless_present(path: str, problem: EnvironmentProblem) -> str:
-    if Path(path).expanduser().exists():
+    if Path(path).expanduser().exists() or (is_url(path) and not isinstance(problem, NothingAtUrl)):
         raise problem
     return f"a run would not start: {problem}"

@@ -78,7 +78,10 @@ def test_names_of_torchtitan_take_another_path(tmp_path: Path) -> None:
         ("data/train.jsonl", "", "does not exist"),
         ("a/b/c", "", "does not exist"),
         ("data/train.bin", "", "does not exist"),
-        ("s3://bucket/data/*", "", "is a URL, which is not read: mount"),
+        ("s3://bucket/data/*", "", "set it to the folder, and dataset_files to the pattern"),
+        ("ftp://host/data", "", "only s3:// and gs:// are supported: mount"),
+        ("s3://key:secret@bucket/data", "", '"s3://...@bucket/data" has credentials'),
+        ("c4", "gs://bucket/c4?token=secret", 'dataset_path "gs://bucket/c4?..." has credentials'),
         ("hf://datasets/org/name", "", 'its name on the hub, like "org/name"'),
     ],
 )
