@@ -218,6 +218,8 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
         yield _Entry("activation_checkpoint.mode", "none")
     interval = min(steps, 30 if is_large else 10)
     yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
+    if answers.scheduler != "local":
+        yield _Entry("diloco.grace_s", 5.0, "How long a majority waits for a slow or hung replica. It takes three.")
     yield _Entry(
         "validation.holdout", 0.01, "Share of the documents that are kept out of training, for the held-out loss."
     )

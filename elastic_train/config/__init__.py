@@ -3,6 +3,7 @@
 This package does not import torch, so that config errors appear at once.
 
 - ``schema``: ``RunConfig`` and elastic_train's own sections
+- ``diloco_schema``: the [diloco] section
 - ``scheduler_schema``: the [scheduler] section
 - ``slurm_schema``: [scheduler.slurm]
 - ``kubernetes_schema``: [scheduler.kubernetes]
@@ -51,6 +52,7 @@ This package does not import torch, so that config errors appear at once.
 """
 
 from elastic_train.config.derived import digest
+from elastic_train.config.diloco_schema import DilocoConfig
 from elastic_train.config.errors import ConfigError, EnvironmentProblem
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.config.keys import to_toml
@@ -65,7 +67,6 @@ from elastic_train.config.model_schema import ModelConfig
 from elastic_train.config.scheduler_schema import SchedulerConfig
 from elastic_train.config.schema import (
     DashboardConfig,
-    DilocoConfig,
     FaultsConfig,
     LighthouseConfig,
     OrchestratorConfig,

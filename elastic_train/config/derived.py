@@ -58,6 +58,7 @@ _LATER = (
     "optimizer.stochastic_rounding",
     "validation.holdout",
     "diloco.outer_warmup",
+    "diloco.grace_s",
 )
 
 

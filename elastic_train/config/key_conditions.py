@@ -230,6 +230,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "lighthouse.join_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.heartbeat_timeout_ms": KeyRule(when=_OWN_LIGHTHOUSE),
         "lighthouse.quorum_tick_ms": KeyRule(when=_OWN_LIGHTHOUSE),
+        "diloco.grace_s": KeyRule(when=_ELASTIC & _OWN_LIGHTHOUSE, is_error=True),
         "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0)),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
         "diloco.bucket_mb": KeyRule(when=_ELASTIC),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from elastic_train.config.diloco_schema import DilocoConfig
 from elastic_train.config.legacy_schema import (
     ExperimentalConfig,
     FaultToleranceConfig,
@@ -13,7 +14,6 @@ from elastic_train.config.legacy_schema import (
 from elastic_train.config.scheduler_schema import SchedulerConfig
 from elastic_train.config.section import (
     Count,
-    Decay,
     Fraction,
     Name,
     NonNegative,
@@ -116,86 +116,6 @@ class LighthouseConfig:
     restarts: Count = 5
     """Restart budget of the process of Lighthouse and registry, which keeps its address; beyond it the run ends. It
     refills by one after each recovery.forgive_after_s without a failure. recovery.backoff_* set the delays."""
-
-
-@section
-class DilocoConfig:
-    """The outer sync: how replicas average what they learned."""
-
-    engine: Literal["elastic", "torchft"] = "elastic"
-    """Implementation of the sync. elastic: a replica that dies costs the others no inner step. torchft: torchft's
-    DiLoCo, which rolls back to the last sync if a sync fails."""
-
-    sync_every: PositiveInt = 20
-    """The averaging interval, H in DiLoCo. Inner steps from one outer sync to the next."""
-
-    interval: Literal["steps", "time"] = "steps"
-    """Sync after equal steps or equal time. With time, fast replicas do not wait for slow ones, and sync_every is the
-    mean number of steps."""
-
-    weighting: Literal["tokens", "uniform"] = "tokens"
-    """Weight of a replica in the average: the tokens that it trained since the last sync, or the same for all."""
-
-    outer_lr: Positive = 0.7
-    """Learning rate of the outer optimizer, which is SGD on the averaged pseudo-gradient. The default holds only if
-    diloco.outer_momentum is set. If neither is, the run chooses both from its replicas and its number of syncs, and
-    also diloco.outer_warmup and optimizer.beta2 unless they are set. A resumed run keeps what it had."""
-
-    outer_momentum: Decay = 0.9
-    """Momentum of the outer optimizer. The default holds only if diloco.outer_lr is set; else the run chooses both."""
-
-    outer_warmup: Count = 0
-    """Syncs over which the outer momentum rises to its value. The run chooses it together with diloco.outer_lr."""
-
-    outer_nesterov: bool = True
-    """Use Nesterov momentum in the outer optimizer."""
-
-    outer_weight_decay: NonNegative = 0.0
-    """Weight decay of the outer optimizer."""
-
-    fragments: PositiveInt = 1
-    """Parts of the model that sync in turn, spread over the interval (Streaming DiLoCo)."""
-
-    overlap_steps: Count = 0
-    """Inner steps that overlap with a sync before its result is applied; torchft's fragment_sync_delay."""
-
-    merge_alpha: Fraction = 0.0
-    """Fraction of its own parameters that a replica keeps when it applies the result of a sync; torchft's
-    fragment_update_alpha."""
-
-    compression: Literal["none", "bf16", "int8", "int4"] = "none"
-    """Quantization of the data that replicas exchange. The rounding error is added to the next exchange (error
-    feedback)."""
-
-    bucket_mb: PositiveInt = 32
-    """Bucket size: megabytes sent in one collective. Larger buckets are faster and take more memory."""
-
-    anchor_device: Literal["host", "device"] = "host"
-    """Location of the anchor (the parameters of the last sync) and the outer optimizer: host memory or the accelerator.
-    The accelerator is faster, and needs 16 bytes for each parameter of a rank."""
-
-    backend: Literal["auto", "gloo", "nccl"] = "auto"
-    """Collective backend between replicas: gloo through host memory, or nccl (RCCL on AMD). auto means gloo on every
-    device. nccl on CUDA needs torch 2.14 or newer."""
-
-    timeout_s: Positive = 60.0
-    """Timeout of one collective between replicas. The first one of a new group includes the set-up of NCCL or RCCL."""
-
-    quorum_timeout_s: Positive = 3600.0
-    """Timeout of the wait for a quorum. It is long, because a request is meant to stay pending."""
-
-    connect_timeout_s: Positive = 10.0
-    """Timeout for connecting to the Lighthouse or a peer's manager, and for setting up gloo between replicas."""
-
-    quorum_retries: Count = 36000
-    """Retries of a failed request to the Lighthouse, for example while it restarts. The elastic engine retries until
-    diloco.quorum_timeout_s instead."""
-
-    manager_port: Port = 0
-    """Port of each replica's torchft manager; 0: any free port."""
-
-    max_retries: Count = 10
-    """Consecutive failed syncs that a replica tolerates before it restarts."""
 
 
 @section
@@ -470,6 +390,11 @@ class RunConfig:
         if not is_relayed or scaled_ms > max(_KNOWN_DEATH_MS, timeout_ms // 2):
             return timeout_ms
         return min(timeout_ms, max(_KNOWN_DEATH_MS, scaled_ms))
+
+    @property
+    def relays_heartbeats(self) -> bool:
+        """Whether replicas send heartbeats to the registry, which passes them on to the Lighthouse."""
+        return self.diloco.grace_s is not None or self.known_death_ms < self.lighthouse.heartbeat_timeout_ms
 
     @property
     def finish_s(self) -> float:

@@ -17,6 +17,7 @@ from typing import Any
 
 from elastic_train.diloco.attempt import AttemptResult, LiveMemberMissing
 from elastic_train.diloco.engine import FaultHook
+from elastic_train.diloco.grace import has_majority
 from elastic_train.diloco.in_doubt import AttemptLog, Resolution, resolve
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peers import Peers
@@ -230,6 +231,12 @@ class CommitProtocol:
             what(self._attempt_log, attempt)
 
 
+def failure_reason(control: ReplicaGroup, attempted: AttemptResult, decided: CommitResult) -> tuple[bool, str]:
+    """Return whether the guard stopped the attempt (the same on all ranks), and the failure's message."""
+    guarded = control.broadcast([int(isinstance(attempted.error, LiveMemberMissing))]).wait()[0]
+    return bool(guarded), decided.why if attempted.error is None else str(attempted.error)
+
+
 def _fingerprint(attempted: AttemptResult) -> int:
     """Return a checksum that differs between ranks with different quorums or reports."""
     key = attempted.formed.key if attempted.formed is not None else 0
@@ -352,6 +359,13 @@ class MemberGuard:
         """Return the slots of absent members that have not reached the sync yet."""
         return self._peers.still_training(self._absent(rows))
 
+    def is_surplus(self, rows: Sequence[MemberReport], slot: int) -> bool:
+        """Return on rank 0 whether the absent members wait for a quorum, and make a majority with the lower slots."""
+        if self._rank != 0 or self.still_training(rows):
+            return False
+        absent = sum(not self._peers.is_dead(*member) for member in self._absent(rows))
+        return absent > 0 and 2 * (absent + sum(row.slot < slot for row in rows)) > absent + len(rows)
+
     def wait_reason(self) -> str:
         """Return why the quorum has not formed yet, for the log."""
         slots = " ".join(map(str, self._peers.still_training(self._absent(()), confirm=False)))
@@ -365,3 +379,25 @@ class MemberGuard:
         return [
             member for member in self._committed_state.members or self._peers.registered() if member[0] not in present
         ]
+
+
+class MajorityGuard(MemberGuard):
+    """The guard with ``diloco.grace_s``. A quorum needs a majority of the last commit, or else every living replica."""
+
+    def check(self, rows: list[MemberReport], outer_step: int) -> None:
+        """Raise ``LiveMemberMissing`` on rank 0 if it has neither."""
+        members = self._committed_state.members
+        # A member that is behind does not know the last commit, and has no vote.
+        if self._rank != 0 or outer_step < max(row.outer_step for row in rows) or has_majority(rows, len(members)):
+            return
+        slot = self._peers.may_commit_elsewhere({row.slot for row in rows}, members, outer_step)
+        if slot is not None:
+            raise LiveMemberMissing(f"this quorum lacks replica {slot}, and has no majority of the last commit")
+
+    def still_training(self, rows: Sequence[MemberReport]) -> list[int]:
+        """Return none: the next quorum may have a majority without them."""
+        return []
+
+    def is_surplus(self, rows: Sequence[MemberReport], slot: int) -> bool:
+        """Return False: any majority may commit."""
+        return False

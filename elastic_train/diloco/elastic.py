@@ -7,7 +7,6 @@ contribution. ``docs/diloco.md`` describes the algorithm and every failure.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import NoReturn
@@ -15,12 +14,15 @@ from typing import NoReturn
 import torch
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.attempt import (
-    AttemptResult,
-    LiveMemberMissing,
-    NonFiniteMean,
+from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
+from elastic_train.diloco.commit import (
+    CommitOutcome,
+    CommitResult,
+    CommittedState,
+    MajorityGuard,
+    MemberGuard,
+    failure_reason,
 )
-from elastic_train.diloco.commit import CommitOutcome, CommitResult, CommittedState, MemberGuard
 from elastic_train.diloco.engine import (
     Diverged,
     Interval,
@@ -35,6 +37,7 @@ from elastic_train.diloco.engine import (
     Trained,
     TrainerHooks,
 )
+from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.outer_state import FlatFragment
@@ -46,13 +49,9 @@ from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.sync_phases import SyncPhases
-from elastic_train.diloco.votes_and_weights import (
-    Excess,
-    MemberReport,
-    MemberStatus,
-)
+from elastic_train.diloco.votes_and_weights import Excess, MemberReport, MemberStatus
 from elastic_train.exchange.group import Group
-from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
+from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
@@ -133,7 +132,10 @@ class ElasticEngine(OuterSync):
             timeout_s=identity.transfers.timeout_s,
             remains=memory.remains if memory is not None else None,
         )
-        self._guard = MemberGuard(self._committed_state, self._peers, control.rank)
+        self._pacer: Pacer | None = None
+        if config.grace_s is not None:
+            self._pacer = Pacer(config.grace_s, self._interval, control, self._peers, self._peer_endpoint)
+        self._guard = (MajorityGuard if self._pacer else MemberGuard)(self._committed_state, self._peers, control.rank)
         self._phases = SyncPhases(
             identity,
             config=config,
@@ -145,12 +147,12 @@ class ElasticEngine(OuterSync):
             peer_endpoint=self._peer_endpoint,
             attempt_log=attempt_log,
             guard=self._guard,
+            pacer=self._pacer,
             publisher=self._publisher,
             hooks=hooks,
             sync_events=sync_events,
             memory=memory,
         )
-        self._pause = threading.Event()
         self._early = False
         """A quorum request is pending in mid-interval. The interval ends with the step in which the quorum arrives."""
         self._ahead: PeerState | None = None
@@ -185,13 +187,13 @@ class ElasticEngine(OuterSync):
         self._phases.open(self._make_quorum_request())
 
     def enter(self) -> None:
-        self._register()
+        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.alive)
         self.settled()
 
     def join(self) -> Sync:
         # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
         self._phases.close()
-        self._register()
+        self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.alive)
         healed = self._heal(0, None)
         if healed is None:
             raise NoPeerState(f"no donor delivered a state within {self._identity.transfers.timeout_s:g} s")
@@ -206,6 +208,10 @@ class ElasticEngine(OuterSync):
     def step_ended(self, trained: Trained) -> None:
         interval, phases = self._interval, self._phases
         interval.add(trained)
+        if self._pacer is not None and not phases.in_background:
+            self._ahead = self._pacer.step_ended(phases.overlap_of(self.outer_step))
+            if self._ahead is not None:
+                return
         if self._early and not phases.in_background:
             fired, self._ahead = self._waiter.poll(phases.request, self.outer_step)
             if fired and self._ahead is None:
@@ -268,15 +274,6 @@ class ElasticEngine(OuterSync):
         self._peer_endpoint.close()
         self._phases.close()
 
-    def _register(self) -> None:
-        """Register this replica, and retry while the registry is down."""
-        end = time.monotonic() + self._config.quorum_timeout_s
-        while not self._peer_endpoint.register():
-            self._hooks.alive()
-            if self._control.any(time.monotonic() > end):
-                raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
-            self._pause.wait(FAST_POLL_S)
-
     # -- the retry loop --------------------------------------------------------------------------------------------
 
     def _sync(self) -> Sync:
@@ -313,8 +310,12 @@ class ElasticEngine(OuterSync):
             if sync is not None:
                 return self._rejoin(sync)
             self._phases.recheck()
-            guarded, cause = self._failure_reason(attempted, decided)
+            guarded, cause = failure_reason(self._control, attempted, decided)
             if guarded:
+                if guarded_s and self._control.any(self._guard.is_surplus(attempted.rows, self._identity.slot)):
+                    self._peer_endpoint.set_at_sync(False)
+                    self._waiter.hold_back(min(time.monotonic() - arrived, self._config.connect_timeout_s))
+                    self._peer_endpoint.set_at_sync(True)
                 if (sync := self._wait_for_absent(began, attempted.rows)) is not None:
                     return self._rejoin(sync)
                 guarded_s += time.monotonic() - arrived
@@ -360,13 +361,6 @@ class ElasticEngine(OuterSync):
     def _waiting(self) -> None:
         self._sync_events.waits("the quorum", self._guard.wait_reason)
         self._hooks.waiting()
-
-    def _failure_reason(self, attempted: AttemptResult, decided: CommitResult) -> tuple[bool, str]:
-        """Return whether the guard stopped the attempt (the same on all ranks), and the failure's message."""
-        guarded = self._control.broadcast([int(isinstance(attempted.error, LiveMemberMissing))]).wait()[0]
-        if attempted.error is not None:
-            return bool(guarded), str(attempted.error)
-        return bool(guarded), decided.why
 
     # -- a state from a peer ---------------------------------------------------------------------------------------
 
@@ -484,10 +478,17 @@ class ElasticEngine(OuterSync):
         return caught_up
 
     def _rejoin(self, sync: Sync) -> Sync:
-        """Request a quorum right after loading a peer's state. Training goes on until the quorum arrives."""
+        """Request a quorum right after loading a peer's state. Training goes on until the quorum arrives.
+
+        With a grace window it requests one only at its sync, since a quorum would wait for its inner step.
+        """
         if self.outer_step < self._interval.schedule.outer_steps:
             # The donors may have formed groups without this replica.
             self._phases.request.rebuild_group(broken=True)
+            if self._pacer is not None:
+                self._phases.set_voters(0)
+                self._pacer.rejoined(has_requested=self._phases.request.pending)
+                return sync
             self._phases.request_quorum()
             self._early = True
             self._waiter.start(SLOW_POLL_S)

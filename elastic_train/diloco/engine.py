@@ -365,6 +365,10 @@ class Interval:
         """Inner steps since the last outer step."""
         self.quota = schedule.quota(schedule.first)
         """Inner steps after which this interval ends at the latest."""
+        self.is_hurried = False
+        """Whether the quota is what fits before the peers' sync. Then no inner step overlaps with that sync."""
+        self.pace_s = 0.0
+        """``step_s`` of the last interval that had an inner step."""
         self.tokens = 0
         """Tokens that this replica has trained in this incarnation."""
         self._settled = 0
@@ -445,6 +449,7 @@ class Interval:
         self.lr_sums = [lr_sum + trained.lr for lr_sum in self.lr_sums]
         self._seconds += trained.seconds
         self._timed += 1
+        self.pace_s = self.step_s
         if trained.loss is not None:
             self._losses.append((trained.loss, step))
         if trained.grad_norm is not None:
@@ -453,6 +458,10 @@ class Interval:
     def end_after(self, steps: int) -> None:
         """End this interval ``steps`` inner steps from now."""
         self.quota = self.done + steps
+
+    def hurry(self, steps: int) -> None:
+        """Give the interval that has just begun at most ``steps`` inner steps, and no overlap."""
+        self.quota, self.is_hurried = min(self.quota, steps), True
 
     def leave_out(self, steps: int, at_least: int = 1) -> None:
         """Shorten this interval by ``steps`` inner steps, to no fewer than ``at_least``."""
@@ -463,7 +472,7 @@ class Interval:
         nominal = self.schedule.quota(outer_step)
         self.outer_step = outer_step
         self.quota = nominal if quota is None or nominal == 0 else quota
-        self.done = 0
+        self.done, self.is_hurried = 0, False
         self._seconds, self._timed = 0.0, 0
         self._losses.clear()
         self._grad_norm = None

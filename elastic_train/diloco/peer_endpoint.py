@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from elastic_train.diloco.engine import SyncListener
@@ -11,10 +12,12 @@ from elastic_train.diloco.in_doubt import AttemptLog, AttemptReply
 from elastic_train.diloco.peers import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.lighthouse.members import ReplicaProgress
-from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.lighthouse.registry_client import RegistryClient, RegistryUnreachable
 from elastic_train.peer_ckpt.channel import Channels
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
+
+_RETRY_S = 0.2
 
 
 def status_of(
@@ -59,6 +62,9 @@ class PeerEndpoint:
         self._reported = (-1, 0)
         self._left = False
         self._at_sync = False
+        self._voters = 0
+        self._expected = (0.0, 0.0)
+        """When it will reach its next sync, on the monotonic clock, and the seconds of an inner step."""
         self._progress: ReplicaProgress | None = None
         """The last that was sent to the registry."""
         self._notifying = threading.Lock()
@@ -89,6 +95,15 @@ class PeerEndpoint:
             registered = self._registry.register(self._identity.slot, self._identity.incarnation, addresses)
         return bool(self._control.broadcast([int(registered)]).wait()[0])
 
+    def register_within(self, timeout_s: float, alive: Callable[[], None]) -> None:
+        """As ``register``, but retry while the registry is down. Raises RegistryUnreachable."""
+        end, pause = time.monotonic() + timeout_s, threading.Event()
+        while not self.register():
+            alive()
+            if self._control.any(time.monotonic() > end):
+                raise RegistryUnreachable("the registry did not answer within diloco.quorum_timeout_s")
+            pause.wait(_RETRY_S)
+
     def show(self, outer_step: int, state_hash: int) -> None:
         """Set the state that status responses report. Before the first call they report none."""
         self._reported = (outer_step, state_hash)
@@ -98,6 +113,14 @@ class PeerEndpoint:
         """Set whether the replica has requested a quorum since its last commit."""
         self._at_sync = at_sync
         self._report_progress()
+
+    def set_voters(self, voters: int) -> None:
+        """Set ``ReplicaProgress.voters`` for the next report."""
+        self._voters = voters
+
+    def expect_sync(self, steps: int, step_s: float) -> None:
+        """Show that the replica will reach its next sync after ``steps`` inner steps of ``step_s`` each."""
+        self._expected = (time.monotonic() + steps * step_s, step_s)
 
     def holds(self, header: Mapping[str, Any]) -> None:
         """Notify the registry that all ranks serve this state, or are about to. Runs in a background thread.
@@ -127,7 +150,9 @@ class PeerEndpoint:
         self.server.close()
 
     def _report_progress(self) -> None:
-        progress = ReplicaProgress(self._identity.incarnation, self._reported[0], self._at_sync, self._left)
+        progress = ReplicaProgress(
+            self._identity.incarnation, self._reported[0], self._at_sync, self._left, self._voters
+        )
         if self._control.rank == 0 and progress != self._progress:
             self._progress = progress
             self._registry.report_progress(self._identity.slot, progress)
@@ -135,7 +160,8 @@ class PeerEndpoint:
     def _status(self, attempt: str, dead: frozenset[int]) -> Mapping[str, Any]:
         """Called in a thread of the server."""
         outer_step, state_hash = self._reported
-        return status_of(
+        sync_at, step_s = self._expected
+        status = status_of(
             slot=self._identity.slot,
             incarnation=self._identity.incarnation,
             outer_step=outer_step,
@@ -144,6 +170,11 @@ class PeerEndpoint:
             at_sync=self._at_sync,
             answer=self._attempt_log.answer(attempt, dead),
         )
+        return {
+            **status,
+            "sync_in_us": round(max(0.0, sync_at - time.monotonic()) * 1e6),
+            "step_us": round(step_s * 1e6),
+        }
 
     def _served(self, header: Mapping[str, Any], joiner: str) -> None:
         """Called in a thread of the server."""

@@ -187,6 +187,42 @@ class Peers:
         # A peer that left at a later step holds a commit that must not be repeated with another result.
         return int(status["outer_step"]) if status["outer_step"] >= at_least + int(status["left"]) else None
 
+    def may_commit_elsewhere(
+        self, present: Collection[int], members: Collection[Member], outer_step: int
+    ) -> int | None:
+        """Return the slot of a replica outside ``present`` that may commit after ``outer_step``, or have done so.
+
+        That is each of ``members`` and of the registered replicas, unless it is known to be dead, or answers that it
+        has no state or has left without a later one. Silence proves nothing.
+        """
+        # One version of the membership: a joiner registers before its donor dies.
+        roll = self._registry.roll()
+        for slot, incarnation in sorted({*members, *((slot, entry.incarnation) for slot, entry in roll.peers.items())}):
+            if slot in present or roll.is_dead(slot, incarnation):
+                continue
+            entry = roll.peers.get(slot)
+            status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S) if entry else None
+            if status is None or status["incarnation"] != incarnation:
+                return slot
+            if status["outer_step"] > (outer_step if status["left"] else -1):
+                return slot
+        return None
+
+    def is_reported(self, at_least: int) -> bool:
+        """Return whether a replica has reported outer step ``at_least`` or a later one; sends no request."""
+        return any(report.outer_step >= at_least for report in self._registry.bulletin.progress.values())
+
+    def time_to_sync(self, outer_step: int) -> tuple[float, float]:
+        """Return the seconds until a voter of ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
+        reports, known = self._reports(), self._registry.known.peers
+        voters = [slot for slot, report in reports.items() if report.voters and report.outer_step == outer_step]
+        for slot in _some([slot for slot in voters if slot in known], _ASKED):
+            status = self._client.replica_status(known[slot].addresses[0]) or {}
+            left_us, step_us = status.get("sync_in_us"), status.get("step_us")
+            if status.get("outer_step") == outer_step and type(left_us) is int and type(step_us) is int:
+                return left_us / 1e6, step_us / 1e6
+        return 0.0, 0.0
+
     def registered(self) -> list[Member]:
         """Return the registered replicas, including this one."""
         return [(slot, entry.incarnation) for slot, entry in self._registry.peers().items()]

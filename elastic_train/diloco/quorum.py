@@ -10,6 +10,7 @@ from __future__ import annotations
 import concurrent.futures
 import hashlib
 import logging
+import random
 import re
 import secrets
 import socket
@@ -96,8 +97,8 @@ class UniqueQuorumClient:
     Either all members keep their group, or all rebuild it under the same new key. The Lighthouse's quorum number cannot
     decide that: a restarted Lighthouse counts from 1, and replica ids survive restarts.
 
-    So a member stamps its request unless its last attempt committed in an intact group. The stamp is a random number
-    above the bits of the outer step. Every member receives the greatest step, and with it the stamp.
+    So a member stamps its request unless all members committed its last attempt in an intact group. The stamp is a
+    random number above the bits of the outer step. Every member receives the greatest step, and with it the stamp.
 
     Without a stamp, a member rebuilds its group if it was in another group or is behind. Then all members do: only a
     commit moves a member without a stamp, and that commit left the others behind.
@@ -209,7 +210,7 @@ class QuorumRequest:
     def rebuild_group(self, broken: bool) -> None:
         """Set whether the next quorum must rebuild its group, even with the same members.
 
-        It must, unless the last attempt committed in an intact group and this replica is still at that commit.
+        It must, unless all members committed the last attempt in an intact group, and this replica is still there.
         """
         self._client.stamp(broken)
 
@@ -306,6 +307,17 @@ class QuorumWaiter:
             if decision != _WAIT:
                 return None if decision == _GO else PeerState.from_ints(source)
             self._waiting()
+
+    def hold_back(self, attempt_s: float) -> None:
+        """Wait until the next attempt, which takes about ``attempt_s``, has been made without this replica.
+
+        A request that is older than the join timeout gets a quorum with the first bare majority. A member that asked a
+        moment later would have the next such request, and so on for ever. This way none is pending after that attempt.
+        """
+        end, pause = time.monotonic() + random.SystemRandom().uniform(2, 3) * attempt_s, threading.Event()
+        while self._control.any(time.monotonic() < end):
+            self._waiting()
+            pause.wait(_LONG_PAUSE_S)
 
     def _found(self, outer_step: int) -> PeerState | None:
         found = self._poller.found if self._poller is not None else None

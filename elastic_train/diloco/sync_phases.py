@@ -33,6 +33,7 @@ from elastic_train.diloco.engine import (
     SyncListener,
     TrainerHooks,
 )
+from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
@@ -46,6 +47,7 @@ from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.votes_and_weights import (
     OUTLIER_RATIO,
     MemberReport,
+    MemberStatus,
     excess,
     float_bits,
     float_of,
@@ -80,6 +82,7 @@ class SyncPhases:
         peer_endpoint: PeerEndpoint,
         attempt_log: AttemptLog,
         guard: MemberGuard,
+        pacer: Pacer | None,
         publisher: SnapshotPublisher,
         hooks: TrainerHooks,
         sync_events: SyncListener,
@@ -94,6 +97,8 @@ class SyncPhases:
         self._peers = peers
         self._peer_endpoint = peer_endpoint
         self._guard = guard
+        self._pacer = pacer
+        self._is_voter = False
         self._publisher = publisher
         self._hooks = hooks
         self._sync_events = sync_events
@@ -166,7 +171,13 @@ class SyncPhases:
         The last interval has none, because no later sync would include them.
         """
         schedule = self._interval.schedule
-        return 0 if schedule.start(outer_step + 1) == schedule.steps else self._config.overlap_steps
+        is_hurried = self._interval.is_hurried and outer_step == self._interval.outer_step
+        return 0 if is_hurried or schedule.start(outer_step + 1) == schedule.steps else self._config.overlap_steps
+
+    def set_voters(self, voters: int) -> None:
+        """Count this replica as one of the last commit's ``voters``; 0: as none. Only a grace window needs it."""
+        self._is_voter = voters > 0
+        self._peer_endpoint.set_voters(voters)
 
     def capture(self, *, store: bool) -> Contribution:
         """Capture this replica's contribution, with one report for all its ranks."""
@@ -188,7 +199,7 @@ class SyncPhases:
             state_hash=self._committed_state.state_hash,
             slot=self._identity.slot,
             incarnation=self._identity.incarnation,
-            step_us=round(interval.step_s * 1e6),
+            step_us=round(interval.pace_s * 1e6),
             config_digest=self._identity.config_digest,
             layout_digest=self._layout_digest,
             id_base=0,
@@ -203,6 +214,7 @@ class SyncPhases:
             usual_largest=usual[1],
             lenient=self.repeated == interval.outer_step or not recent.knows(interval.fragment),
             rereads=interval.tokens - interval.unsettled_of(interval.fragment) < self._rereads_until,
+            is_voter=self._is_voter,
         )
         # Step times differ between ranks, so all use the report of rank 0.
         row = MemberReport.from_ints(self._control.broadcast(row.to_ints()).wait())
@@ -259,7 +271,11 @@ class SyncPhases:
             and (feedback := self._feedback[mine.fragment]) is not None
         ):
             feedback.abort()
-        is_intact = decided.unbroken and decided.commit_outcome is CommitOutcome.COMMITTED
+        if self._is_voter and self._control.any(bool(attempted.statuses) and attempted.status is not MemberStatus.OK):
+            self.set_voters(0)
+        # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
+        has_all = len(attempted.counted) == len(attempted.rows)
+        is_intact = decided.unbroken and decided.commit_outcome is CommitOutcome.COMMITTED and has_all
         self.request.rebuild_group(broken=not is_intact or self._control.any(self._group.is_worn))
         return decided
 
@@ -285,7 +301,7 @@ class SyncPhases:
         if (feedback := self._feedback[mine.fragment]) is not None:
             feedback.commit()
         interval.settle(mine.fragment, mine.trained, mine.row.lr_sum)
-        interval.begin(outer_step, self._next_quota(counted))
+        self._begin_interval(outer_step, counted)
         labels = [row.labels for row in counted]
         return Sync(
             kind=SyncKind.COMMITTED,
@@ -318,7 +334,7 @@ class SyncPhases:
         else:
             finite = self._control.all(bool(torch.isfinite(mine.stored.sum())))
             row = replace(mine.row, finite=mine.row.finite and finite)
-        self._contribution = replace(mine, row=row)
+        self._contribution = replace(mine, row=replace(row, is_voter=self._is_voter))
 
     def cancel(self) -> bool:
         """Cancel an attempt that still waits for its quorum, on all ranks or on none. The request stays pending."""
@@ -429,6 +445,9 @@ class SyncPhases:
     def _on_quorum(self, number: int, rows: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""
         self._sync_events.wait_ended()
+        if self._pacer is not None:
+            # If this replica hangs in the attempt, it is late for the next one.
+            self._peer_endpoint.set_at_sync(False)
         self._sync_events.quorum(number, [row.slot for row in rows])
         if self._join_is_due:
             self._join_is_due = False
@@ -442,14 +461,17 @@ class SyncPhases:
         self._committed_state.retired += tuple(slots)
         return tuple(slots)
 
-    def _next_quota(self, counted: Sequence[MemberReport]) -> int | None:
-        """Return this replica's inner steps until the next sync, or None for the nominal number."""
-        length = self._interval.schedule.quota(self._interval.outer_step + 1)
-        if self._config.interval == "steps" or length == 0:
-            return None
-        shares = steps_until_sync([row.step_us / 1e6 for row in counted], length)
+    def _begin_interval(self, outer_step: int, counted: Sequence[MemberReport]) -> None:
+        """Begin the interval after a commit, with this replica's quota of inner steps."""
+        length, overlap = self._interval.schedule.quota(outer_step), self.overlap_of(outer_step)
+        step_s, quotas = [row.step_us / 1e6 for row in counted], [length] * len(counted)
+        if self._config.interval == "time" and length:
+            quotas = [max(share, overlap + 1) for share in steps_until_sync(step_s, length)]
         mine = next(i for i, row in enumerate(counted) if row.slot == self._identity.slot)
-        return max(shares[mine], self.overlap_of(self._interval.outer_step + 1) + 1)
+        self._interval.begin(outer_step, quotas[mine])
+        if self._pacer is not None:
+            self.set_voters(len(counted))
+            self._pacer.committed(step_s, quotas, mine, overlap)
 
 
 def _digest(fragments: Sequence[FlatFragment]) -> int:

@@ -104,6 +104,8 @@ class MemberReport(IntRecord):
     """The last syncs prove little: there are none, or it has trained this interval twice."""
     rereads: bool = False
     """It was fenced as an outlier on some of this data, which may have been the cause."""
+    is_voter: bool = False
+    """With ``diloco.grace_s``: it committed its outer step itself, and has not abstained or loaded a state since."""
 
 
 class MemberStatus(Enum):

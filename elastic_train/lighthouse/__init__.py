@@ -7,6 +7,7 @@
 - ``forwarding``: the listener and the byte copying of gate and tunnel
 - ``members``: the registry's data: addresses, ended incarnations, progress, donor lists
 - ``registry``: the registry and its HTTP server
+- ``grace_window``: decides when a quorum stops waiting for late replicas
 - ``donor_choice``: chooses the donors of a joiner
 - ``registry_client``: the client that replicas and the controller use
 - ``link``: a client's one connection to the registry

@@ -23,6 +23,7 @@ from monarch.actor import Actor, concurrent_endpoint
 from elastic_train.config import RunConfig
 from elastic_train.lighthouse.forwarding import LOOPBACK
 from elastic_train.lighthouse.gate import Gate, gate_tls
+from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
@@ -119,6 +120,7 @@ class LighthouseServices:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         self._config = config.lighthouse
         self._timeout_ms = config.known_death_ms
+        self._grace_s = config.diloco.grace_s
         self._token = token
         self._tls = tls
         self._gate_tls = gate_tls(config.lighthouse)
@@ -147,7 +149,9 @@ class LighthouseServices:
                 on_stranger=on_stranger,
             )
             lighthouse, direct = _url(config.host, self._gate.port), _url(LOOPBACK, inner)
-        if self._timeout_ms < config.heartbeat_timeout_ms:
+        if self._grace_s is not None:
+            self._relay = HeartbeatRelay.with_grace(direct, self._registry, self._timeout_ms, self._grace_s)
+        elif self._timeout_ms < config.heartbeat_timeout_ms:
             self._relay = HeartbeatRelay(direct, self._registry.alive, self._timeout_ms)
         return Listening(lighthouse=lighthouse, registry=self._registry.url, process=_this_process())
 
@@ -204,6 +208,13 @@ class HeartbeatRelay:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._send, name="heartbeat relay", daemon=True)
         self._thread.start()
+
+    @classmethod
+    def with_grace(cls, lighthouse: str, registry: RegistryServer, timeout_ms: int, grace_s: float) -> HeartbeatRelay:
+        """Return a relay that has the Lighthouse drop late replicas too. Their Managers must send no heartbeats."""
+        # The Lighthouse's own timeout is the end of the window.
+        window = GraceWindow(grace_s - timeout_ms / 1000)
+        return cls(lighthouse, lambda: registry.alive(window), timeout_ms)
 
     def close(self) -> None:
         """Stop sending."""

@@ -97,6 +97,8 @@ class ReplicaProgress(NamedTuple):
     """Whether it has requested a quorum since its last commit."""
     left: bool
     """Whether it commits nothing more."""
+    voters: _Count = 0
+    """With ``diloco.grace_s``, the number of the last commit's members, if it counts as one; else 0."""
 
 
 @dataclass(frozen=True, kw_only=True)

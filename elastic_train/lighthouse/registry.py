@@ -17,6 +17,7 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.event_types import REPLICA_LIMIT
 from elastic_train.lighthouse.bulletin import Bulletin
 from elastic_train.lighthouse.donor_choice import DonorRequest, HeldState, Holder, Leases, choose
+from elastic_train.lighthouse.grace_window import GraceWindow
 from elastic_train.lighthouse.link import LINK_ROUTE
 from elastic_train.lighthouse.link_server import LinkServer
 from elastic_train.lighthouse.members import (
@@ -85,15 +86,20 @@ class Registry:
             if not self.roll.is_dead(slot, incarnation):
                 self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
 
-    def alive(self) -> list[str]:
-        """Return torchft's ids of the replicas that count as alive."""
+    def alive(self, window: GraceWindow | None = None) -> list[str]:
+        """Return torchft's ids of the replicas that count as alive; once ``window`` is over, without the late ones."""
         with self._guard:
             now = self._clock.monotonic()
-            return [
-                replica_id
+            living = {
+                slot: replica_id
                 for slot, (incarnation, replica_id, until) in self._heartbeats.items()
                 if now < until and not self.roll.is_dead(slot, incarnation)
-            ]
+            }
+        if window is not None:
+            reports = {slot: report for slot, report in self.bulletin.progress.items() if slot in living}
+            if window.is_over(reports.values(), now):
+                return [living[slot] for slot, report in reports.items() if report.at_sync]
+        return list(living.values())
 
     def retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""
@@ -218,9 +224,9 @@ class RegistryServer:
         """``http://host:port``; with ``tls``: ``https://host:port``."""
         return self._server.address
 
-    def alive(self) -> list[str]:
+    def alive(self, window: GraceWindow | None = None) -> list[str]:
         """As ``Registry.alive``."""
-        return self._registry.alive()
+        return self._registry.alive(window)
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
@@ -305,7 +311,8 @@ def _progress(body: dict[str, Any]) -> ReplicaProgress:
     at_sync, left = body.get("at_sync"), body.get("left")
     if not isinstance(at_sync, bool) or not isinstance(left, bool):
         raise BadRequest("at_sync and left must be true or false")
-    return ReplicaProgress(_number(body, "incarnation"), _number(body, "outer_step", least=-1), at_sync, left)
+    voters = _number(body, "voters") if "voters" in body else 0
+    return ReplicaProgress(_number(body, "incarnation"), _number(body, "outer_step", least=-1), at_sync, left, voters)
 
 
 def _donor_request(body: dict[str, Any]) -> DonorRequest:

@@ -238,7 +238,7 @@ def _make_quorum_request(
     _await_lighthouse(trainer, hooks, address)
     registry = _registry_of(trainer)
     heartbeat = RegistryHeartbeat(registry, address, incarnation.number, config.lighthouse.heartbeat_timeout_ms)
-    if address.rank == 0 and config.known_death_ms < config.lighthouse.heartbeat_timeout_ms:
+    if address.rank == 0 and config.relays_heartbeats:
         heartbeat.start()
     return QuorumRequest(
         make_manager(

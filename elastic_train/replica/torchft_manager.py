@@ -204,6 +204,9 @@ class HealingHooks:
 
 def heartbeat_period_s(config: RunConfig) -> float:
     """Return the seconds between a Manager's heartbeats: as long as the Lighthouse's timeout allows, if it is known."""
+    if config.diloco.grace_s is not None:
+        # The relay sends all but the first, so that it can withhold those of a late replica.
+        return _NEVER.total_seconds()
     if config.lighthouse.address:
         return _HEARTBEAT_S
     return max(_HEARTBEAT_S, config.known_death_ms / 1000 / MANAGER_HEARTBEATS_PER_TIMEOUT)

@@ -11,7 +11,8 @@ import pytest
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
 from scripts.faults.sync.checks import faults_of
-from scripts.faults.sync.spec import WorldSpec, brisk
+from scripts.faults.sync.families import FAMILIES, GRACE, partition, slowed
+from scripts.faults.sync.spec import Outage, WorldSpec, brisk
 from scripts.faults.sync.world import Account, World
 
 FSDP = WorldSpec(ranks=2, steps=120, diloco=brisk(sync_every=4))
@@ -154,3 +155,25 @@ def test_replicas_of_different_speed_train_for_the_same_time(run_dir: Path) -> N
     # From the second interval on, each has a length of its own; half as fast, half as many.
     fast, slow = trained[0][-1] - trained[0][0], trained[2][-1] - trained[2][0]
     assert 1.4 * slow < fast < 2.6 * slow
+
+
+def test_the_majority_goes_on_without_a_hung_replica_which_counts_again_later(run_dir: Path) -> None:
+    spec = replace(GRACE, steps=200, outages=(Outage(hung=frozenset({3}), longest_s=GRACE.bound_s),))
+    account = run(spec, run_dir)
+    without = [e["outer_step"] for e in told(account, "sync_committed") if 3 not in e["participants"]]
+    assert without
+    assert told(account, "caught_up", slot=3)
+    assert told(account, "sync_committed", slot=3)[-1]["outer_step"] > min(without)
+
+
+def test_a_slow_replica_trains_shorter_intervals_and_counts_in_every_fragment(run_dir: Path) -> None:
+    account = run(slowed(replace(FAMILIES["slow"], steps=100), 1, 5), run_dir)
+    counted = [e for e in told(account, "sync_committed", slot=1) if e["outer_step"] > 2]
+    assert {e["outer_step"] % 2 for e in counted} == {0, 1}
+    assert counted[0]["steps"] < counted[-1]["steps"] < 100
+
+
+def test_a_replica_that_was_left_out_commits_nothing_while_its_peers_are_silent(run_dir: Path) -> None:
+    account = run(replace(GRACE, steps=150, outages=partition(0, GRACE.replicas)), run_dir)
+    assert told(account, "caught_up", slot=0)
+    assert [0] not in [e["participants"] for e in told(account, "sync_committed")]

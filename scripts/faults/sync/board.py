@@ -14,7 +14,7 @@ from typing import Any
 _PAUSE_S = 0.005
 _FIELDS = 4
 _STAGE, _BEAT, _OUTER_STEP, _PORT = range(_FIELDS)
-_RELEASED, _OVER, _GLOBAL = range(3)
+_RELEASED, _OVER, _OUTAGE, _GLOBAL = range(4)
 
 
 class Stage(IntEnum):
@@ -86,6 +86,14 @@ class Board:
     def outer_step(self) -> int:
         """The newest that any rank has reached."""
         return int(max(self._cells[_GLOBAL + _OUTER_STEP :: _FIELDS]))
+
+    @property
+    def outage(self) -> int:
+        """The number of the present outage, as for ``WorldSpec.outage``."""
+        return int(self._cells[_OUTAGE])
+
+    def next_outage(self) -> None:
+        self._cells[_OUTAGE] += 1
 
     def release(self) -> None:
         self._cells[_RELEASED] = 1

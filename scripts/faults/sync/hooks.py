@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -25,6 +26,7 @@ from scripts.faults.sync.positions import Positions
 from scripts.faults.sync.spec import Place, WorldSpec
 
 _FLIPPED_BIT = 1 << 20
+_PAUSE_S = 0.01
 
 
 class ReplicaLog:
@@ -80,6 +82,8 @@ class WorldHooks:
         self.steps = 0
         """Inner steps of this incarnation."""
         self.outer_step = 0
+        self.participants: Sequence[int] = ()
+        """Of the last quorum."""
         self.included = False
         """Whether the last state that was followed had this replica's own contribution in it."""
         self.faults = LaggingPlan(
@@ -118,10 +122,23 @@ class WorldHooks:
     def flip_bit_of(self, fragment: FlatFragment) -> None:
         fragment.committed.anchor.view(torch.int32)[0].bitwise_xor_(_FLIPPED_BIT)
 
+    def is_cut_from(self, slot: int) -> bool:
+        apart = self._spec.outage(self._board.outage).apart
+        return (slot in apart) != (self._place.slot in apart)
+
+    def _is_hung(self) -> bool:
+        return self._place.slot in self._spec.outage(self._board.outage).hung
+
     # -- TrainerHooks
 
     def at_point(self, point: str) -> None:
         self.faults.passing(point, self.outer_step)
+        if point == "step" and self._is_hung():
+            self.waiting()
+            while self._is_hung():
+                time.sleep(_PAUSE_S)
+        if point == "reduce" and any(map(self.is_cut_from, self.participants)):
+            self.faults.abort_groups()
         if point == "quorum":
             self._board.wait_for_peers(self._place.slot, self._place.rank)
 
@@ -166,6 +183,7 @@ class WorldListener:
         self._hooks = hooks
 
     def quorum(self, number: int, participants: Sequence[int]) -> None:
+        self._hooks.participants = participants
         self._replica_log.tell("quorum", number=number, participants=sorted(participants))
 
     def waits(self, what: str, explain: Callable[[], str]) -> None:

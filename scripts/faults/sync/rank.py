@@ -25,10 +25,11 @@ from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
-from elastic_train.replica.torchft_manager import ended_among
+from elastic_train.replica.torchft_manager import ManagerAddress, RegistryHeartbeat, ended_among
 from scripts.faults.sync.board import Board, Stage
 from scripts.faults.sync.hooks import ReplicaLog, WorldHooks, WorldListener
 from scripts.faults.sync.model import build
+from scripts.faults.sync.outages import cut_requests
 from scripts.faults.sync.spec import HOST, Place, WorldSpec
 from scripts.testbed import nccl_like
 
@@ -39,6 +40,7 @@ _TRANSFER_TIMEOUT_S = 10.0
 _LOCAL_TIMEOUT_S = 30.0
 _FOREVER_S = 3600.0
 _RETRIES = 36000
+_HEARTBEAT_S = 0.1
 
 
 def events_of(folder: Path, slot: int) -> Path:
@@ -97,6 +99,8 @@ class WorldRank:
         )
         self._hooks = hooks = WorldHooks(spec, place, model, control, board, replica_log)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
+        if any(outage.apart for outage in spec.outages):
+            cut_requests(hooks.is_cut_from)
         hooks.faults.abort_groups = self._group.abort
         hooks.faults.poison, hooks.faults.corrupt = hooks.poison, hooks.corrupt
         hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
@@ -177,6 +181,7 @@ class WorldRank:
                 tokens=sync.tokens,
                 anchor_hash=anchor_hash,
                 bytes=sync.bytes,
+                t=round(time.monotonic(), 4),
                 wait_s=round(sync.wait_s, 4),
                 reduce_s=round(sync.reduce_s, 4),
             )
@@ -225,13 +230,22 @@ def make_quorum_request(spec: WorldSpec, place: Place, store: dist.TCPStore, gro
         lighthouse_addr=place.lighthouse,
         replica_id=f"replica_{place.slot}",
         hostname=HOST,
+        heartbeat_interval=timedelta(seconds=_HEARTBEAT_S if spec.diloco.grace_s is None else _FOREVER_S),
         port=0,
         init_sync=False,
         quorum_retries=_RETRIES,
     )
+    registry, run = RegistryClient(place.registry, place.token), store.get(REPLICA_ID_KEY).decode().partition(":")[2]
+    address = ManagerAddress(
+        slot=place.slot, rank=place.rank, ranks=spec.ranks, lighthouse=place.lighthouse, host=HOST, run=run
+    )
+    heartbeat = RegistryHeartbeat(registry, address, place.incarnation, spec.heartbeat_timeout_ms)
     if place.rank == 0:
+        if spec.diloco.grace_s is not None:
+            heartbeat.start()
         # Before the release, so that the first quorum includes this replica.
         client = LighthouseClient(place.lighthouse, connect_timeout=connect)
-        client.heartbeat(store.get(REPLICA_ID_KEY).decode(), connect)
-    ended = partial(ended_among, RegistryClient(place.registry, place.token))
-    return QuorumRequest(manager, partial(await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s))
+        client.heartbeat(address.replica_id, connect)
+    ended = partial(ended_among, registry)
+    rendezvous = partial(await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s)
+    return QuorumRequest(manager, rendezvous, heartbeat.stop)

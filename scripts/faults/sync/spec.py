@@ -18,6 +18,21 @@ def brisk(**settings: object) -> DilocoConfig:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Outage:
+    """What is wrong with some slots for a while."""
+
+    hung: frozenset[int] = frozenset()
+    """They stand still in an inner step. Their other threads go on, and no watchdog ends them."""
+    apart: frozenset[int] = frozenset()
+    """They are cut from the other replicas."""
+    unheard: frozenset[int] = frozenset()
+    """They are cut from Lighthouse and registry."""
+    outer_steps: int = 4
+    """It ends after so many commits, or after ``longest_s``."""
+    longest_s: float = 10.0
+
+
+@dataclass(frozen=True, kw_only=True)
 class WorldSpec:
     """One world. Slots count from 0; what is given by slot has an entry for each."""
 
@@ -35,6 +50,9 @@ class WorldSpec:
     """Of the model's layers; a multiple of ``ranks``."""
     faults: tuple[FaultSpec, ...] = ()
     """``step`` is an outer step here: a fault strikes at the first passage of its point at or after it."""
+    outages: tuple[Outage, ...] = ()
+    """They follow one another from the outer step ``outages_at`` on."""
+    outages_at: int = 3
     lag_s: float = 0.0
     """Seconds from its point to a kill."""
     late: Mapping[int, int] = field(default_factory=dict)
@@ -52,6 +70,10 @@ class WorldSpec:
     """A rank that stalls this long is killed with its replica; longer than ``diloco.timeout_s``."""
     bound_s: float = 60.0
     """Timeout of the whole world, far above the normal duration."""
+
+    def outage(self, number: int) -> Outage:
+        """Return the outage of that number, counted from 1; before the first and after the last, a harmless one."""
+        return self.outages[number - 1] if 0 < number <= len(self.outages) else Outage()
 
     @property
     def schedule(self) -> OuterSchedule:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import multiprocessing
 import secrets
 import signal
@@ -14,16 +16,20 @@ from typing import Any
 import numpy as np
 
 from elastic_train.events import Record, read_all
+from elastic_train.lighthouse.actor import HeartbeatRelay
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistryClient
 from scripts.faults.sync.board import Board, Stage
 from scripts.faults.sync.lighthouse import Lighthouse
 from scripts.faults.sync.model import Arrays
+from scripts.faults.sync.outages import Cable
 from scripts.faults.sync.rank import DONE, REFUSED, events_of, run_rank, state_of
 from scripts.faults.sync.spec import HOST, Place, WorldSpec
 
 _LOOK_S = 0.02
 _LEAVE_S = 10.0
+_RELAYED_MS = 300
+"""The Lighthouse's heartbeat timeout behind a relay."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,13 +101,24 @@ class World:
         self._ends: list[End] = []
         self._released = False
         self._lighthouse_ended = spec.lighthouse_ends_at is None
+        self._outage_ends = (spec.outages_at, math.inf)
+        """At this outer step, or at this time."""
 
     def run(self) -> Account:
         """Run to the end or the timeout. No process is left."""
         spec = self._spec
         self._registry = RegistryServer(HOST, 0, self._token)
         self._directory = RegistryClient(self._registry.url, self._token)
-        self._lighthouse = Lighthouse(self._context, self._folder / "lighthouse.log", spec.heartbeat_timeout_ms)
+        timeout_ms = spec.heartbeat_timeout_ms if spec.diloco.grace_s is None else _RELAYED_MS
+        self._lighthouse = Lighthouse(self._context, self._folder / "lighthouse.log", timeout_ms)
+        closing = contextlib.ExitStack()
+        if spec.diloco.grace_s is not None:
+            relay = HeartbeatRelay.with_grace(self._lighthouse.url, self._registry, timeout_ms, spec.diloco.grace_s)
+            closing.callback(relay.close)
+        self._urls = [
+            [self._way(slot, url, closing) for url in (self._lighthouse.url, self._registry.url)]
+            for slot in range(spec.replicas)
+        ]
         began = time.monotonic()
         unfinished = ""
         try:
@@ -118,7 +135,9 @@ class World:
                 unfinished = self._await_exits()
         finally:
             left = self._end_all()
+            closing.close()
             self._lighthouse.end()
+            self._directory.close()
             self._registry.close()
         return Account(
             events={slot: read_all(events_of(self._folder, slot)) for slot in range(spec.replicas)},
@@ -128,6 +147,14 @@ class World:
             unfinished=unfinished,
             left=left,
         )
+
+    def _way(self, slot: int, url: str, closing: contextlib.ExitStack) -> str:
+        """Return the address at which a slot reaches a server."""
+        if not any(slot in outage.unheard for outage in self._spec.outages):
+            return url
+        cable = Cable(url, lambda: slot in self._spec.outage(self._board.outage).unheard)
+        closing.callback(cable.close)
+        return cable.url
 
     # -- the supervisor
 
@@ -154,6 +181,10 @@ class World:
         if not self._lighthouse_ended and board.outer_step >= (spec.lighthouse_ends_at or 0):
             self._lighthouse_ended = True
             self._lighthouse.kill_and_start()
+        if board.outer_step >= self._outage_ends[0] or time.monotonic() > self._outage_ends[1]:
+            board.next_outage()
+            outage = spec.outage(board.outage)
+            self._outage_ends = (board.outer_step + outage.outer_steps, time.monotonic() + outage.longest_s)
 
     def _handle_death(self, slot: int) -> None:
         """Kill a replica's remaining ranks, report its end, and restart it."""
@@ -190,8 +221,8 @@ class World:
                 rank=rank,
                 incarnation=replica.incarnation,
                 joining=joining,
-                lighthouse=self._lighthouse.url,
-                registry=self._registry.url,
+                lighthouse=self._urls[slot][0],
+                registry=self._urls[slot][1],
                 token=self._token,
                 faults=tuple(fault for fault in spec.faults if str(fault) not in struck),
             )

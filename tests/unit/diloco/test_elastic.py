@@ -9,6 +9,7 @@ import math
 import queue
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
@@ -950,3 +951,48 @@ def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
         told = [replica.sync_events.of("loss_spiked", "fenced") for replica in run.replicas]
         assert told == [[("loss_spiked", 5, 10, spike, checkpoint)], []]
         assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else [], []]
+
+
+def test_stopped_attempts_that_outlast_the_join_timeout_do_not_go_on_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    join_timeout_s, asked_at = 0.3, {}
+    with world(3) as run:
+        run.interval()
+        lighthouse, ask, take = run.lighthouse, run.lighthouse.ask, run.lighthouse.take
+
+        def ask_as_torchft(slot: int) -> None:
+            with lighthouse._changed:
+                asked_at[slot] = time.monotonic()
+                waiting = lighthouse._asked | {slot}
+                if len(waiting) > 1 and asked_at[slot] - min(map(asked_at.get, waiting)) > join_timeout_s:
+                    lighthouse.expect(*waiting)
+                ask(slot)
+                lighthouse.expect(0, 1, 2)
+
+        def set_up_slowly(slot: int) -> Quorum:
+            threading.Event().wait(2 * join_timeout_s)
+            return take(slot)
+
+        monkeypatch.setattr(lighthouse, "take", set_up_slowly)
+        # The first quorum lacks a member.
+        lighthouse.expect(0, 1)
+        early, late = run.replicas[:2], run.replicas[2]
+        for replica in run.replicas:
+            replica.train(1.0)
+        syncs = [run._pool.submit(replica.sync) for replica in early]
+        wait_until(lambda: lighthouse._formed)
+        lighthouse.expect(0, 1, 2)
+        monkeypatch.setattr(lighthouse, "ask", ask_as_torchft)
+
+        assert late.sync().participants == (0, 1, 2)
+        assert all(sync.result().committed for sync in syncs)
+
+
+def test_a_commit_that_left_a_member_out_asks_for_a_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    with world(2) as run:
+        sound, sick = run.replicas
+        rebuilds: list[bool] = []
+        monkeypatch.setattr(sound.seat, "rebuild_group", lambda *, broken: rebuilds.append(broken))
+        sound.train(1.0)
+        sick.train(math.nan)
+        assert run.each(Replica.sync)[0].participants == (0,)
+    assert rebuilds == [True]

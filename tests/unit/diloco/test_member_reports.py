@@ -84,7 +84,7 @@ def same(a: float, b: float) -> bool:
 def test_a_row_survives_its_journey(row: MemberReport) -> None:
     ints = row.to_ints()
 
-    assert len(ints) == 23
+    assert len(ints) == 24
     assert all(type(value) is int and -(2**63) <= value < 2**63 for value in ints)
     back = MemberReport.from_ints(ints)
     for field in dataclasses.fields(MemberReport):
@@ -98,7 +98,7 @@ def test_a_whole_number_for_a_mean_travels_as_a_mean() -> None:
 
 
 def test_a_row_of_another_width() -> None:
-    with pytest.raises(ValueError, match="has 23 integers, not 3"):
+    with pytest.raises(ValueError, match="has 24 integers, not 3"):
         MemberReport.from_ints([1, 2, 3])
 
 

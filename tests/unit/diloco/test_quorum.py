@@ -202,10 +202,11 @@ def test_all_members_have_one_key_and_a_group_that_is_theirs(data: st.DataObject
         used.add(keys[0])
         newest = max(steps[slot] for slot in slots)
         commits = data.draw(st.booleans())
+        has_all = all(steps[slot] == newest for slot in slots)
         for slot in slots:
             groups[slot] = keys[0]
             took_part = commits and steps[slot] == newest
-            clients[slot].stamp(not took_part)
+            clients[slot].stamp(not (took_part and has_all))
             steps[slot] += took_part
 
 

@@ -139,7 +139,9 @@ CHANGES = st.builds(
         ended=st.dictionaries(SLOTS, NUMBERS, max_size=1),
         retired=NUMBERS.map(lambda count: (2, 0, 1)[:count]),
     ),
-    progress=st.dictionaries(SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans())),
+    progress=st.dictionaries(
+        SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans(), NUMBERS)
+    ),
 )
 
 

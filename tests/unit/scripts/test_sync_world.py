@@ -134,7 +134,7 @@ def test_a_seed_decides_the_fault() -> None:
     assert drawn == [draw("joiner", seed) for seed in range(20)]
     assert len({str(spec.faults[0]) for spec in drawn}) > 10
     assert all(spec.faults[0].replica not in spec.late for spec in drawn)
-    assert set(FAMILIES) == {"plain", "fsdp", "fragments", "joiner"}
+    assert set(FAMILIES) == {"plain", "fsdp", "fragments", "joiner", "slow", "hung", "partition"}
 
 
 def test_trials_are_gone_on_with(tmp_path: Path) -> None:

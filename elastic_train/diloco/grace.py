@@ -1,0 +1,99 @@
+"""A replica's side of ``diloco.grace_s``: which quorum may commit without a replica, and how a slow one is on time.
+
+The registry ends the wait (``lighthouse/grace_window.py``). ``docs/diloco.md`` argues why two models cannot arise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from elastic_train.diloco.engine import Interval
+from elastic_train.diloco.peer_endpoint import PeerEndpoint
+from elastic_train.diloco.peers import NO_PEER, Peers, PeerState
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+
+
+def has_majority(rows: Sequence[MemberReport], voters: int) -> bool:
+    """Return whether a quorum's participants include a strict majority of the last commit's ``voters``.
+
+    A member that abstains does not count: it would not learn of the commit, and could be part of a second majority.
+    """
+    statuses = classify(rows)
+    present = sum(row.is_voter for row, status in zip(rows, statuses, strict=True) if status is MemberStatus.OK)
+    return 0 < voters < 2 * present
+
+
+def steps_in_time(
+    step_s: Sequence[float], quotas: Sequence[int], mine: int, *, overlap: int, grace_s: float
+) -> int | None:
+    """Return how many inner steps bring a slow member to the next sync by the time that the majority is there.
+
+    Args:
+        step_s: each member's seconds per inner step; 0 where unknown.
+        quotas: each member's inner steps, of which the last ``overlap`` come after its arrival.
+        mine: the member's index.
+
+    Returns:
+        None if its whole quota makes it late by at most half of the window. The other half is for jitter.
+    """
+    timed = [(seconds, quota) for seconds, quota in zip(step_s, quotas, strict=True) if seconds]
+    if not step_s[mine]:
+        return None
+    last = len(timed) // 2
+    if step_s[mine] * quotas[mine] <= sorted(seconds * quota for seconds, quota in timed)[last] + grace_s / 2:
+        return None
+    arrival_s = sorted(seconds * (quota - overlap) for seconds, quota in timed)[last]
+    return min(int(arrival_s / step_s[mine]), quotas[mine])
+
+
+class Pacer:
+    """Fits one rank's intervals to its peers' syncs. All ranks of a replica call each method together."""
+
+    def __init__(
+        self, grace_s: float, interval: Interval, control: ReplicaGroup, peers: Peers, peer_endpoint: PeerEndpoint
+    ) -> None:
+        self._grace_s = grace_s
+        self._interval = interval
+        self._control = control
+        self._peers = peers
+        self._peer_endpoint = peer_endpoint
+        self._has_rejoined = False
+        """Whether it has loaded a peer's state since its last commit."""
+
+    def committed(self, step_s: Sequence[float], quotas: Sequence[int], mine: int, overlap: int) -> None:
+        """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
+        interval, self._has_rejoined = self._interval, False
+        steps = steps_in_time(step_s, quotas, mine, overlap=overlap, grace_s=self._grace_s)
+        if steps is not None:
+            # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
+            owes = any(map(interval.unsettled_of, range(interval.schedule.fragments)))
+            interval.hurry(steps or int(not owes))
+        self._show(0 if interval.is_hurried else overlap)
+
+    def step_ended(self, overlap: int) -> PeerState | None:
+        """Return a peer that has gone on without this replica, if one has reported so."""
+        self._show(overlap)
+        at_least, found = self._interval.outer_step + 1, None
+        if self._control.rank == 0 and self._peers.is_reported(at_least):
+            found = self._peers.newest(at_least)
+        ahead = PeerState.from_ints(self._control.broadcast((found or NO_PEER).to_ints()).wait())
+        return ahead if ahead != NO_PEER else None
+
+    def rejoined(self, *, has_requested: bool) -> None:
+        """After loading a peer's state, end the interval before the peers end theirs: they will not wait.
+
+        It gets no inner step if a quorum may come at any time, or if the last such estimate has failed.
+        """
+        interval, steps = self._interval, 0
+        if self._control.rank == 0 and not (has_requested or self._has_rejoined):
+            left_s, step_s = self._peers.time_to_sync(interval.outer_step)
+            # One step less, for jitter.
+            steps = max(0, int(left_s / max(step_s, interval.pace_s)) - 1) if step_s else 0
+        interval.hurry(self._control.broadcast([steps]).wait()[0])
+        self._has_rejoined = True
+        self._peer_endpoint.set_at_sync(has_requested)
+
+    def _show(self, overlap: int) -> None:
+        interval = self._interval
+        self._peer_endpoint.expect_sync(interval.quota - overlap - interval.done, interval.pace_s)
