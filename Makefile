@@ -80,9 +80,9 @@ test: lint types imports docs-check
 test-exchange: $(INSTALLED)
 	$(BIN)/python -m pytest -n $(WORKERS) $(addprefix tests/unit/,exchange diloco/test_peer_group.py diloco/test_attempt.py peer_ckpt/test_channel.py) $(PYTEST_ARGS)
 
-# The first test may have to install the cluster's programs.
+# The first test may have to install the cluster's programs. The tests of a file share a cluster, and mostly wait.
 test-clusters: $(INSTALLED)
-	$(BIN)/python -m pytest --timeout 1200 tests/clusters $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --timeout 1200 tests/clusters $(PYTEST_ARGS)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .
