@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.last_state import write_last_state
+from elastic_train.orchestrator.last_state import wait_for_cut_off, write_last_state
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot import ReplicaSlot
 
@@ -33,8 +33,14 @@ class Drain:
         Args:
             training: done when all slots have ended, and the final checkpoint is written.
         """
+        self._run.draining = True
+        await self._drain(training)
+        run_attempt = self._run.run_attempt
+        if max(run_attempt.outer_steps.values(), default=0) > run_attempt.stored_step:
+            await wait_for_cut_off(self._run, run_attempt)
+
+    async def _drain(self, training: asyncio.Future[Any]) -> None:
         run = self._run
-        run.draining = True
         holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
         if not run.run_attempt.barrier.released or not holders:
             return

@@ -57,11 +57,20 @@ async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: Sta
             await run_attempt.unless_over(save())
 
 
-async def spare_if_needed(run: RunContext, run_attempt: RunAttempt, outer_step: int) -> None:
-    """Return when a lost host may be told to end. If it is only cut off, it may alone hold the last commit."""
-    await asyncio.sleep(_PEERS_S)
-    if not run_attempt.is_safe(outer_step):
-        await wait_for_cut_off(run, run_attempt)
+def spare_if_needed(run: RunContext, run_attempt: RunAttempt, outer_step: int, until: float) -> asyncio.Future[None]:
+    """Return a task that ends when a lost host may be told to end. If it is only cut off, it may alone hold a commit.
+
+    Args:
+        until: monotonic time by which its ranks are orphans.
+    """
+    run_attempt.cut_off_until = max(run_attempt.cut_off_until, until)
+
+    async def spare() -> None:
+        await asyncio.sleep(_PEERS_S)
+        if not run_attempt.is_safe(outer_step):
+            await wait_for_cut_off(run, run_attempt)
+
+    return asyncio.ensure_future(spare())
 
 
 async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:

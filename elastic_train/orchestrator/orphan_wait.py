@@ -40,8 +40,8 @@ def await_orphans(
     folder = checkpoint_folder(run, config.checkpoint.folder)
     watch, has_said = watch_orphans(folder, clock), False
     until = clock.monotonic() + _unnoticed_s(config, run, folder, is_requeue)
-    while (is_alive := watch.is_alive()) or clock.monotonic() < until:
-        if is_alive:
+    while watch.is_alive() or clock.monotonic() < until:
+        if watch.has_changed:
             # They have noticed, and the mark tells when they are done.
             until = 0.0
         if not has_said:

@@ -122,11 +122,10 @@ class Restorer:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
         if self._run.config.diloco.engine != "elastic":
             return
-        asked: set[int] = set()
         while run_attempt.holders and not self._is_ending():
             # A joiner may become a holder meanwhile.
-            holders = [slot for slot in self._slots if slot.slot in run_attempt.holders - run_attempt.leaving - asked]
-            asked.update(slot.slot for slot in holders)
+            holders = [slot for slot in self._slots if slot.slot in run_attempt.holders - run_attempt.leaving]
+            run_attempt.leaving.update(slot.slot for slot in holders)
             await asyncio.gather(*(slot.drain(0.0) for slot in holders))
             await asyncio.sleep(_POLL_S)
         await wait_for_cut_off(self._run, run_attempt)

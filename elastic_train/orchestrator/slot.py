@@ -210,6 +210,8 @@ class ReplicaSlot:
             failure = await self._hosts.actor_group.save(whole)
         except ReplicaActorLost as error:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
+            if (sparing := self._sparing(error)) is not None:
+                await sparing
             return False
         await self.merge_events()
         if isinstance(failure, str):
@@ -298,14 +300,13 @@ class ReplicaSlot:
         try:
             return await run_attempt.unless_over(self._train_to_end(incarnation, run_attempt))
         except ReplicaActorLost as lost:
-            return self._logged(self._hosts.abandon_actor_group(lost, self._sparing(lost, run_attempt)))
+            return self._logged(self._hosts.abandon_actor_group(lost, self._sparing(lost)))
 
-    def _sparing(self, lost: ReplicaActorLost, run_attempt: RunAttempt) -> asyncio.Future[None] | None:
+    def _sparing(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
         """Return what must be done before a lost host is told to end: its ranks may be alive, and write the state."""
-        if lost.end is None or lost.end.cause != "host_lost" or self.slot not in run_attempt.holders:
+        if lost.end is None or lost.end.cause != "host_lost" or self.slot not in self._run_attempt.holders:
             return None
-        run_attempt.cut_off_until = max(run_attempt.cut_off_until, self._hosts.isolated_at)
-        return asyncio.ensure_future(spare_if_needed(self._run, run_attempt, self.outer_step))
+        return spare_if_needed(self._run, self._run_attempt, self.outer_step, self._hosts.isolated_at)
 
     async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
         async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():

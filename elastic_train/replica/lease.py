@@ -17,6 +17,7 @@ from contextlib import suppress
 
 import psutil
 
+from elastic_train import relay_process
 from elastic_train.replica import rank_parent, warm_start
 from elastic_train.system_calls import kernel_keeps_exit_status
 
@@ -96,12 +97,20 @@ def kill_host_processes() -> None:
 
 
 def descendants_but_ranks(root: psutil.Process) -> list[psutil.Process]:
-    """Return the processes below ``root``, without the ranks' parents and all below those."""
+    """Return the processes below ``root``, without the ranks' parents, all below those, and the relays of logs."""
     spared = set(rank_parents(root))
     for parent in list(spared):
         with suppress(psutil.NoSuchProcess):
             spared.update(parent.children(recursive=True))
-    return [process for process in root.children(recursive=True) if process not in spared]
+    return [process for process in root.children(recursive=True) if process not in spared and not is_relay(process)]
+
+
+def is_relay(process: psutil.Process) -> bool:
+    """Return whether a process is a living relay. It ends by itself, once its writers have and all is written."""
+    try:
+        return any(relay_process.__name__ in word for word in process.cmdline())
+    except psutil.Error:
+        return False
 
 
 def rank_parents(root: psutil.Process) -> list[psutil.Process]:

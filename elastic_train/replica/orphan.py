@@ -12,16 +12,18 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NoReturn
 
 from elastic_train.clock import SystemClock
 from elastic_train.device import side_stream
 from elastic_train.replica import rank_parent
-from elastic_train.replica.checkpoint.storage import NotWritten, checkpoints_in, is_resumable, step_of
+from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
+from elastic_train.replica.checkpoint.storage import NotWritten, check, checkpoints_in
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, hang_reason
 from elastic_train.replica.orphan_mark import POLL_S, PulseWatch, orphan_mark, watch_writes
-from elastic_train.store_path import Location, location
+from elastic_train.store_path import Location, StoreRefused, location
 
 if TYPE_CHECKING:
     from elastic_train.replica.trainer import ElasticTrainer
@@ -99,9 +101,10 @@ class OrphanGuard:
         whole = not (has_finished and trainer.run_config.checkpoint.last_save_model_only)
         delay_s = _TURN_S * math.floor(math.log2(trainer.incarnation.slot + 1))
         turn_at, give_up_at = time.monotonic() + delay_s, math.inf
+        looks = self._looks(writes, whole)
         while True:
             trainer.heartbeat.record_progress(Phase.SAVE)
-            action = self._look(writes, whole) if trainer.rank == 0 else _WAIT
+            action = next(looks) if trainer.rank == 0 else _WAIT
             if action == _WAIT:
                 turn_at = max(turn_at, time.monotonic() + delay_s)
             elif action == _WRITE and time.monotonic() < turn_at:
@@ -122,23 +125,33 @@ class OrphanGuard:
             else:
                 return
 
+    def _looks(self, writes: PulseWatch, whole: bool) -> Iterator[int]:
+        """Yield what the checkpoint folder asks of this replica. While it does not answer, that is to wait."""
+        thread = ThreadPoolExecutor(1, thread_name_prefix="orphan")
+        while True:
+            look = thread.submit(self._look, writes, whole)
+            while not wait([look], POLL_S).done:
+                yield _WAIT
+            yield look.result()
+
     def _look(self, writes: PulseWatch, whole: bool) -> int:
-        """Return what the checkpoint folder asks of this replica."""
+        # In this order: a write that has just ended must be found by one of the two.
+        is_being_written = writes.is_alive()
         try:
-            # In this order: a write that has just ended must be found by one of the two.
-            is_being_written = writes.is_alive()
-            if _has_step(self._folder, self._trainer.step, whole=whole):
+            if any(self._makes_needless(path, step, whole) for step, path in checkpoints_in(self._folder)):
                 return _END
-        except OSError:
+        except (OSError, StoreRefused):
             # The write tells what is wrong, and is retried.
             return _WRITE
         return _WAIT if is_being_written else _WRITE
 
-
-def _has_step(folder: Location, step: int, *, whole: bool) -> bool:
-    """Return whether ``folder`` has a checkpoint of ``step`` or a later one."""
-    return any(
-        is_resumable(path) if whole and found == step else step_of(path) is not None
-        for found, path in checkpoints_in(folder)
-        if found >= step
-    )
+    def _makes_needless(self, checkpoint: Location, step: int, whole: bool) -> bool:
+        """Return whether a checkpoint of ``step`` has this replica's commit, or a later one."""
+        if step < self._trainer.step:
+            return False
+        try:
+            # A restore may have passed over a later checkpoint, as damaged.
+            facts = check(checkpoint).facts if self._trainer.incarnation.restores else read_manifest(checkpoint)[0]
+        except CorruptCheckpoint:
+            return False
+        return facts.whole or not whole or step > self._trainer.step

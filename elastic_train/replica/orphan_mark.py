@@ -11,11 +11,12 @@ from functools import partial
 from elastic_train.clock import Clock
 from elastic_train.replica.checkpoint.storage import writes_under_way
 from elastic_train.replica.checkpoint.unfinished import PULSE_S, Pulse
-from elastic_train.store_path import Location
+from elastic_train.store_path import Location, StoreRefused
 
 POLL_S = 0.5
 
 _NAME = ".orphans.alive"
+_UNREADABLE = object()
 _STILL_S = 4 * PULSE_S
 """After so long without a change, the file is one that dead processes have left."""
 
@@ -34,11 +35,22 @@ class PulseWatch:
         self._absent_s = absent_s
         self._value: object = None
         self._changed_at: float | None = None
+        self._has_read = False
+        self.has_changed = False
+        """Whether a change was seen. The first value may be one that dead processes have left."""
 
     def is_alive(self) -> bool:
-        value, now = self._read(), self._clock.monotonic()
-        if value != self._value:
-            self._value, self._changed_at = value, now
+        began = self._clock.monotonic()
+        try:
+            value = self._read()
+        except (OSError, StoreRefused):
+            value = _UNREADABLE
+        now = self._clock.monotonic()
+        self.has_changed |= self._has_read and value != self._value
+        # A stall that held this read up has held up the writers too.
+        if value != self._value or now - began > PULSE_S:
+            self._changed_at = now
+        self._value, self._has_read = value, True
         return self._changed_at is not None and now - self._changed_at < (self._absent_s if value is None else _STILL_S)
 
 

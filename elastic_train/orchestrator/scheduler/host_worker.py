@@ -44,7 +44,7 @@ from elastic_train.orchestrator.visible_devices import find
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.process_setup import settle_temporary_folder
 from elastic_train.replica.health.process_watch import ProcessWatch
-from elastic_train.replica.lease import descendants_but_ranks, rank_parents
+from elastic_train.replica.lease import descendants_but_ranks, is_relay, rank_parents
 from elastic_train.replica.rank_proxy import end_with, readable
 from elastic_train.replica.segments import keeping_segments
 from elastic_train.replica.warm_start import is_serving, serving_if_slow
@@ -54,6 +54,7 @@ logger = logging.getLogger(__name__)
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ORPHANS_POLL_S = 0.2
+_LAST_LINES_S = 2.0
 _SETTLE_S = 0.3
 """How long the report of a death is held back. If the whole host is going down, this process ends meanwhile."""
 _WATCH_LINE = re.compile(rf"{WATCH} ([1-9][0-9]{{0,6}}) ([0-9]{{1,15}})")
@@ -209,6 +210,7 @@ def _await_orphans(link: ControllerLink) -> None:
     while rank_parents(psutil.Process()):
         if waiting.poll(_ORPHANS_POLL_S * 1000) and _read(link) is None:
             waiting.unregister(link)
+    psutil.wait_procs(list(filter(is_relay, psutil.Process().children(recursive=True))), _LAST_LINES_S)
 
 
 def _read(link: ControllerLink) -> list[str] | None:

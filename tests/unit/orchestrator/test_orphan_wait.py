@@ -10,7 +10,7 @@ from elastic_train.clock import ManualClock
 from elastic_train.config import RunConfig
 from elastic_train.events import EventLog
 from elastic_train.orchestrator.orphan_wait import await_orphans
-from elastic_train.replica.orphan_mark import orphan_mark
+from elastic_train.replica.orphan_mark import PulseWatch, orphan_mark
 
 LOCAL = RunConfig()
 REMOTE = dataclasses.replace(LOCAL, scheduler=dataclasses.replace(LOCAL.scheduler, kind="slurm"))
@@ -19,6 +19,8 @@ REMOTE = dataclasses.replace(LOCAL, scheduler=dataclasses.replace(LOCAL.schedule
 def waited_s(folder: Path, config: RunConfig, *, finished=False, marked=(math.inf, math.inf), removes=True) -> float:
     clock, mark = ManualClock(), orphan_mark(folder / "checkpoint").path
     mark.parent.mkdir()
+    if not removes:
+        mark.write_text("of processes that were killed")
     (folder / "config.toml").touch()
     log = EventLog(folder / "events.jsonl", clock)
     log.emit("run_started", name="run", replicas=1, steps=100)
@@ -38,6 +40,24 @@ def waited_s(folder: Path, config: RunConfig, *, finished=False, marked=(math.in
     await_orphans(config, folder, said.append, clock, sleep)
     assert len(said) == (clock.monotonic() > 0)
     return clock.monotonic()
+
+
+def test_a_mark_of_the_dead_does_not_shorten_the_wait(tmp_path: Path) -> None:
+    assert waited_s(tmp_path, REMOTE, removes=False) == 28
+
+
+def test_a_stall_or_an_error_of_the_storage_is_not_taken_for_their_end() -> None:
+    clock, answers = ManualClock(), [(0, b"1"), (600, b"1"), (0, OSError()), (0, b"2")]
+
+    def read() -> bytes:
+        seconds, answer = answers.pop(0)
+        clock.advance(seconds)
+        if isinstance(answer, OSError):
+            raise answer
+        return answer
+
+    watch = PulseWatch(read, clock)
+    assert [watch.is_alive() for _ in range(4)] == [True] * 4
 
 
 def test_a_run_that_has_ended_is_not_waited_for(tmp_path: Path) -> None:
