@@ -15,11 +15,12 @@ from monarch.actor import ActorError, Channel, PortReceiver
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.data.run_data import RunData
-from elastic_train.futures import Endpoint, P, T, first_of, result, within
+from elastic_train.futures import Endpoint, P, T, cancel_all, first_of, result, within
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, of_process, of_status
+from elastic_train.replica.health.process_watch import ProcessId, kill_process
 from elastic_train.replica.incarnation_spec import Incarnation
 
 logger = logging.getLogger(__name__)
@@ -32,6 +33,8 @@ _SLICES = 10
 
 _ANSWER_S = 10.0
 """Timeout for a reply from an idle ReplicaActor."""
+_MISSED_ANSWERS = 5
+"""In a row: 100 s, which an overloaded machine does not need."""
 _STARTED_S = 120.0
 """Timeout for the start of its process."""
 _REASON_S = 1.5
@@ -223,8 +226,29 @@ class ReplicaActorHandle:
             await asyncio.sleep(0.0 if host.is_here else _REASON_S)
             return _loss_by(error)
         self._identified.set()
-        status = await host.exit_status(process)
+        # On another host, the heartbeats find a process that has stopped.
+        watching = [asyncio.ensure_future(self._kill_if_silent(process))] if host.is_here else []
+        try:
+            status = await host.exit_status(process)
+        finally:
+            await cancel_all(watching)
         return ReplicaActorLost(_UNKNOWN_END if status is None else of_status(status), "its process has ended")
+
+    async def _kill_if_silent(self, process: ProcessId) -> None:
+        """Kill a local actor that answers nothing. Its ranks would have no watchdog."""
+        missed = 0
+        while missed < _MISSED_ANSWERS:
+            await asyncio.sleep(_ANSWER_S)
+            try:
+                await self.ask_often(ReplicaActor.answer)
+            except TimeoutError:
+                missed += 1
+            except ReplicaActorLost:
+                return
+            else:
+                missed = 0
+        logger.error("a ReplicaActor has missed %d answers in a row, and is killed", missed)
+        kill_process(process)
 
     async def _host_loss(self, monitor: HostMonitor) -> ReplicaActorLost:
         error = f"is lost with its host {self.host_name}: {await monitor.lost()}"

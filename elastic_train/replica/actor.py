@@ -209,6 +209,9 @@ class ReplicaActor(Actor):
         except Exception as error:
             replies.send((number, error))
 
+    async def answer(self) -> None:
+        """Return at once, to show that this actor runs."""
+
     async def segment_grows(self, offsets: Offsets, within_s: float) -> None:
         """Wait until the segment has grown beyond ``offsets``, at most ``within_s``."""
         deadline = time.monotonic() + within_s

@@ -27,6 +27,8 @@ from elastic_train.replica.warm_start import bootstrap_command, is_serving
 logger = logging.getLogger(__name__)
 
 _STOP_S = 30.0
+_IDENTITY_S = 90.0
+"""Without its pid, only this reveals a dead process. Monarch itself gives up on a start after 30 s."""
 _REPLY_POLL_S = 0.1
 
 _stopping: set[asyncio.Task[bool]] = set()
@@ -62,8 +64,11 @@ class Procs:
         """Waits for the next reply. It is kept between questions: a cancelled one might still take a reply."""
 
     async def started(self) -> None:
-        """Wait until all of them run."""
-        answers = await result(self.actor.identity.call())
+        """Wait until all of them run. Raise RuntimeError if one does not."""
+        try:
+            answers = await asyncio.wait_for(result(self.actor.identity.call()), _IDENTITY_S)
+        except TimeoutError as error:
+            raise RuntimeError(f"a rank's process has not answered within {_IDENTITY_S:g} s of its start") from error
         self.identities = [identity for _, identity in answers.items()]
         self.watches = [ProcessWatch(identity, exit_file(identity[0])) for identity in self.identities]
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from types import SimpleNamespace
 
 import psutil
@@ -69,3 +70,27 @@ def test_reading_ends_at_once_when_monarch_reports_the_death_of_the_actor(after)
     end, events = after(RuntimeError(KILLED))
     assert end.signal == "SIGKILL"
     assert isinstance(events, ReplicaActorLost)
+
+
+def test_a_local_actor_that_answers_nothing_is_killed(monkeypatch, tmp_path):
+    monkeypatch.setattr(actor_handle, "Channel", QueueChannel)
+    monkeypatch.setattr(actor_handle, "_ANSWER_S", 0.01)
+    silent = psutil.Popen([sys.executable, "-c", "import signal; signal.pause()"])
+
+    async def scene():
+        host = host_whose_actor_raises(None)
+        actor = host.mesh.spawn_procs().spawn()
+        actor.identity.call_one = lambda: asyncio.sleep(0, (silent.pid, silent.create_time()))
+        actor.inject.call_one = asyncio.Event().wait
+        actor.reply_at.broadcast = lambda *_: None
+        part = ReplicaActorHandle(host, "actor", 0, tmp_path, part=0, config=RunConfig(), clock=SystemClock())
+        with pytest.raises(ReplicaActorLost) as lost:
+            await asyncio.wait_for(part.ask(actor.inject), 30)
+        await part.stop()
+        return lost.value.end
+
+    try:
+        assert asyncio.run(scene()).signal == "SIGKILL"
+    finally:
+        silent.kill()
+        silent.wait()
