@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
-import os
-import signal
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +17,17 @@ import psutil
 from rich.table import Table
 
 from elastic_train.config import ConfigError
-from elastic_train.events import read_all
-from elastic_train.observe.invariants import violations
+from elastic_train.events import Record
 from elastic_train.observe.report.figures import spread
 from elastic_train.run_state import RunState
 from scripts.benchmarks.goodput import Goodput, goodput
+from scripts.check_samples import differences, read_run
 from scripts.check_samples import faults as sample_faults
-from scripts.check_samples import read_run
 from scripts.faults.faulted_run import Target, make_target
-from scripts.faults.random_faults import FaultEvent, draw_faults, inject_fault
+from scripts.faults.lives import Lives, broken_invariants, full_restarts, missing_from_storage, resume_phases
+from scripts.faults.outages import CONTROLLER, STALL, left_out
+from scripts.faults.random_faults import FaultEvent, draw_faults, inject_fault, timetable
+from scripts.faults.run_storage import RunStorage, run_storage
 from scripts.testbed.command_line import CONFIG, CONTEXT, FAILED, FLAGS, JSON, PASSED, main, seconds, show_table
 from scripts.testbed.launched_run import LaunchedRun
 
@@ -45,6 +47,10 @@ _FORGIVING = (
 """Cluster defaults assume a fault every few hours. At this rate the restart budgets would run out, and hang timeouts
 would dominate the lost time.
 """
+_GRACE = ("--diloco.grace_s", "0.5")
+"""The cluster configs have a grace window too. Theirs is 5 s, in far longer intervals."""
+_OUTAGE_SHARE = 0.01
+"""The controller has one host among dozens, and a file system fails over far less often than an accelerator fails."""
 _START_S = 300.0
 _LOOK_S = 0.2
 _END_S = 180.0
@@ -70,12 +76,25 @@ _BUCKET_SLACK_S = 1.0
     type=click.FloatRange(min=0.1),
     help="Duration of the reference run without faults.",
 )
+@click.option(
+    "--controller_share",
+    type=click.FloatRange(min=0, max=1),
+    help=f"Kills of the controller, for each other fault. [default: {_OUTAGE_SHARE}]",
+)
+@click.option(
+    "--stall_share",
+    type=click.FloatRange(min=0, max=1),
+    help=f"Stalls of the disk likewise; they need root and bindfs. [default: {_OUTAGE_SHARE}, if possible]",
+)
+@click.option(
+    "--stall_s", default=60.0, show_default=True, type=click.FloatRange(min=0.1), help="How long a stall lasts."
+)
 @click.option("--seed", default=0, show_default=True, help="Decides which faults come, when, and where.")
 @CONFIG
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for both runs, which must not exist. [default: a new one, outputs/soak-<time>]",
+    help="Folder for all runs, which must not exist. [default: a new one, outputs/soak-<time>]",
 )
 @JSON
 @FLAGS
@@ -83,6 +102,9 @@ def soak(
     minutes: float,
     mtbf_s: float,
     calm_minutes: float,
+    controller_share: float | None,
+    stall_share: float | None,
+    stall_s: float,
     seed: int,
     config: str,
     out: Path | None,
@@ -96,17 +118,25 @@ def soak(
     outside, whatever the replica is doing; the other faults need a replica that trains, and where they find none
     nothing happens (missed).
 
-    The time between faults is exponentially distributed. Budgets are more forgiving than by default: see flags in the
-    output.
+    The time between these faults is exponentially distributed. Two more kinds come on top, each once in a period of
+    MTBF_S / share, and change no other fault of a seed. The controller is killed, and the run is resumed at once in
+    the folder struck-2, and so on. The file system of the runs stalls, while the other faults go on.
+
+    Budgets are more forgiving than by default, and diloco.grace_s is set: see flags in the output.
 
     \b
-    efficiency            tokens that came into the global model, a minute, to those of the run without faults
-    invariants            I1 to I8 of the log (name -> ok), I2 by the log of the samples, I5 by the processes
+    efficiency            tokens that came into the global model, a minute, to those of the run without faults;
+                          the time without a controller counts
+    invariants            those of the log (name -> ok), I2 by the log of the samples, I5 by the processes,
+                          last_commit across all resumes and by the storage at the end
     leaked                processes, files in /dev/shm and listening sockets that are left
     recovered_s           from a death to the end of the first inner step (median_s, worst_s)
-    full_restarts         how often all replicas went back to a checkpoint
+    resumed_s             the same from the kill of a controller
+    full_restarts         how often all replicas went back to a checkpoint; a resume from the last commit is none
+    commits_lost          outer steps that these gave up
+    left_out              kinds of faults that are not possible here, and why
     retired               replicas that were given up
-    controller            file descriptors and resident MiB of the controller, early and at the end
+    controller            file descriptors and resident MiB of the controller that lived longest, early and late
 
     Exit code 0: the run went on to the end, without a full restart, every invariant held and nothing is left; 1: not
     so; 2: wrong use; 130: interrupted.
@@ -114,16 +144,28 @@ def soak(
     folder = out or Path("outputs") / time.strftime("soak-%Y%m%d-%H%M%S")
     if folder.exists():
         raise click.UsageError(f"{folder} exists already: choose another --out")
-    target = make_target(config, [*_OURS, *_FORGIVING, *flags])
+    target = _target(config, flags)
     if target.replicas < 2:
         raise click.UsageError("a single replica has no peer to recover from: set orchestrator.replicas")
-    calm = _calm(target, folder / "calm", 60 * calm_minutes)
-    figures = _struck(target, folder / "struck", 60 * minutes, mtbf_s, seed)
+    given = {CONTROLLER: controller_share, STALL: stall_share}
+    shares = {kind: _OUTAGE_SHARE if share is None else share for kind, share in given.items()}
+    impossible = left_out(
+        [kind for kind in shares if shares[kind]], target.resolved, asked_for=[kind for kind in given if given[kind]]
+    )
+    shares |= dict.fromkeys(impossible, 0.0)
+    faults = draw_faults(seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts)
+    # The reference run has the same file system.
+    with run_storage(folder, stalls=bool(shares[STALL])) as storage:
+        calm = _calm(target, storage, 60 * calm_minutes)
+        figures = _struck(target, storage, timetable(faults, seed, mtbf_s=mtbf_s, shares=shares), 60 * minutes, stall_s)
     figures |= {
         "tokens_a_minute_calm": round(calm.per_minute),
         "efficiency": round(figures["tokens_a_minute"] / calm.per_minute, 4) if calm.tokens else None,
         "minutes": minutes,
         "mtbf_s": mtbf_s,
+        "shares": shares,
+        "stall_s": stall_s,
+        "left_out": impossible,
         "seed": seed,
         "config": Path(config).name,
         "flags": list(target.flags),
@@ -137,91 +179,140 @@ def soak(
     return FAILED if figures["failed"] else PASSED
 
 
-def _calm(target: Target, run_dir: Path, span_s: float) -> Goodput:
-    with LaunchedRun(target.config, run_dir, target.flags) as run:
+def _target(config: str, flags: Sequence[str]) -> Target:
+    """Return what to run: with a grace window, unless the user has set one or the config allows none."""
+    target = make_target(config, [*_OURS, *_FORGIVING, *flags])
+    if target.resolved.diloco.grace_s is None:
+        with contextlib.suppress(ConfigError):
+            return make_target(config, [*_OURS, *_FORGIVING, *_GRACE, *flags])
+    return target
+
+
+def _calm(target: Target, storage: RunStorage, span_s: float) -> Goodput:
+    with Lives(target.config, storage, "calm", target.flags) as lives:
+        run = lives.present.run
         run.wait_for_event("first_step", _START_S)
-        deadline = time.monotonic() + span_s
-        while time.monotonic() < deadline and run.process.poll() is None:
-            time.sleep(_LOOK_S)
-        if run.process.poll() is not None:
+        if not _sleep_until(time.monotonic() + span_s, lives):
             raise ConfigError(f"the run without faults ended by itself: {run.tail(1)}")
-        _terminate(run)
-    return goodput(read_all(run_dir / "events.jsonl"), span_s)
+        _terminate(run, _END_S)
+    return goodput(lives.logs()[0], span_s)
 
 
-def _struck(target: Target, run_dir: Path, span_s: float, mtbf_s: float, seed: int) -> dict[str, Any]:
+def _struck(
+    target: Target, storage: RunStorage, faults: Iterable[tuple[float, FaultEvent | str]], span_s: float, stall_s: float
+) -> dict[str, Any]:
     before = _files()
     struck: Counter[str] = Counter()
     missed: Counter[str] = Counter()
-    controller: list[tuple[int, float]] = []
+    controllers: dict[int, list[tuple[int, float]]] = {}
+    listening: set[Any] = set()
     failed: list[str] = []
-    with LaunchedRun(target.config, run_dir, target.flags) as run:
-        run.wait_for_event("first_step", _START_S)
-        process = psutil.Process(run.process.pid)
-        began = due = time.monotonic()
-        for fault_event in draw_faults(
-            seed, mtbf_s=mtbf_s, replicas=target.replicas, ranks=target.ranks, hosts=target.has_hosts
-        ):
-            due += fault_event.after_s
-            _sleep_until(min(due, began + span_s), run)
-            if time.monotonic() >= began + span_s or run.process.poll() is not None:
+    with Lives(target.config, storage, "struck", target.flags) as lives:
+        lives.present.run.wait_for_event("first_step", _START_S)
+        began = time.monotonic()
+        for at_s, fault in faults:
+            if not _sleep_until(began + min(at_s, span_s), lives) or time.monotonic() >= began + span_s:
                 break
-            controller.append((process.num_fds(), process.memory_info().rss / 2**20))
-            _count(fault_event, inject_fault(fault_event, run_dir, run.events()), struck, missed)
-        if run.process.poll() is not None:
-            failed.append(f"the run ended by itself after {time.monotonic() - began:.0f} s: {run.tail(1)}")
-        mine = [process, *run.processes()]
-        listening = {place for each in mine for place in _listening(each)}
-        exit_code = _terminate(run)
-        leaks = [f"process {leak.pid}" for leak in run.end()]
+            if lives.present.trains:
+                process = psutil.Process(lives.present.run.process.pid)
+                controllers.setdefault(process.pid, []).append((process.num_fds(), process.memory_info().rss / 2**20))
+            if fault == CONTROLLER:
+                listening |= _listening(lives.present.run)
+            _count(fault, _inject(fault, lives, storage, target.flags, stall_s), struck, missed)
+        run = lives.present.run
+        try:
+            # A resume may be under way.
+            run.wait_until(lambda: not lives.look() or lives.present.trains, _START_S + stall_s)
+            listening |= _listening(run)
+            if not lives.look():
+                failed.append(f"the run ended by itself after {time.monotonic() - began:.0f} s: {run.tail(1)}")
+            elif (exit_code := _terminate(run, _END_S + stall_s)) not in (0, 130):
+                failed.append(f"exit code {exit_code} after SIGTERM: {run.tail(1)}")
+        except TimeoutError:
+            failed.append(f"the run did not {'end' if lives.present.trains else 'resume'} in time: {run.tail(1)}")
+        leaks = lives.end()
     leaks += [f"file {name}" for name in sorted(_files() - before)]
     still = listening & _places(psutil.net_connections(kind="tcp"))
     leaks += [f"socket {ip}:{port}" for ip, port in sorted(still)]
-    if not failed and exit_code not in (0, 130):
-        failed.append(f"exit code {exit_code} after SIGTERM: {run.tail(1)}")
-    return _judged(run_dir, span_s, controller, failed, leaks) | {
+    return _judged(lives, target, span_s, failed, leaks) | {
+        "controller": _growth(max(controllers.values(), key=len, default=[(0, 0.0)])),
         "faults": dict(struck),
         "missed": dict(missed),
         "leaked": leaks,
     }
 
 
-def _judged(
-    run_dir: Path, span_s: float, controller: Sequence[tuple[int, float]], failed: list[str], leaks: Sequence[str]
-) -> dict[str, Any]:
-    events = read_all(run_dir / "events.jsonl")
-    run_state = RunState.of(events)
-    broken = violations(events)
-    broken |= {"I2": _samples(run_dir), "I5": list(leaks), "I8": _buckets(run_state)}
-    restores = sum(event["event"] == "run_restored" for event in events)
-    failed = [
-        *failed,
-        *(f"{name}: {text}" for name, texts in broken.items() for text in texts),
-        *(f"all replicas went back to outer step {e['outer_step']}" for e in events if e["event"] == "run_restored"),
-        *(f"replica {replica} was given up: {cause}" for replica, cause in run_state.retired.items()),
-    ]
-    early = controller[min(len(controller) // 4, len(controller) - 1)] if controller else (0, 0.0)
-    late = controller[-1] if controller else (0, 0.0)
+def _inject(
+    fault: FaultEvent | str, lives: Lives, storage: RunStorage, flags: Sequence[str], stall_s: float
+) -> str | None:
+    """Return None, or why the fault missed."""
+    if isinstance(fault, FaultEvent):
+        return inject_fault(fault, lives.present.folder, lives.present.events)
+    if fault == CONTROLLER:
+        if (reason := lives.why_not_kill()) is None:
+            lives.kill_and_resume(flags)
+        return reason
+    if storage.is_stalled:
+        return "the disk is stalled already"
+    storage.stall(stall_s)
+    return None
+
+
+def _judged(lives: Lives, target: Target, span_s: float, failed: list[str], leaks: Sequence[str]) -> dict[str, Any]:
+    logs, run_dirs = lives.logs(), [life.run.run_dir for life in lives.all]
+    events = [event for log in logs for event in log]
+    run_states = [RunState.of(log) for log in logs]
+    recoveries = [recovery for run_state in run_states for recovery in run_state.recoveries]
+    retired = {replica: cause for run_state in run_states for replica, cause in run_state.retired.items()}
+    broken = broken_invariants(logs)
+    broken["last_commit"] += missing_from_storage(logs, run_dirs, target.resolved.checkpoint.folder)
+    broken |= {
+        "I2": _samples(run_dirs, logs),
+        "I5": list(leaks),
+        "I8": [text for run_state in run_states for text in _buckets(run_state)],
+    }
+    restarts = list(full_restarts(logs))
+    resumed_s = [resume_phases(t, log).get("first step") for t, log in zip(lives.kills, logs[1:], strict=True)]
     return {
         "tokens_a_minute": round(goodput(events, span_s).per_minute),
-        "recoveries": len(run_state.recoveries),
-        "recovered_s": asdict(spread(recovery.recovered_s for recovery in run_state.recoveries)),
-        "outer_steps": run_state.outer_step,
-        "sync_retries": run_state.sync_retries,
-        "full_restarts": restores,
-        "retired": run_state.retired,
+        "recoveries": len(recoveries),
+        "recovered_s": asdict(spread(recovery.recovered_s for recovery in recoveries)),
+        "resumed_s": asdict(spread(resumed_s)),
+        "outer_steps": run_states[-1].outer_step,
+        "sync_retries": sum(run_state.sync_retries for run_state in run_states),
+        "full_restarts": len(restarts),
+        "commits_lost": sum(last - step for last, step in restarts),
+        "retired": retired,
         "invariants": {name: not texts for name, texts in sorted(broken.items())},
-        "controller": {"fds": [early[0], late[0]], "rss_mib": [round(early[1], 1), round(late[1], 1)]},
-        "failed": failed,
+        "failed": [
+            *failed,
+            *(f"{name}: {text}" for name, texts in broken.items() for text in texts),
+            *(f"all replicas went back to outer step {step}" for _, step in restarts),
+            *(f"replica {replica} was given up: {cause}" for replica, cause in retired.items()),
+        ],
     }
 
 
-def _samples(run_dir: Path) -> list[str]:
-    """I2: every sample that is in the last checkpoint was trained on once."""
+def _growth(looks: Sequence[tuple[int, float]]) -> dict[str, list[float]]:
+    early, late = looks[len(looks) // 4], looks[-1]
+    return {"fds": [early[0], late[0]], "rss_mib": [round(early[1], 1), round(late[1], 1)]}
+
+
+def _samples(run_dirs: Sequence[Path], logs: Sequence[Sequence[Record]]) -> list[str]:
+    """I2: every sample that is in the last checkpoint was trained on once, in whichever life."""
     try:
-        return sample_faults(read_run(run_dir))
+        runs = [
+            replace(read_run(run_dir), events=log)
+            for run_dir, log in zip(run_dirs, logs, strict=True)
+            # A resumed run writes no checkpoint before its first commit.
+            if run_dir == run_dirs[0] or any(event["event"] == "sync_committed" for event in log)
+        ]
     except ConfigError as error:
         return [str(error)]
+    return [
+        *(text for run in runs for text in sample_faults(run)),
+        *(text for one, other in pairwise(runs) for text in differences(one, other)),
+    ]
 
 
 def _buckets(run_state: RunState) -> list[str]:
@@ -233,33 +324,39 @@ def _buckets(run_state: RunState) -> list[str]:
     ]
 
 
-def _count(fault_event: FaultEvent, missed_because: str | None, struck: Counter[str], missed: Counter[str]) -> None:
-    (struck if missed_because is None else missed)[fault_event.kind] += 1
-    said = "" if missed_because is None else f": {missed_because}"
-    click.echo(f"{fault_event.kind} at replica {fault_event.replica} rank {fault_event.rank}{said}", err=True)
+def _count(fault: FaultEvent | str, missed_because: str | None, struck: Counter[str], missed: Counter[str]) -> None:
+    kind, where = (
+        (fault, "") if isinstance(fault, str) else (fault.kind, f" at replica {fault.replica} rank {fault.rank}")
+    )
+    (struck if missed_because is None else missed)[kind] += 1
+    click.echo(f"{kind}{where}{'' if missed_because is None else f': {missed_because}'}", err=True)
 
 
-def _terminate(run: LaunchedRun) -> int:
-    if run.process.poll() is None:
-        os.kill(run.process.pid, signal.SIGTERM)
-    return run.wait(_END_S)
+def _terminate(run: LaunchedRun, within_s: float) -> int:
+    run.process.terminate()
+    return run.wait(within_s)
 
 
-def _sleep_until(deadline: float, run: LaunchedRun) -> None:
-    while (left := deadline - time.monotonic()) > 0 and run.process.poll() is None:
+def _sleep_until(deadline: float, lives: Lives) -> bool:
+    """Return False as soon as the run has ended."""
+    while lives.look():
+        if (left := deadline - time.monotonic()) <= 0:
+            return True
         time.sleep(min(left, _LOOK_S))
+    return False
 
 
 def _files() -> set[str]:
     return {path.name for path in _SHARED_MEMORY.iterdir()} if _SHARED_MEMORY.is_dir() else set()
 
 
-def _listening(process: psutil.Process) -> set[Any]:
-    """Return the process's listening addresses."""
-    try:
-        return _places(process.net_connections(kind="tcp"))
-    except psutil.Error:
-        return set()
+def _listening(run: LaunchedRun) -> set[Any]:
+    """Return the listening addresses of the run's processes."""
+    places: set[Any] = set()
+    for process in run.processes():
+        with contextlib.suppress(psutil.Error):
+            places |= _places(process.net_connections(kind="tcp"))
+    return places
 
 
 def _places(connections: Iterable[Any]) -> set[Any]:
@@ -272,11 +369,15 @@ def _show(figures: Mapping[str, Any]) -> None:
     table.add_row("efficiency", "-" if figures["efficiency"] is None else f"{figures['efficiency']:.1%}")
     table.add_row("tokens a minute", f"{figures['tokens_a_minute']} of {figures['tokens_a_minute_calm']}")
     table.add_row("recovered, median and worst", " ".join(map(seconds, figures["recovered_s"].values())))
+    table.add_row("resumed, median and worst", " ".join(map(seconds, figures["resumed_s"].values())))
+    table.add_row("commits lost", str(figures["commits_lost"]))
     table.add_row("faults", " ".join(f"{kind} {count}" for kind, count in figures["faults"].items()))
     table.add_row("missed", " ".join(f"{kind} {count}" for kind, count in figures["missed"].items()))
     table.add_row(
         "invariants", " ".join(f"{name} {'ok' if ok else 'BROKEN'}" for name, ok in figures["invariants"].items())
     )
+    for kind, reason in figures["left_out"].items():
+        table.add_row("left out", f"{kind}: {reason}")
     table.add_row("left behind", ", ".join(figures["leaked"]) or "nothing")
     show_table(table)
     for reason in figures["failed"]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from rich.table import Table
 
 from elastic_train.config import ConfigError, digest
@@ -18,7 +19,8 @@ from elastic_train.config.fault_spec import check_kind
 from scripts.faults.check_run import CAUSE_OF_KIND
 from scripts.faults.checkpoint.scenario import TROUBLES as DURABLE_TROUBLES
 from scripts.faults.fault_plan import draw_plan
-from scripts.faults.faulted_run import Target, make_target, run_under
+from scripts.faults.faulted_run import Target, make_target, run_under, stall_steps
+from scripts.faults.outages import OUTAGES, left_out
 from scripts.faults.results import OtherSettings, Result, Results, summarize
 from scripts.faults.sync.families import FAMILIES
 from scripts.faults.transfer.scenario import TROUBLES
@@ -52,9 +54,10 @@ class KindList(click.ParamType[tuple[str, ...]]):
         kinds = value if isinstance(value, tuple) else tuple(kind.strip() for kind in value.split(","))
         try:
             for kind in kinds:
-                check_kind(kind)
+                if kind not in OUTAGES:
+                    check_kind(kind)
         except ConfigError as error:
-            self.fail(str(error), param, ctx)
+            self.fail(f"{error}, {', '.join(OUTAGES)}", param, ctx)
         return kinds
 
 
@@ -96,10 +99,11 @@ class NameList(click.ParamType[tuple[str, ...]]):
     "--kinds",
     type=KindList(),
     # Its runs have this machine alone.
-    default=",".join(kind for kind in CAUSE_OF_KIND if kind != "host"),
+    default=",".join(kind for kind in (*CAUSE_OF_KIND, *OUTAGES) if kind != "host"),
     show_default=True,
     metavar="KIND,...",
-    help="The faults of each run; a kind listed twice is injected twice.",
+    help="The faults of each run; a kind listed twice is injected twice. Of the default, those that are not "
+    "possible here are left out.",
 )
 @CONFIG
 @click.option(
@@ -174,17 +178,22 @@ def stress(
     """Run a training once for each seed. Every run takes all the faults, one after the other, in an order and at
     replicas, ranks and steps that are drawn from the seed.
 
+    Two kinds strike the whole run. With controller, that process gets SIGKILL and the run is resumed at once. With
+    stall, the file system of the run's folder answers nothing for three times recovery.host_timeout_s, while the
+    next faults come; it needs root and bindfs.
+
     A run passes if it trains to the last step with exit code 0; if every fault happened, was reported with its
-    cause, and its replica trained again; if nothing else failed; if the invariants hold on its log; if its last
-    state was saved; and if it left no process behind. A fault whose replica was still recovering when the others
-    finished is counted apart.
+    cause, and its replica trained again; if nothing else failed; if the invariants hold on its logs, so that a resume
+    went on from the last commit; if commits went on in a stall; if its last commit is on storage; and if it left no
+    process behind. A fault whose replica was still recovering when the others finished is counted apart.
 
     FLAGS are further flags of `elastic-train run`. The script itself decides training.steps, debug.seed and
     faults.at; recovery.silence_timeout_s is 5 unless FLAGS say otherwise.
 
     Results are written to OUT/results.jsonl run by run. Ctrl-C ends the present run and sums up the others. With
     --json the last line has: runs, passed, failed (seed: reasons), unfinished (seed: faults), kinds (count,
-    recovered, median_s and worst_s from the fault to the first inner step after it, median of each phase).
+    recovered, median_s and worst_s from the fault to the first inner step after it, median of each phase),
+    left_out (kind: reason).
 
     With --worlds nothing is launched: replicas with a tiny model carry out the outer sync in real processes over
     real groups, and one of them takes one fault (kill, stop or comms) at a point, rank and outer step that are drawn
@@ -227,6 +236,9 @@ def stress(
     target = make_target(config, [*_SOON_SILENT, *shape, *flags])
     if target.replicas < 2:
         raise click.UsageError("a single replica has no peer to recover from: use --replicas")
+    is_default = click.get_current_context().get_parameter_source("kinds") is ParameterSource.DEFAULT
+    impossible = left_out(kinds, target.resolved, asked_for=() if is_default else kinds)
+    kinds = tuple(kind for kind in kinds if kind not in impossible)
     settings = {
         "config": Path(config).name,
         "config_digest": digest(target.resolved),
@@ -256,6 +268,7 @@ def stress(
         results.close()
 
     summary = summarize(results.of(wanted)) | {"interrupted": interrupted, "note": target.note, "folder": str(folder)}
+    summary["left_out"] = impossible
     if as_json:
         click.echo(json.dumps(summary))
     else:
@@ -266,13 +279,20 @@ def stress(
 
 
 def _run(seed: int, kinds: Sequence[str], gap_steps: int, target: Target, folder: Path) -> Result:
-    plan = draw_plan(random.Random(seed), kinds, replicas=target.replicas, ranks=target.ranks, gap_steps=gap_steps)
+    plan = draw_plan(
+        random.Random(seed),
+        kinds,
+        replicas=target.replicas,
+        ranks=target.ranks,
+        gap_steps=gap_steps,
+        stall_steps=stall_steps(target),
+    )
     here = _folder_of(seed, folder)
     # A run that was interrupted has left its folder.
     shutil.rmtree(here, ignore_errors=True)
-    click.echo(f"seed {seed}: {' '.join(map(str, plan.faults))}, {plan.steps} steps", err=True)
+    click.echo(f"seed {seed}: {' '.join(plan.listed)}, {plan.steps} steps", err=True)
     outcome = run_under(plan, target, here / "run", seed=seed)
-    return Result(seed=seed, faults=tuple(map(str, plan.faults)), outcome=outcome)
+    return Result(seed=seed, faults=plan.listed, outcome=outcome)
 
 
 def _stress_worlds(
@@ -355,6 +375,8 @@ def _show(summary: Mapping[str, Any]) -> None:
         medians = [seconds(figures["phases"].get(phase)) for phase in phases]
         table.add_row(kind, str(figures["count"]), str(figures["recovered"]), *medians, seconds(figures["worst_s"]))
     show_table(table)
+    for kind, reason in summary["left_out"].items():
+        click.echo(f"left out: {kind}: {reason}")
     for seed, faults in summary["unfinished"].items():
         click.echo(f"seed {seed}: still on the way back at the end: {', '.join(faults)}")
     for seed, reasons in summary["failed"].items():

@@ -1,4 +1,4 @@
-"""Invariants of every run, checked on its log alone.
+"""Invariants of every run, checked on its log.
 
 Each check takes the events in log order and yields one sentence per violation. Tests, the stress script and the soak
 run share these checks, and they apply to a user's run too.
@@ -146,6 +146,83 @@ def one_evaluates_for_all(events: Sequence[Record]) -> Iterator[str]:
             evaluated[outer_step] = _named(event)
 
 
+def last_commit_is_kept(events: Sequence[Record]) -> Iterator[str]:
+    """No restore goes on from below the last commit, unless all its holders were killed before it was written.
+
+    The same holds for `--resume`, if `events` has the logs of a run and of those that resumed it, one after the other.
+    """
+    holders = _Holders()
+    for event in events:
+        if event["event"] == "run_restored" and (lost := holders.above(event["outer_step"])):
+            yield f"the run went on from outer step {event['outer_step']}, although {lost}"
+        holders.apply(event)
+
+
+def last_commit_is_stored(events: Sequence[Record], stored: int) -> Iterator[str]:
+    """A run that has ended has left its last commit on storage, unless all its holders were killed first.
+
+    `stored` is the outer step of the newest valid checkpoint there, or 0. The log alone cannot tell, so `violations`
+    lacks this check. It does not apply after a second Ctrl-C, which gives the state up.
+    """
+    holders = _Holders()
+    for event in events:
+        holders.apply(event)
+    if lost := holders.above(stored):
+        yield f"the run ended with {f'outer step {stored}' if stored else 'no checkpoint'} on storage, although {lost}"
+
+
+class _Holders:
+    """Who has which commit, since the last restore or resume."""
+
+    def __init__(self) -> None:
+        self._steps: dict[IncarnationKey, int] = {}
+        self._unwritten: list[tuple[int, IncarnationKey]] = []
+        """Commits whose last holder has ended without being killed."""
+        self._stored = 0
+        self._left: set[IncarnationKey] = set()
+        self._ended: set[IncarnationKey] = set()
+        self._struck: set[IncarnationKey] = set()
+        """By an injected fault that the controller may not live to detect."""
+
+    def apply(self, event: Record) -> None:
+        match event["event"]:
+            case "run_restored":
+                self._steps, self._unwritten, self._stored = {}, [], event["outer_step"]
+            case "run_started":
+                # A resumed run numbers its incarnations anew.
+                self._steps, self._unwritten = {}, self._able()
+                self._left, self._ended, self._struck = set(), set(), set()
+            case "checkpoint_saved" if event.get("resumable", True):
+                self._stored = max(self._stored, event["outer_step"])
+            case "sync_committed" | "caught_up" | "heal_finished" if _key(event) not in self._ended:
+                self._steps[_key(event)] = event["outer_step"]
+            case "fenced":
+                self._steps.pop(_key(event), None)
+            case "replica_left":
+                self._left.add(_key(event))
+            case "fault_injected" if event.get("kind") not in _SURVIVED:
+                self._struck.add(_key(event))
+            case "failure_detected":
+                self._end(_key(event), in_order=event.get("cause") == "preempted" and not event.get("signal"))
+
+    def above(self, outer_step: int) -> str:
+        """Say who had a later commit and could have kept it; empty if nobody did."""
+        step, (replica, incarnation) = max(self._able(), key=lambda each: each[0], default=(0, (0, 0)))
+        if step > max(outer_step, self._stored):
+            return f"replica {replica} incarnation {incarnation} held outer step {step} and was not killed"
+        return f"outer step {self._stored} was written" if self._stored > outer_step else ""
+
+    def _able(self) -> list[tuple[int, IncarnationKey]]:
+        return [*self._unwritten, *((step, key) for key, step in self._steps.items() if key not in self._struck)]
+
+    def _end(self, key: IncarnationKey, *, in_order: bool) -> None:
+        """A replica that has left in order stays answerable for its commit, unless one that goes on has it too."""
+        self._ended.add(key)
+        step = self._steps.pop(key, 0)
+        if in_order and key in self._left and all(other < step for other in self._steps.values()):
+            self._unwritten.append((step, key))
+
+
 _CHECKS = {
     "I1": anchors_agree,
     "I3": no_step_is_lost,
@@ -154,7 +231,11 @@ _CHECKS = {
     "I7": failures_are_explained,
     "quorum": quorum_ids_rise,
     "evaluation": one_evaluates_for_all,
+    "last_commit": last_commit_is_kept,
 }
+
+_SURVIVED = frozenset({"nan", "garbage", "bitflip", "slow", "lighthouse"})
+"""Kinds of faults that end no incarnation."""
 
 _NEEDED: Mapping[str, tuple[str, ...]] = {"signal": ("signal",), "exception": ("error", "traceback")}
 

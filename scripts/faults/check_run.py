@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from itertools import pairwise
 from math import inf
+from statistics import median
 
 from elastic_train.config import FaultSpec
 from elastic_train.events import Record
-from elastic_train.observe.invariants import violations
 from elastic_train.recovery_times import Recovery
 from elastic_train.run_state import RunState
-from scripts.faults.fault_plan import FaultPlan
+from scripts.faults.fault_plan import FaultPlan, Outage
+from scripts.faults.lives import broken_invariants, resume_phases
+from scripts.faults.outages import CONTROLLER, STALL
 
 CAUSE_OF_KIND: Mapping[str, str] = {
     "kill": "signal",
@@ -32,6 +35,9 @@ BORNE_AS: Mapping[str, str] = {"nan": "non_finite", "garbage": "outlier", "bitfl
 HARMLESS = frozenset({"slow", "lighthouse"})
 """Fault kinds that must not affect a replica."""
 
+_INTERVALS_IN_A_STALL = 3
+"""A stall that is longer than so many usual intervals must see a commit."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Strike:
@@ -39,12 +45,13 @@ class Strike:
 
     fault: str
     kind: str
-    replica: int
+    replica: int | None
+    """None: it struck the whole run."""
     cause: str
     detail: str
     recovered_s: float | None
     """Until the end of the first inner step of the next incarnation, or for a fault that takes no restart until the
-    next commit of the replica; None if there was none."""
+    next commit of the replica, or of any in a stall; None if there was none."""
     phases: Mapping[str, float] = field(default_factory=dict)
     survivor_wait_s: float | None = None
     """The longest that a peer waited in the sync in which the replica came back."""
@@ -61,12 +68,37 @@ class Verdict:
     """Faults whose replica was still on its way when its peers finished: the plan left it too little time."""
     reasons: tuple[str, ...]
     """Why the run failed, one sentence each; empty if it passed."""
-    saved: str
-    """The folder of the last state, according to the log; empty if none was saved."""
 
 
-def judge(plan: FaultPlan, events: Sequence[Record]) -> Verdict:
-    """Follow every fault of the plan through the log of the run, and check the log itself."""
+def judge(
+    plan: FaultPlan, *logs: Sequence[Record], kills: Sequence[float] = (), stalls: Sequence[tuple[float, float]] = ()
+) -> Verdict:
+    """Follow every fault of the plan through the logs, and check these themselves.
+
+    Args:
+        logs: of the run, and of those that resumed it.
+        kills: when each controller but the last was killed, in unix seconds.
+        stalls: when each stall began and ended.
+    """
+    events = [event for log in logs for event in log]
+    killed, stalled = ([each for each in plan.outages if each.kind == kind] for kind in (CONTROLLER, STALL))
+    verdicts = [
+        *(_of_a_life(plan.of_life(number), log, is_last=number == len(kills)) for number, log in enumerate(logs)),
+        *(_of_a_kill(*each) for each in zip(killed, kills, logs[1:], strict=False)),
+        *(_of_a_stall(outage, *span, events) for outage, span in zip(stalled, stalls, strict=False)),
+    ]
+    return Verdict(
+        strikes=tuple(strike for verdict in verdicts for strike in verdict.strikes),
+        unfinished=tuple(text for verdict in verdicts for text in verdict.unfinished),
+        reasons=(
+            *(reason for verdict in verdicts for reason in verdict.reasons),
+            *(f"{outage} did not happen" for outage in (*killed[len(kills) :], *stalled[len(stalls) :])),
+            *(f"{name}: {found}" for name, all_found in broken_invariants(logs).items() for found in all_found),
+        ),
+    )
+
+
+def _of_a_life(plan: FaultPlan, events: Sequence[Record], *, is_last: bool) -> Verdict:
     run_state = RunState.of(events)
     planned = {str(fault): fault for fault in plan.faults}
     # A fault that one failure is put down to cannot explain another.
@@ -81,16 +113,45 @@ def judge(plan: FaultPlan, events: Sequence[Record]) -> Verdict:
     return Verdict(
         strikes=(*(_strike(fault, recovery) for fault, recovery in struck.values()), *borne.values()),
         unfinished=unfinished,
-        saved="" if run_state.checkpoint is None else run_state.checkpoint.path,
         reasons=(
-            *_of_the_end(plan, run_state),
+            *(_of_the_end(plan, run_state) if is_last else ()),
             *_of_the_faults(planned, {*struck, *borne}, run_state),
             *_of_the_recoveries(struck, unfinished),
             *_of_the_borne(borne, unfinished),
             *_of_other_failures(struck, run_state),
             *_of_other_fences(run_state, events),
-            *(f"{name}: {found}" for name, all_found in violations(events).items() for found in all_found),
         ),
+    )
+
+
+def _of_a_kill(outage: Outage, killed_t: float, resumed: Sequence[Record]) -> Verdict:
+    phases = resume_phases(killed_t, resumed)
+    strike = _of_all(outage, phases.get("first step"), phases)
+    reasons = (f"the run was not resumed after {outage}",) if strike.recovered_s is None else ()
+    return Verdict(strikes=(strike,), unfinished=(), reasons=reasons)
+
+
+def _of_a_stall(outage: Outage, began: float, ended: float, events: Sequence[Record]) -> Verdict:
+    """A stall must be called that, and must not hold up the commits."""
+    commits = sorted({each["outer_step"]: each["t"] for each in events if each["event"] == "sync_committed"}.values())
+    notes = [each for each in events if each["event"] == "note" and began <= each["t"] <= ended]
+    noted = next((note["t"] for note in notes if "does not answer" in note["text"]), None)
+    committed = next((t for t in commits if t > began), None)
+    usual_s = median([later - earlier for earlier, later in pairwise(commits)] or [inf])
+    reasons = [] if noted is not None else [f"{outage} was never detected"]
+    if committed is not None and committed > ended and ended - began > _INTERVALS_IN_A_STALL * usual_s:
+        reasons.append(f"nothing was committed in the {ended - began:.0f} s of {outage}")
+    strike = _of_all(
+        outage,
+        None if committed is None else round(committed - began, 3),
+        {} if noted is None else {"detected": round(noted - began, 3)},
+    )
+    return Verdict(strikes=(strike,), unfinished=(), reasons=tuple(reasons))
+
+
+def _of_all(outage: Outage, recovered_s: float | None, phases: Mapping[str, float]) -> Strike:
+    return Strike(
+        fault=str(outage), kind=outage.kind, replica=None, cause="", detail="", recovered_s=recovered_s, phases=phases
     )
 
 

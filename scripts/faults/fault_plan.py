@@ -7,9 +7,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from elastic_train.config import FaultSpec
+from scripts.faults.outages import CONTROLLER, OUTAGES, STALL
 
 EARLIEST_STEP = 25
 """The first fault comes when training is under way, not while the processes still warm up."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outage:
+    """A fault of the whole run. It comes once the log shows its inner step."""
+
+    kind: str
+    step: int
+
+    def __str__(self) -> str:
+        return f"@{self.step}:{self.kind}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,6 +31,22 @@ class FaultPlan:
     faults: tuple[FaultSpec, ...]
     steps: int
     """Inner steps of the run: the last replica that is struck has time to come back."""
+    outages: tuple[Outage, ...] = ()
+
+    @property
+    def listed(self) -> tuple[str, ...]:
+        """Faults and outages as text, in the order of their steps."""
+        every: list[FaultSpec | Outage] = [*self.faults, *self.outages]
+        return tuple(map(str, sorted(every, key=lambda each: each.step)))
+
+    def of_life(self, number: int) -> FaultPlan:
+        """Return the faults after ``number`` kills of the controller and before the next one.
+
+        A resumed run does not know which faults have fired, so it must get only its own.
+        """
+        kills = [outage.step for outage in self.outages if outage.kind == CONTROLLER]
+        own = (fault for fault in self.faults if sum(step <= fault.step for step in kills) == number)
+        return FaultPlan(faults=tuple(own), steps=self.steps)
 
 
 def draw_plan(
@@ -29,6 +57,7 @@ def draw_plan(
     ranks: int,
     gap_steps: int,
     first_step: int = EARLIEST_STEP,
+    stall_steps: int = 0,
 ) -> FaultPlan:
     """One fault of each of ``kinds``, in an order and at places that ``chance`` decides.
 
@@ -39,6 +68,7 @@ def draw_plan(
         ranks: processes of each replica.
         gap_steps: least steps from one fault to the next, enough for a replica to come back; chance adds up to a third.
         first_step: least steps before the first one.
+        stall_steps: most steps during a stall. Faults of replicas go on in it, but an outage needs the log.
 
     Raises:
         ValueError: a run of fewer than two replicas has no donor.
@@ -49,15 +79,23 @@ def draw_plan(
     order = list(kinds)
     chance.shuffle(order)
     faults: list[FaultSpec] = []
+    outages: list[Outage] = []
+    stalled_until = 0
     struck = [0] * replicas
     last: int | None = None
     step = first_step + chance.randint(0, spread)
     for kind in order:
-        allowed = [replica for replica in range(replicas) if replica != last]
-        fewest = min(struck[replica] for replica in allowed)
-        last = chance.choice([replica for replica in allowed if struck[replica] == fewest])
-        struck[last] += 1
-        faults.append(FaultSpec(replica=last, rank=chance.randrange(ranks), step=step, kind=kind))
+        if kind in OUTAGES:
+            step = max(step, stalled_until)
+            outages.append(Outage(kind=kind, step=step))
+            if kind == STALL:
+                stalled_until = step + stall_steps + spread
+        else:
+            allowed = [replica for replica in range(replicas) if replica != last]
+            fewest = min(struck[replica] for replica in allowed)
+            last = chance.choice([replica for replica in allowed if struck[replica] == fewest])
+            struck[last] += 1
+            faults.append(FaultSpec(replica=last, rank=chance.randrange(ranks), step=step, kind=kind))
         step += gap_steps + chance.randint(0, spread)
     # A replica cannot rejoin after the others finish, so the last fault gets extra time.
-    return FaultPlan(faults=tuple(faults), steps=step + spread)
+    return FaultPlan(faults=tuple(faults), steps=step + spread, outages=tuple(outages))

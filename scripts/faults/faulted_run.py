@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import ConfigError, RunConfig, load_config
-from elastic_train.events import read_all
 from elastic_train.machine_limits import usable_cores
 from scripts.faults.check_run import Strike, judge
 from scripts.faults.fault_plan import FaultPlan
-from scripts.testbed.launched_run import WITHOUT_HOLDOUT, LaunchedRun, config_path
+from scripts.faults.lives import Lives, missing_from_storage
+from scripts.faults.outages import STALL
+from scripts.faults.run_storage import run_storage
+from scripts.testbed.launched_run import WITHOUT_HOLDOUT, config_path
 
 # Timeout for a stuck run, far above the normal duration.
 _START_S = 180.0
 _PER_FAULT_S = 60.0
 _PER_STEP_S = 2.0
 _SLOWER_THAN_LEAST = 3.0
+
+_LOOK_S = 0.05
+_TIMEOUTS_IN_A_STALL = 3
+_FASTEST_STEP_S = 0.05
+"""Assumed without ``debug.min_step_s``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,26 +94,48 @@ def make_target(config: str, flags: Sequence[str]) -> Target:
     )
 
 
+def stall_steps(target: Target) -> int:
+    """Return the most inner steps that the target trains during a stall."""
+    return math.ceil(_stall_s(target) / (target.resolved.debug.min_step_s or _FASTEST_STEP_S))
+
+
 def run_under(plan: FaultPlan, target: Target, run_dir: Path, *, seed: int) -> Outcome:
-    """Run the target to its end while the plan strikes it. Nothing is left running afterwards."""
-    faults = json.dumps([str(fault) for fault in plan.faults])
-    ours = ("--training.steps", str(plan.steps), "--debug.seed", str(seed), "--faults.at", faults)
+    """Run the target to its end while the plan strikes it. Nothing is left running afterwards.
+
+    The runs that resume it after a kill of the controller have their folders beside ``run_dir``.
+    """
+
+    def flags_of(life: int) -> list[str]:
+        faults = json.dumps([str(fault) for fault in plan.of_life(life).faults])
+        return [*target.flags, "--training.steps", str(plan.steps), "--debug.seed", str(seed), "--faults.at", faults]
+
     began = time.monotonic()
-    exit_code: int | None = None
     reasons: list[str] = []
-    with LaunchedRun(target.config, run_dir, [*target.flags, *ours]) as run:
-        try:
-            exit_code = run.wait(_bound_s(plan, target))
-        except TimeoutError:
-            reasons.append(f"it had not ended after {time.monotonic() - began:.0f} s")
-        wall_s = time.monotonic() - began
-        leaks = run.end()
-    if exit_code:
-        reasons.append(f"exit code {exit_code}: {run.tail(1)}")
+    with (
+        run_storage(run_dir.parent, stalls=any(outage.kind == STALL for outage in plan.outages)) as storage,
+        Lives(target.config, storage, run_dir.name, flags_of(0)) as lives,
+    ):
+        outages, deadline = deque(plan.outages), began + _bound_s(plan, target)
+        while lives.look() and time.monotonic() < deadline:
+            if outages and not storage.is_stalled and lives.present.step() >= outages[0].step:
+                if outages[0].kind == STALL:
+                    storage.stall(_stall_s(target))
+                    outages.popleft()
+                elif lives.why_not_kill() is None:
+                    lives.kill_and_resume(flags_of(len(lives.all)))
+                    outages.popleft()
+            time.sleep(_LOOK_S)
+        exit_code, wall_s = lives.present.run.process.poll(), time.monotonic() - began
+        leaks = lives.end()
+    logs, run_dirs = lives.logs(), [life.run.run_dir for life in lives.all]
+    if exit_code is None:
+        reasons.append(f"it had not ended after {wall_s:.0f} s")
+    else:
+        reasons += [f"exit code {exit_code}: {lives.present.run.tail(1)}"] if exit_code else []
+        missing = missing_from_storage(logs, run_dirs, target.resolved.checkpoint.folder)
+        reasons += [f"last_commit: {text}" for text in missing]
     reasons += [f"left behind: {process}" for process in leaks]
-    verdict = judge(plan, read_all(run_dir / "events.jsonl"))
-    if verdict.saved and not Path(verdict.saved).is_dir():
-        reasons.append(f"the last state is not where the log says: {verdict.saved}")
+    verdict = judge(plan, *logs, kills=lives.kills, stalls=storage.stalls)
     return Outcome(
         exit_code=exit_code,
         wall_s=round(wall_s, 1),
@@ -114,6 +145,12 @@ def run_under(plan: FaultPlan, target: Target, run_dir: Path, *, seed: int) -> O
     )
 
 
+def _stall_s(target: Target) -> float:
+    """Long enough that a host whose answers waited for the disk would count as lost."""
+    return target.resolved.recovery.host_timeout_s * _TIMEOUTS_IN_A_STALL
+
+
 def _bound_s(plan: FaultPlan, target: Target) -> float:
     step_s = max(_PER_STEP_S, _SLOWER_THAN_LEAST * target.resolved.debug.min_step_s)
-    return _START_S + _PER_FAULT_S * len(plan.faults) + step_s * plan.steps
+    outages_s = len(plan.outages) * (_START_S + _stall_s(target))
+    return _START_S + _PER_FAULT_S * len(plan.faults) + outages_s + step_s * plan.steps

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
+import heapq
+import itertools
 import random
-import signal
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 from elastic_train.config import EnvironmentProblem
 from elastic_train.events import Record
 from elastic_train.orchestrator.control_socket import send_request
+from elastic_train.replica.health.process_watch import is_alive, kill_process
 from scripts.testbed.launched_run import process_of_rank
 
 OUTSIDE = "sigkill"
@@ -60,6 +60,29 @@ def draw_faults(seed: int, *, mtbf_s: float, replicas: int, ranks: int, hosts: b
         )
 
 
+def timetable(
+    faults: Iterable[FaultEvent], seed: int, *, mtbf_s: float, shares: Mapping[str, float]
+) -> Iterator[tuple[float, FaultEvent | str]]:
+    """Yield the faults with their seconds from the start, and the kinds of ``outages`` between them.
+
+    Each kind has its own random stream, so that a share changes no other fault. It comes once in each period of
+    ``mtbf_s / share``, at a random time. Exponential gaps would leave many a soak without so rare a fault.
+    """
+
+    def of_replicas() -> Iterator[tuple[float, FaultEvent | str]]:
+        at_s = 0.0
+        for fault_event in faults:
+            at_s += fault_event.after_s
+            yield at_s, fault_event
+
+    def of_kind(kind: str, period_s: float) -> Iterator[tuple[float, FaultEvent | str]]:
+        chance = random.Random(f"{kind} {seed}")
+        return (((number + chance.random()) * period_s, kind) for number in itertools.count())
+
+    outages = [of_kind(kind, mtbf_s / share) for kind, share in shares.items() if share]
+    return heapq.merge(of_replicas(), *outages, key=lambda each: each[0])
+
+
 def inject_fault(fault_event: FaultEvent, run_dir: Path, events: Sequence[Record]) -> str | None:
     """Inject a fault. Return None, or the reason why it missed."""
     if fault_event.kind == OUTSIDE:
@@ -82,7 +105,8 @@ def _kill(fault_event: FaultEvent, events: Sequence[Record]) -> str | None:
     process = process_of_rank(events, fault_event.replica, fault_event.rank)
     if process is None:
         return f"replica {fault_event.replica} has no processes yet"
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(process[0], signal.SIGKILL)
-        return None
-    return f"replica {fault_event.replica} is between two lives"
+    # In a stall the log is old, and the pid may be another process's by now.
+    if not is_alive(process):
+        return f"replica {fault_event.replica} is between two lives"
+    kill_process(process)
+    return None

@@ -74,7 +74,9 @@ def _fuse(path: Path, undo: ExitStack) -> StallingDisk:
     behind.mkdir()
     # Without caches, as for a client whose entries have expired.
     options = "attr_timeout=0,entry_timeout=0"
-    server = undo.enter_context(subprocess.Popen(["bindfs", "-f", "--no-allow-other", "-o", options, behind, path]))
+    words: list[str | Path] = ["bindfs", "-f", "--no-allow-other", "-o", options, behind, path]
+    # Ctrl-C must not unmount it under the processes that are still ending.
+    server = undo.enter_context(subprocess.Popen(words, start_new_session=True))
     undo.callback(server.kill)
     deadline = time.monotonic() + _MOUNT_S
     while not os.path.ismount(path):

@@ -12,7 +12,7 @@ Check = Callable[[Sequence[Record]], Iterator[str]]
 
 
 def test_a_sound_run_keeps_them_all() -> None:
-    names = ("I1", "I3", "I4", "I6", "I7", "quorum", "evaluation")
+    names = ("I1", "I3", "I4", "I6", "I7", "quorum", "evaluation", "last_commit")
     assert invariants.violations(events()) == {name: [] for name in names}
 
 

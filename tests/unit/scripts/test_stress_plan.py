@@ -78,7 +78,7 @@ def changed(name: str, **fields: object) -> list[Record]:
 
 def test_a_recovery_is_measured_from_its_fault() -> None:
     verdict = judge(WALK, events())
-    assert (verdict.reasons, verdict.unfinished, verdict.saved) == ((), (), "outputs/tiny/last")
+    assert (verdict.reasons, verdict.unfinished) == ((), ())
     (strike,) = verdict.strikes
     assert (strike.fault, strike.kind, strike.replica) == ("0.0@25:kill", "kill", 0)
     assert (strike.cause, strike.detail) == ("signal", "SIGKILL")
@@ -102,7 +102,7 @@ def test_every_kind_has_the_cause_that_it_must_be_reported_with() -> None:
 
 def test_a_stress_test_strikes_with_what_takes_a_restart() -> None:
     (kinds,) = [parameter for parameter in stress.params if parameter.name == "kinds"]
-    assert kinds.default == "kill,exit,segfault,exception,comms,hang,stop,replica_actor"
+    assert kinds.default == "kill,exit,segfault,exception,comms,hang,stop,replica_actor,controller,stall"
 
 
 @pytest.mark.parametrize(
