@@ -15,6 +15,8 @@ from pathlib import Path
 import filelock
 import platformdirs
 
+from scripts.testbed.slurm import APT
+
 IMAGE = "testbed.invalid/box:1"
 """The one image of all pods: ``/busybox``, and links into a ``/usr`` that a pod may mount."""
 
@@ -108,11 +110,11 @@ def run(
 
 def _download_debian(folder: Path) -> None:
     try:
-        run("apt-get", "download", *_DEBIAN, folder=folder, timeout_s=_INSTALL_S)
+        run(*APT, "download", *_DEBIAN, folder=folder, timeout_s=_INSTALL_S)
     except ClusterFailed:
         # A fresh machine has no package lists, or old ones.
-        run("apt-get", "update", timeout_s=_INSTALL_S)
-        run("apt-get", "download", *_DEBIAN, folder=folder, timeout_s=_INSTALL_S)
+        run(*APT, "update", timeout_s=_INSTALL_S)
+        run(*APT, "download", *_DEBIAN, folder=folder, timeout_s=_INSTALL_S)
 
 
 def _image(busybox: bytes) -> bytes:

@@ -10,7 +10,6 @@ import json
 import os
 import secrets
 import shutil
-import socket
 import subprocess
 import time
 from pathlib import Path
@@ -21,6 +20,7 @@ import botocore.exceptions
 import botocore.session
 import filelock
 
+from elastic_train.orchestrator.addresses import ReservedPort
 from scripts.testbed.kubernetes_programs import CACHE, ClusterFailed, NoCluster, run
 
 BUCKET = "training"
@@ -55,18 +55,16 @@ def install() -> Path:
 
 
 class ObjectStore:
-    """The server, with the bucket ``BUCKET``. It keeps its objects and its port from ``down`` to the next ``up``."""
+    """The server, with the bucket ``BUCKET``. It keeps its objects and its ports until ``close``."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._process: subprocess.Popen[bytes] | None = None
         names = [f"{service}.port{kind}" for service in _SERVICES for kind in ("", ".grpc")]
-        with contextlib.ExitStack() as stack:
-            self._ports = {
-                name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in names
-            }
+        # A released port may go to any outgoing connection, also to one of the starting server.
+        self.ports = {name: ReservedPort("127.0.0.1", 0) for name in names}
         self.environment = {
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._ports['s3.port']}",
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.ports['s3.port'].number}",
             "AWS_ACCESS_KEY_ID": f"TEST{secrets.token_hex(8).upper()}",
             "AWS_SECRET_ACCESS_KEY": secrets.token_hex(20),
             "AWS_DEFAULT_REGION": "us-east-1",
@@ -102,7 +100,7 @@ class ObjectStore:
             *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.iam=false"),
             *("-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock", "-master.electionTimeout=1s"),
             *("-volume.max=100", "-master.volumeSizeLimitMB=1024", "-volume.minFreeSpace=100MiB"),
-            *(f"-{name}={port}" for name, port in self._ports.items()),
+            *(f"-{name}={port.number}" for name, port in self.ports.items()),
         ]
         log = self._folder / "server.log"
         with log.open("ab") as output:
@@ -120,6 +118,15 @@ class ObjectStore:
             self._process.kill()
             self._process.wait()
             self._process = None
+
+    def close(self) -> None:
+        """Kill the server, and release its ports."""
+        self.down()
+        for service in _SERVICES:
+            # The server has no flag for the place of these.
+            Path(f"/tmp/seaweedfs-{service}-grpc-{self.ports[f'{service}.port.grpc'].number}.sock").unlink(True)
+        for port in self.ports.values():
+            port.close()
 
     def keys(self, prefix: str) -> list[str]:
         """Return the names of the objects below a prefix, without it."""

@@ -209,8 +209,8 @@ def install() -> Path:
     """
     slurm.install()
     if missing := [package for program, package in _DEBIAN.items() if not shutil.which(program, path=_PATH)]:
-        _run("apt-get", "update")
-        _run("env", "DEBIAN_FRONTEND=noninteractive", "RUNLEVEL=1", "apt-get", "install", "--yes", *missing)
+        _run(*slurm.APT, "update")
+        _run("env", "DEBIAN_FRONTEND=noninteractive", "RUNLEVEL=1", *slurm.APT, "install", "--yes", *missing)
     venv = CACHE / f"skypilot-{hashlib.sha256(repr((_PACKAGES, _UV, sys.version)).encode()).hexdigest()[:8]}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with filelock.FileLock(f"{venv}.lock"):

@@ -23,6 +23,8 @@ from pathlib import Path
 NODES = ("n1", "n2", "n3", "n4")
 PARTITIONS = ("main", "urgent")
 """The second takes nodes away from jobs of the first."""
+APT = ("flock", "--close", "/var/lib/apt", "apt-get")
+"""apt-get fails at once while another one runs, so the testbeds take turns."""
 
 _SERVING = ("IDLE", "ALLOCATED", "MIXED")
 _PROGRAMS = ("slurmctld", "slurmd", "munged", "sbatch")
@@ -300,9 +302,9 @@ def install() -> None:
         raise TestbedFailed(f"there is no SLURM here, and no apt-get to install {' and '.join(_PACKAGES)} with")
     # In runlevel 1 no service is started.
     quiet = {"DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
-    _run("apt-get", "update", environment=quiet, timeout_s=_INSTALL_S)
+    _run(*APT, "update", environment=quiet, timeout_s=_INSTALL_S)
     packages = ("install", "--yes", "--no-install-recommends", *_PACKAGES)
-    _run("apt-get", *packages, environment=quiet, timeout_s=_INSTALL_S)
+    _run(*APT, *packages, environment=quiet, timeout_s=_INSTALL_S)
 
 
 def main(arguments: list[str]) -> int:

@@ -42,7 +42,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
             patch.delenv(name)
         for name, value in server.environment.items():
             patch.setenv(name, value)
-        stack.callback(server.down)
+        stack.callback(server.close)
         try:
             server.up()
         except NoCluster as reason:
