@@ -4,8 +4,8 @@ A few lines take the place of what ranks import, of torch, and of Monarch's main
 """
 
 import json
+import multiprocessing.connection
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -127,7 +127,7 @@ def begun(process: subprocess.Popen[str]) -> psutil.Process:
 def exits(*processes: psutil.Process) -> Callable[[], bool]:
     """Whether all of them have ended, after a while; zombies have."""
     waiting = [pidfd_open(process.pid) for process in processes]
-    return lambda: all(select.select([descriptor], [], [], GONE_S)[0] for descriptor in waiting)
+    return lambda: all(multiprocessing.connection.wait([descriptor], GONE_S) for descriptor in waiting)
 
 
 def test_it_has_what_a_child_of_its_proxy_would_have(start: Start, tmp_path: Path) -> None:

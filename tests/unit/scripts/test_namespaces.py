@@ -53,7 +53,8 @@ def test_hosts_reach_each_other_and_the_middle_unless_a_link_is_cut(network: Hos
 def test_a_part_of_the_packets_is_lost(network: HostNetwork) -> None:
     middle, host = socket_in(network.middle.name, network.middle.host), socket_in(network.hosts[0].name, "10.77.0.2")
     with middle, host:
-        assert arrived(middle, host, PACKETS) == PACKETS
+        # In both directions, so that no address is resolved while packets are lost.
+        assert arrived(middle, host, PACKETS) == arrived(host, middle, PACKETS) == PACKETS
         network.lose(0, 0.1)
         for sender, receiver in ((middle, host), (host, middle)):
             # Ten standard deviations to either side.
