@@ -1,6 +1,7 @@
 """The interface of a collective library (connect, run, abort), and its gloo implementation.
 
-``GlooCommunicator`` adds two things to torch's backend: a working abort, and a check for closed connections.
+``GlooCommunicator`` adds to torch's backend: a working abort, a check for closed connections, and a tree for small
+operations among many members.
 """
 
 from __future__ import annotations
@@ -22,6 +23,11 @@ _UNUSED_TAG = 1 << 20
 _INSTANT = timedelta(milliseconds=1)
 _LARGE_BYTES = 1 << 16
 _CHECKED = 3
+_FEW_MEMBERS = 8
+_SMALL_PART_BYTES = 1 << 14
+"""gloo's rings cost each member several messages for every other one. Among more than a few members, and with less than
+this in each part, the messages cost more than their bytes.
+"""
 
 
 class ExchangeError(RuntimeError):
@@ -135,7 +141,9 @@ class GlooCommunicator:
         backend, timeout = self._backend, self._setup.backstop
         if backend is None:
             raise ExchangeError("the group was aborted")
-        if operation.kind is Collective.ALL_GATHER and operation.tensor.nbytes >= _LARGE_BYTES:
+        if _suits_a_tree(operation, self._setup.world):
+            works = _through_tree(operation, backend, self._setup)
+        elif operation.kind is Collective.ALL_GATHER and operation.tensor.nbytes >= _LARGE_BYTES:
             # torch's all-gather would allocate the whole result once more.
             works = [backend.recv([operation.result[peer]], peer, 0) for peer in self._peers]
             works += [backend.send([operation.tensor], peer, 0) for peer in self._peers]
@@ -169,3 +177,33 @@ class GlooCommunicator:
             for peer in self._peers:
                 with suppress(RuntimeError):
                     backend.recv([torch.empty(1)], peer, _UNUSED_TAG + interface).wait(_INSTANT)
+
+
+def _suits_a_tree(operation: Operation, world: int) -> bool:
+    is_small = 0 < operation.result.nbytes < world * _SMALL_PART_BYTES
+    return world > _FEW_MEMBERS and is_small and operation.kind in (Collective.ALL_REDUCE, Collective.ALL_GATHER)
+
+
+def _through_tree(operation: Operation, backend: Any, setup: Setup) -> list[Any]:
+    """Sum or gather up a binomial tree, and send rank 0's result down. Return this member's last sends.
+
+    A member sends two messages on average, and all get the same bits.
+    """
+    rank, result = setup.rank, operation.result
+    # This member and those below it are ranks rank to rank + span - 1, as far as they exist.
+    span = rank & -rank or 1 << setup.world.bit_length()
+    children = [child for bit in range(span.bit_length() - 1) if (child := rank + (1 << bit)) < setup.world]
+    if operation.kind is Collective.ALL_GATHER:
+        result[rank].copy_(operation.tensor)
+        for work in [backend.recv([result[child : 2 * child - rank]], child, 0) for child in children]:
+            work.wait(setup.backstop)
+        own = result[rank : rank + span]
+    else:
+        own, part = result, torch.empty_like(result)
+        for child in children:
+            backend.recv([part], child, 0).wait(setup.backstop)
+            own += part
+    if rank:
+        backend.send([own], rank - span, 0).wait(setup.backstop)
+        backend.recv([result], rank - span, 0).wait(setup.backstop)
+    return [backend.send([result], child, 0) for child in reversed(children)]

@@ -92,6 +92,37 @@ def test_results_are_complete_when_an_operation_returns(library):
         both.each(check_all_operations)
 
 
+@pytest.mark.parametrize("world", [9, 14, 16])
+def test_small_operations_among_many_members_need_no_ring(monkeypatch, world):
+    values = torch.randn(world, 2, 50, generator=torch.Generator().manual_seed(world))
+    with members(world, None) as many:
+        many.set_up()
+        assert many.each(lambda rank, group: total(group, numel=world << 12)) == [world] * world
+        monkeypatch.delattr(Operation, "start")
+
+        rows = many.each(lambda rank, group: run(group, Collective.ALL_GATHER, values[rank], torch.zeros_like(values)))
+        sums = many.each(lambda rank, group: run(group, Collective.ALL_REDUCE, values[rank].clone()))
+
+        assert all(torch.equal(gathered, values) for gathered in rows)
+        assert all(torch.equal(summed, sums[0]) for summed in sums)
+        torch.testing.assert_close(sums[0], values.sum(dim=0))
+
+
+@pytest.mark.parametrize("gone", [0, 4, 7], ids=["root", "branch", "leaf"])
+def test_a_member_that_aborts_ends_the_operation_in_the_whole_tree(gone):
+    def act(rank, group):
+        if rank == gone:
+            group.abort()
+        with pytest.raises(ExchangeError):
+            total(group)
+
+    with members(10, None) as many:
+        many.set_up()
+        many.each(act)
+        many.set_up()
+        many.check_sum()
+
+
 def test_metadata_never_touches_the_library():
     with members(2, lambda: 1 / 0) as both:
         both.set_up()
