@@ -47,10 +47,11 @@ class ReplicaGroup:
     """
 
     def __init__(self, timeout_s: float) -> None:
-        self._group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
-        self._aborted = False
         self.rank = dist.get_rank()
         self.ranks = dist.get_world_size()
+        # Even an unused gloo group wakes a thread a hundred times a second.
+        self._group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s)) if self.ranks > 1 else None
+        self._aborted = False
 
     def gather(self, row: Sequence[int]) -> list[list[int]]:
         """Return every rank's row of int64, in rank order. All rows have the same length."""

@@ -279,6 +279,8 @@ class SegmentMerger:
             if incarnation is not self.incarnation or written.offsets == self.offsets[part]:
                 return
             self._append(written, part)
+            if written.is_all:
+                return
 
     async def wait_for_events(self, within_s: float) -> None:
         """Wait until the slot may have new events to merge, at most ``within_s``."""

@@ -42,6 +42,8 @@ class SegmentPart:
     events: list[Record]
     metrics: list[Record]
     offsets: Offsets
+    is_all: bool = False
+    """Whether the segment was seen to end here, which saves a request."""
 
 
 @contextmanager
@@ -152,7 +154,8 @@ class Segment:
             self._free(offsets)
         events, events_end = read_records(self.paths.events, offsets[0])
         metrics, metrics_end = read_records(self.paths.metrics, offsets[1])
-        return SegmentPart(events=events, metrics=metrics, offsets=(events_end, metrics_end))
+        ends = (events_end, metrics_end)
+        return SegmentPart(events=events, metrics=metrics, offsets=ends, is_all=ends == self.end)
 
     def legacy(self) -> Legacy:
         """Return what the events so far say, also those of earlier ReplicaActors. Each event is read once."""

@@ -22,7 +22,9 @@ from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeout
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
 from elastic_train.replica.incarnation_spec import Incarnation
 
-_POLL_S = 0.1
+_CAUSE_POLL_S = 0.01
+_HANG_POLL_S = 0.5
+"""The shortest timeouts are seconds, and an exit wakes the detector at once."""
 _SETTLE_S = 1.5
 """Time to wait for the root cause. A rank reports a lost peer before that peer's death is detected."""
 _ENDED_UNSEEN = "its process ended with an unknown exit status"
@@ -82,7 +84,7 @@ class FailureDetector:
                 if sample is None and starting_s > self._timeouts.build_s:
                     return ReplicaFailure(cause="hang", rank=rank, step=0, error="its process wrote no first heartbeat")
             self._memory.look()
-            await until_exit(self._processes, _POLL_S)
+            await until_exit(self._processes, _HANG_POLL_S)
 
     async def cause(
         self, calls: Mapping[asyncio.Task[Any], int], first: asyncio.Future[ReplicaFailure]
@@ -111,7 +113,7 @@ class FailureDetector:
             timeout_s = TOLD_S if best.error == _ENDED_UNSEEN else _SETTLE_S
             if doubt == 0 or all_reported or time.monotonic() - began >= timeout_s:
                 return replace(best, doubt=doubt)
-            await asyncio.sleep(_POLL_S / 10)
+            await asyncio.sleep(_CAUSE_POLL_S)
 
     def last_step(self) -> int:
         """Return the highest step in any rank's heartbeat."""

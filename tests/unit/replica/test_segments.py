@@ -39,6 +39,15 @@ def test_records_arrive_during_a_stall_and_events_are_copied_after_it(tmp_path: 
 
 
 @pytest.mark.usefixtures("kept")
+def test_a_part_says_whether_more_is_left(tmp_path: Path) -> None:
+    with closing(Segment(tmp_path, 0)) as segment, writer(segment) as events:
+        for _ in range(30):
+            events.emit("note", text="x" * 50_000)
+        first = segment.read((0, 0))
+        assert (first.is_all, segment.read(first.offsets).is_all) == (False, True)
+
+
+@pytest.mark.usefixtures("kept")
 def test_what_was_read_is_freed_and_a_successor_still_knows_it(tmp_path: Path) -> None:
     me, read = (os.getpid(), psutil.Process().create_time()), 0
     offsets: Offsets = (0, 0)
