@@ -37,6 +37,7 @@ from elastic_train.cli.repeated_flags import refuse_repeated
 from elastic_train.cli.suggestions import PROGRAM, unknown_command, unknown_flag
 from elastic_train.cli.train_commands import INTERRUPTED
 from elastic_train.config import ConfigError, EnvironmentProblem
+from elastic_train.orchestrator import monarch_client
 from elastic_train.store_path import StoreRefused
 
 WRONG_CONFIG = 2
@@ -117,6 +118,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         code = _refuse(f"{error.filename or 'standard output cannot be written'}: {error.strerror}")
     except (click.Abort, KeyboardInterrupt):
         code = INTERRUPTED
+    monarch_client.stop_before_exit(code or 0)
     sys.exit(code)
 
 

@@ -38,5 +38,6 @@
 - ``certificates``: the run's certificate authority, and each host's identity
 - ``visible_devices``: divides the accelerators among replicas
 - ``monarch_env``: Monarch's environment variables
+- ``monarch_client``: stops Monarch's client last, and keeps the exit code from it
 - ``serving_process``: the main program of actor processes that survive SIGTERM
 """

@@ -24,9 +24,9 @@ from elastic_train.data.run_data import DATA_FILE, RunData, remarks, settle, to_
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.data.tokenizer import copy_tokenizer, write_template
 from elastic_train.events import EventLog, Record
-from elastic_train.futures import cancel_all, within
+from elastic_train.futures import cancel_all
 from elastic_train.machine_limits import usable_cores
-from elastic_train.orchestrator import monarch_env, run_folder, visible_devices
+from elastic_train.orchestrator import monarch_client, monarch_env, run_folder, visible_devices
 from elastic_train.orchestrator.addresses import await_lighthouse, own_hosts, try_addresses, with_addresses
 from elastic_train.orchestrator.certificates import secure_controller, tls_note
 from elastic_train.orchestrator.checkpoint_history import leading_to
@@ -57,7 +57,6 @@ from elastic_train.system_calls import refused_call
 
 logger = logging.getLogger(__name__)
 
-_MONARCH_END_S = 20.0
 _ON_THIS_MACHINE = ("local", "process")
 """Kinds of schedulers."""
 
@@ -88,7 +87,7 @@ def run(
     view: View,
     job: JobRecord | None = None,
 ) -> RunResult:
-    """Run a training from its start to its end. Nothing is left running afterwards.
+    """Run a training from its start to its end. Nothing is left running afterwards but Monarch's client.
 
     Args:
         notes: remarks about the config, for the user.
@@ -242,8 +241,6 @@ async def _run(
     from elastic_train.orchestrator.run_context import RunContext
     from elastic_train.orchestrator.scheduler import make_scheduler
 
-    # Without this hook, Monarch ends the process on an unhandled fault.
-    monarch.actor.unhandled_fault_hook = lambda fault: logger.warning("supervision at the root: %s", fault)
     clock = SystemClock()
     events, metrics = RelayedLines(folder.events), RelayedLines(folder.metrics)
     log = EventLog(folder.events, clock, events)
@@ -268,26 +265,15 @@ async def _run(
         log.emit("note", text=note)
     watching = asyncio.ensure_future(StorageNotes(folder.path, clock, lambda text: log.emit("note", text=text)).keep())
     try:
-        return await OrchestrationManager(context, name).run(signals)
+        with monarch_client.in_use():
+            return await OrchestrationManager(context, name).run(signals)
     except Exception:
         # The console may be gone.
         logger.exception("the controller failed")
         raise
     finally:
         await cancel_all([watching])
-        await _leave_monarch()
         await last_lines([events, metrics], view.say, lambda: signals.is_hurried)
-
-
-async def _leave_monarch() -> None:
-    """Shut down Monarch's client.
-
-    At interpreter exit it gets only a second, and its remaining threads then abort the process. On a busy machine, a
-    successful run would exit with code 134.
-    """
-    from monarch.actor import shutdown_context
-
-    await within(_MONARCH_END_S, shutdown_context(), "Monarch's client has not ended")
 
 
 def _with_seed(config: RunConfig) -> RunConfig:

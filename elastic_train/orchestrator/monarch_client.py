@@ -1,0 +1,56 @@
+"""Keeps Monarch's client from ending the controller, or changing its exit code.
+
+Monarch has an actor in the controller for each mesh. One fails when a request to a lost host times out, which takes
+30 s. While the client runs, that goes to a hook. Once the client has stopped, Monarch calls ``exit(1)`` instead. So
+the client stops last, after the summary, the export and a job's requeue.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+logger = logging.getLogger(__name__)
+
+_FLUSH_S = 1.0
+"""How long the client tries to deliver its last messages. All hosts that can answer have been released by then."""
+_END_S = 20.0
+
+_was_used = False
+
+
+@contextmanager
+def in_use() -> Iterator[None]:
+    """Log the faults that reach Monarch's client during the block. Later ones are dropped."""
+    global _was_used  # noqa: PLW0603
+    import monarch.actor
+
+    _was_used = True
+    monarch.actor.unhandled_fault_hook = lambda fault: logger.warning("supervision at the root: %s", fault)
+    try:
+        yield
+    finally:
+        monarch.actor.unhandled_fault_hook = lambda fault: None
+
+
+def stop_before_exit(exit_code: int) -> None:
+    """Stop the client, if this process has used it. From here on the process can exit only with this code.
+
+    Monarch itself would allow a second at the interpreter's exit. On a busy machine its threads then abort the process.
+    """
+    if not _was_used:
+        return
+    from monarch.actor import shutdown_context
+
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):
+            stream.flush()
+    # exit(3) calls the newest handler first, whichever thread has called it.
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exit_code), None)
+    # The run is over, whatever happens here.
+    with suppress(Exception, KeyboardInterrupt):
+        shutdown_context(_FLUSH_S).get(timeout=_END_S)

@@ -1,0 +1,56 @@
+"""A request to a lost host times out when the run is over. Monarch then fails an actor in the controller."""
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.programs import finished, running
+
+WORKER = """
+import sys
+from monarch.actor import run_worker_loop_forever
+
+run_worker_loop_forever(address=sys.argv[1], ca="trust_all_connections")
+"""
+
+# The command line, with a command that loses its host and returns 130.
+CONTROLLER = """
+import atexit, os, signal, sys, threading
+import monarch.actor
+from elastic_train import cli
+from elastic_train.orchestrator import monarch_client
+
+@cli.cli.command()
+def lose():
+    with monarch_client.in_use():
+        monarch.actor.enable_transport("tcp://127.0.0.1:0")
+        host = monarch.actor.attach_to_workers(name="host", ca="trust_all_connections", workers=[sys.argv[1]])
+        procs = host.spawn_procs({"replica": 1})
+        procs.initialized.get()
+        os.kill(int(sys.argv[2]), signal.SIGSTOP)
+        try:
+            procs.stop("lost").get(timeout=0.2)
+        except TimeoutError:
+            pass
+    # Holds up the exit until Monarch ends the process.
+    atexit.register(threading.Event().wait, 20)
+    print("the summary", end="")
+    return 130
+
+cli.main(["lose"])
+"""
+
+
+@pytest.fixture
+def worker() -> Iterator[tuple[str, int]]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
+    with running(WORKER, address) as process:
+        yield address, process.pid
+
+
+def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str, int]) -> None:
+    done = finished(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
+
+    assert (done.returncode, done.stdout) == (130, "the summary"), done.stderr
