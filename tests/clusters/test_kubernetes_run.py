@@ -15,6 +15,7 @@ from elastic_train.orchestrator.manifests import INSTANCE_LABEL
 from scripts.testbed.kubernetes import CHECKOUT, KubernetesTestbed, kubernetes_cluster
 from scripts.testbed.kubernetes_machine import wait_for
 from scripts.testbed.kubernetes_programs import ClusterFailed
+from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.probe_pods import Port, reached, start_probes
 
 RUN = "elastic-train-llama3-tiny"
@@ -116,7 +117,9 @@ def assert_only_the_run_and_its_monitoring_reach_it(run: AppliedRun) -> None:
         cluster.kubectl("delete", "-n", probe.namespace, f"pod/{probe.name}", "--wait=false")
 
 
-def test_a_run_is_closed_to_strangers_is_scraped_and_survives_the_drain_of_a_worker(cluster, namespace):
+def test_a_run_is_closed_to_strangers_is_scraped_and_survives_a_drained_worker_and_a_killed_controller(
+    cluster, namespace
+):
     run = AppliedRun(cluster, namespace, "--orchestrator.replicas", "2", "--dashboard.enable", "true")
 
     def syncs_of_both() -> int:
@@ -138,13 +141,25 @@ def test_a_run_is_closed_to_strangers_is_scraped_and_survives_the_drain_of_a_wor
         cluster.kubectl("uncordon", drained)
     assert [pod["spec"]["nodeName"] for pod in run.pods("worker")] == [kept, kept]
 
-    run.kubectl("delete", f"job/{RUN}")
-    wait_for(lambda: run.events("run_finished"), "the run has not ended", TRAIN_S)
-    assert run.events()[-1]["status"] == "interrupted"
     assert not any(violations(run.events()).values())
+
+    # The next controller goes on from the last commit, although checkpoint.enable is off.
+    assert not run.events("checkpoint_saved")
+    workers = {pod["metadata"]["name"] for pod in run.pods("worker")}
+    kill_controller(run.dump)
+    run.wait(lambda: run.events("sync_committed", 2), "the next controller does not train")
+    (restored,) = run.events("run_restored", 2)
+    assert restored["outer_step"] == last_commit(run.folders()[0])
+    assert run.events("sync_committed", 2)[0]["outer_step"] == restored["outer_step"] + 1
+    assert not workers & {pod["metadata"]["name"] for pod in run.pods("worker")}
+
+    run.kubectl("delete", f"job/{RUN}")
+    wait_for(lambda: run.events("run_finished", 2), "the run has not ended", TRAIN_S)
+    assert run.events(number=2)[-1]["status"] == "interrupted"
+    assert not any(violations(run.events(number=2)).values())
     left = ("-n", namespace, "pods,secrets", "--selector=elastic-train/run")
     wait_for(lambda: not cluster.get(*left)["items"], "the run's pods and Secrets are still there", 60)
-    assert len(run.folders()) == 1
+    assert len(run.folders()) == 2
     kinds = "job,configmap,networkpolicy,rolebinding,role,serviceaccount"
     assert run.kubectl("delete", kinds, "-l", f"{INSTANCE_LABEL}={RUN}").count("deleted") == 4
 

@@ -32,6 +32,7 @@ from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path, merged_
 from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
+from tests.support.controller_jobs import kill_controller, last_commit
 from tests.support.waiting import wait_until
 
 END_S = 300
@@ -335,10 +336,12 @@ def in_apptainer(folder: Path) -> tuple[str, ...]:
 
 @on_newer
 @pytest.mark.timeout(2 * END_S)
-def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: SlurmTestbed, tmp_path: Path) -> None:
+def test_a_controller_whose_time_is_over_or_that_is_killed_is_queued_again_and_goes_on(
+    slurm: SlurmTestbed, tmp_path: Path
+) -> None:
     run_dir = tmp_path / "run"
     flags = merged_flags(
-        *RUN, "--checkpoint.enable", "true", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image")
+        *RUN, "--checkpoint.enable", "false", "--run_dir", str(run_dir), *in_apptainer(tmp_path / "image")
     )
     command = [sys.executable, "-m", "elastic_train", "submit", str(config_path("llama3_tiny.toml")), *flags]
     submitted = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -361,9 +364,21 @@ def test_a_controller_whose_time_is_over_is_queued_again_and_goes_on(slurm: Slur
     assert event(second, "replica_left")["replica"] == 1
     taken = event(second, "failure_detected")
     assert (taken["replica"], taken["cause"]) == (1, "preempted")
+
+    # The other one holds commits that no checkpoint has. SLURM requeues a killed job only when it is told to.
+    before = list(_strangers(slurm))
+    kill_controller(tmp_path)
+    wait_until(lambda: not slurm.slurm("squeue", "--noheader", f"--jobs={job}").strip(), within_s=SLURM_S)
+    slurm.slurm("scontrol", "requeue", job)
+    third = tmp_path / "run-3"
+    restored = event(third, "run_restored")
+    assert (restored["outer_step"], Path(restored["path"]).parent) == (last_commit(second), second / "checkpoint")
+    wait_until(lambda: not set(before) & set(_strangers(slurm)), within_s=SLURM_S)
+    assert event(third, "sync_committed")["outer_step"] == restored["outer_step"] + 1
+
     slurm.slurm("scancel", "--batch", "--signal=TERM", job)
-    assert event(second, "run_finished")["status"] == "interrupted"
+    assert event(third, "run_finished")["status"] == "interrupted"
     wait_until(lambda: not slurm.slurm("squeue", "--noheader", "--states=PENDING,RUNNING").strip(), within_s=SLURM_S)
-    assert not (tmp_path / "run-3").exists()
-    for life in (run_dir, second):
+    assert not (tmp_path / "run-4").exists()
+    for life in (run_dir, second, third):
         assert {name: found for name, found in violations(read_all(life / "events.jsonl")).items() if found} == {}
