@@ -36,7 +36,7 @@ HARMLESS = frozenset({"slow", "lighthouse"})
 """Fault kinds that must not affect a replica."""
 
 _INTERVALS_IN_A_STALL = 3
-"""A stall that is longer than so many usual intervals must see a commit."""
+"""The second half of a stall must see a commit, if it is longer than so many usual intervals."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,8 +139,10 @@ def _of_a_stall(outage: Outage, began: float, ended: float, events: Sequence[Rec
     committed = next((t for t in commits if t > began), None)
     usual_s = median([later - earlier for earlier, later in pairwise(commits)] or [inf])
     reasons = [] if noted is not None else [f"{outage} was never detected"]
-    if committed is not None and committed > ended and ended - began > _INTERVALS_IN_A_STALL * usual_s:
-        reasons.append(f"nothing was committed in the {ended - began:.0f} s of {outage}")
+    # Buffers may hide a stall at first. Without a later commit, training was over.
+    middle = (began + ended) / 2
+    if ended - middle > _INTERVALS_IN_A_STALL * usual_s and next((t for t in commits if t > middle), ended) > ended:
+        reasons.append(f"nothing was committed in the last {ended - middle:.0f} s of {outage}")
     strike = _of_all(
         outage,
         None if committed is None else round(committed - began, 3),

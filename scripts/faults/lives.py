@@ -9,12 +9,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
+import psutil
+
 from elastic_train.events import Record, read_all, read_records, records_after
 from elastic_train.observe.invariants import last_commit_is_kept, last_commit_is_stored, violations
 from elastic_train.orchestrator.checkpoint_history import history
-from elastic_train.replica.checkpoint.storage import CorruptCheckpoint, check
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, CorruptCheckpoint, check
 from scripts.faults.run_storage import RunStorage
 from scripts.testbed.launched_run import LaunchedRun
+
+_ORPHANS_S = 70.0
+"""From a kill until its processes count as left behind. An orphan that hangs is killed after a minute."""
 
 
 @dataclass(kw_only=True)
@@ -67,7 +72,10 @@ class Lives:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.end()
+        try:
+            self._storage.go_on()
+        finally:
+            self._end_before(len(self.all))
 
     @property
     def present(self) -> Life:
@@ -83,7 +91,7 @@ class Lives:
         self.present.read()
         # By now the orphans have written, and only a stall may keep their relays.
         if self.present.trains and not self._storage.is_stalled:
-            self._end_before(len(self.all) - 1)
+            self._end_before(sum(time.time() > t + _ORPHANS_S for t in self.kills))
         return self.present.run.process.poll() is None
 
     def why_not_kill(self) -> str | None:
@@ -102,10 +110,10 @@ class Lives:
 
     def end(self) -> list[str]:
         """End all processes. Return those that have outlived their run."""
-        try:
-            self._storage.go_on()
-        finally:
-            self._end_before(len(self.all))
+        self._storage.go_on()
+        for life, killed_t in zip(self.all, self.kills, strict=False):
+            psutil.wait_procs(life.run.processes(), timeout=max(0.0, killed_t + _ORPHANS_S - time.time()))
+        self._end_before(len(self.all))
         return self._leaks
 
     def logs(self) -> list[list[Record]]:
@@ -157,14 +165,18 @@ def missing_from_storage(
     # The weights alone are enough only after the last step.
     has_finished = any(event["event"] == "run_finished" and event["status"] == "succeeded" for event in events)
 
-    def stored() -> Iterator[int]:
+    def stored() -> Iterator[CheckpointInfo]:
         for run_dir in reversed(run_dirs):
             for _, path in history(run_dir, checkpoint_folder):
                 with contextlib.suppress(CorruptCheckpoint):
                     if (facts := check(path).facts).whole or has_finished:
-                        yield facts.outer_step
+                        yield facts
 
-    return list(last_commit_is_stored(events, next(stored(), 0)))
+    newest = next(stored(), None)
+    anchors = {event["outer_step"]: event.get("anchor_hash") for event in events if event["event"] == "sync_committed"}
+    if newest is not None and (anchor := anchors.get(newest.outer_step)) not in (None, newest.state_hash):
+        return [f"the checkpoint of outer step {newest.outer_step} has anchor {newest.state_hash}, its commit {anchor}"]
+    return list(last_commit_is_stored(events, 0 if newest is None else newest.outer_step))
 
 
 def full_restarts(logs: Sequence[Sequence[Record]]) -> Iterator[tuple[int, int]]:

@@ -1,11 +1,13 @@
 """Every check passes on a sound log and finds the breach it is there for."""
 
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import pytest
 
-from elastic_train.events import Record
+from elastic_train.events import Record, read_all
 from elastic_train.observe import invariants
+from tests.support.releases import RELEASES, unpack_run
 from tests.support.walkthrough import event, events, sync
 
 Check = Callable[[Sequence[Record]], Iterator[str]]
@@ -218,3 +220,79 @@ def test_a_restored_checkpoint_may_be_followed_by_other_anchors() -> None:
     assert list(invariants.anchors_agree(log)) == []
     log[2] = event(3.0, "run_restored", outer_step=2, path="p")
     assert len(list(invariants.anchors_agree(log))) == 1
+
+
+def killed(replica: int, **fields: object) -> Record:
+    return event(5.0, "failure_detected", replica, **{"cause": "signal", "signal": "SIGKILL", **fields})
+
+
+def preempted(replica: int) -> list[Record]:
+    return [event(5.0, "replica_left", replica, outer_step=2), killed(replica, cause="preempted", signal=None)]
+
+
+def struck(replica: int, kind: str) -> Record:
+    return event(5.0, "fault_injected", replica, kind=kind)
+
+
+def saved(outer_step: int, **fields: object) -> Record:
+    return event(5.0, "checkpoint_saved", 0, outer_step=outer_step, **fields)
+
+
+TWO_COMMITS = [sync(float(step), replica, step, [0, 1], 0.0) for step in (1, 2) for replica in (0, 1)]
+RESUMED = event(6.0, "run_started", replicas=2)
+HELD = "replica {} incarnation {} held outer step 2 and was not killed"
+
+
+@pytest.mark.parametrize(
+    ("then", "although"),
+    [
+        pytest.param([killed(0)], HELD.format(1, 0), id="one lives"),
+        pytest.param([killed(0), killed(1)], None, id="all killed"),
+        pytest.param([killed(0), killed(1), sync(2.0, 1, 2, [0, 1], 0.0)], None, id="its commit is logged late"),
+        pytest.param([killed(0), event(5.0, "fenced", 1, cause="diverged")], None, id="a bad state"),
+        pytest.param(
+            [killed(0), event(5.0, "heal_finished", 0, 1, outer_step=2), killed(1)], HELD.format(0, 1), id="a joiner"
+        ),
+        pytest.param(
+            [event(5.0, "caught_up", 2, outer_step=2), killed(0), killed(1)], HELD.format(2, 0), id="one caught up"
+        ),
+        pytest.param([sync(1.0, 2, 1, [2], 0.0), killed(0), killed(1)], None, id="one lives that is behind"),
+        pytest.param([*preempted(0), *preempted(1)], HELD.format(1, 0), id="all leave in order"),
+        pytest.param([*preempted(0), killed(1)], None, id="one leaves it to a peer"),
+        pytest.param([killed(0), killed(1, cause="preempted", signal=None)], None, id="killed before it has left"),
+        pytest.param([killed(0), preempted(1)[0], killed(1, cause="preempted")], None, id="killed in its write"),
+        pytest.param([saved(2), killed(0), killed(1)], "outer step 2 was written", id="its checkpoint is gone"),
+        pytest.param([saved(2, resumable=False), killed(0), killed(1)], None, id="only weights were written"),
+        pytest.param([RESUMED], HELD.format(0, 0), id="the controller is killed"),
+        pytest.param([RESUMED, killed(0), killed(1)], HELD.format(0, 0), id="the next run's replicas are killed"),
+        pytest.param([killed(0), struck(1, "hang"), RESUMED], None, id="a hang that nobody detects"),
+        pytest.param([killed(0), struck(1, "lighthouse"), RESUMED], HELD.format(1, 0), id="a harmless fault"),
+    ],
+)
+def test_the_last_commit_is_lost_only_with_all_its_holders(then: list[Record], although: str | None) -> None:
+    log = [*TWO_COMMITS, *then]
+    for outer_step, found in ((1, [although] if although else []), (2, [])):
+        restored = event(9.0, "run_restored", outer_step=outer_step)
+        assert invariants.violations([*log, restored])["last_commit"] == [
+            f"the run went on from outer step 1, although {text}" for text in found
+        ]
+        assert list(invariants.last_commit_is_stored(log, outer_step)) == [
+            f"the run ended with outer step 1 on storage, although {text}" for text in found
+        ]
+
+
+def test_a_resumed_run_answers_for_its_own_commits() -> None:
+    first = [*TWO_COMMITS, killed(0), killed(1), RESUMED, event(7.0, "run_restored", outer_step=1)]
+    assert list(invariants.last_commit_is_stored(first, 1)) == []
+    assert list(invariants.last_commit_is_stored(first, 0)) == [
+        "the run ended with no checkpoint on storage, although outer step 1 was written"
+    ]
+    # Its incarnations have the numbers of the killed ones.
+    assert len(list(invariants.last_commit_is_stored([*first, sync(8.0, 0, 2, [0], 0.0)], 1))) == 1
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_runs_of_the_releases_keep_them_all(release: str, tmp_path: Path) -> None:
+    log = read_all(unpack_run(release, tmp_path) / "events.jsonl")
+    assert log
+    assert not any(invariants.violations(log).values())

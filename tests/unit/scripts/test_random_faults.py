@@ -1,8 +1,10 @@
+import subprocess
 from collections import Counter
-from itertools import islice
+from itertools import accumulate, islice, takewhile
 from pathlib import Path
 from statistics import fmean
 
+import psutil
 import pytest
 
 from scripts.faults.random_faults import (
@@ -14,6 +16,7 @@ from scripts.faults.random_faults import (
     FaultEvent,
     draw_faults,
     inject_fault,
+    timetable,
 )
 
 
@@ -55,3 +58,34 @@ def test_nothing_strikes_where_nothing_runs(tmp_path: Path) -> None:
     assert inject_fault(outside, tmp_path, [other]) == "replica 1 has no processes yet"
     told = FaultEvent(after_s=0.0, kind="kill", replica=1, rank=0)
     assert "no living run" in str(inject_fault(told, tmp_path, []))
+
+
+def test_a_pid_of_an_old_log_is_not_killed_once_another_process_has_it(tmp_path: Path) -> None:
+    outside = FaultEvent(after_s=0.0, kind=OUTSIDE, replica=0, rank=0)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        created = psutil.Process(process.pid).create_time()
+        started = {"event": "procs_started", "replica": 0, "pids": [process.pid]}
+        assert inject_fault(outside, tmp_path, [started | {"created": [created - 60]}]) is not None
+        assert inject_fault(outside, tmp_path, [started | {"created": [created]}]) is None
+        assert process.wait() == -9
+
+
+def half_an_hour(seed: int, **shares: float) -> list[tuple[float, FaultEvent | str]]:
+    faults = timetable(draw_faults(seed, mtbf_s=10.0, replicas=3, ranks=1), seed, mtbf_s=10.0, shares=shares)
+    return list(takewhile(lambda each: each[0] < 1800, faults))
+
+
+def test_outages_change_no_other_fault() -> None:
+    mixed = half_an_hour(3, controller=0.1, stall=0.1)
+    assert [at_s for at_s, _ in mixed] == sorted(at_s for at_s, _ in mixed)
+    assert [each for each in mixed if each[1] != "stall"] == half_an_hour(3, controller=0.1, stall=0.0)
+    times, faults = zip(*(each for each in mixed if isinstance(each[1], FaultEvent)), strict=True)
+    assert list(faults) == list(islice(draw_faults(3, mtbf_s=10.0, replicas=3, ranks=1), len(faults)))
+    assert list(times) == list(accumulate(fault.after_s for fault in faults))
+    # The published figures are of this seed.
+    assert [fault.kind for fault in faults[:5]] == ["exit", "sigkill", "segfault", "kill", "hang"]
+
+
+def test_every_soak_of_half_an_hour_has_each_outage_once_or_twice() -> None:
+    soaks = [[fault for _, fault in half_an_hour(seed, controller=0.01, stall=0.01)] for seed in range(50)]
+    assert {faults.count(kind) for faults in soaks for kind in ("controller", "stall")} == {1, 2}

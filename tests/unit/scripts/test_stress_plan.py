@@ -6,6 +6,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,11 +16,12 @@ from elastic_train.events import Record
 from elastic_train.observe.report.figures import Spread, spread
 from scripts.benchmarks.recovery_figures import by_kind, phases, recovery_figures
 from scripts.faults.check_run import BORNE_AS, CAUSE_OF_KIND, HARMLESS, Strike, judge
-from scripts.faults.fault_plan import EARLIEST_STEP, FaultPlan, draw_plan
+from scripts.faults.fault_plan import EARLIEST_STEP, FaultPlan, Outage, draw_plan
 from scripts.faults.faulted_run import Outcome
+from scripts.faults.outages import OUTAGES
 from scripts.faults.results import OtherSettings, Result, Results, summarize
 from scripts.stress import stress
-from tests.support.walkthrough import event, events, states
+from tests.support.walkthrough import START, event, events, states, sync
 
 kind_lists = st.lists(st.sampled_from(KINDS), min_size=1, max_size=20)
 
@@ -326,3 +328,78 @@ def test_results_are_gone_on_with_where_they_ended(tmp_path: Path) -> None:
     assert third.of(range(4)) == [result(0), result(1, "exit code 1"), result(3)]
     with pytest.raises(OtherSettings, match="other replicas"):
         Results(path, settings | {"replicas": 4})
+
+
+@given(st.integers(0, 1000), st.lists(st.sampled_from(["kill", *OUTAGES]), min_size=1, max_size=10))
+def test_each_life_gets_its_own_faults_and_no_outage_falls_into_a_stall(seed: int, kinds: list[str]) -> None:
+    plan = draw_plan(random.Random(seed), kinds, replicas=3, ranks=1, gap_steps=100, stall_steps=300)
+    assert sorted(text.partition(":")[2] for text in plan.listed) == sorted(kinds)
+    assert all(later.step - one.step > 300 for one, later in pairwise(plan.outages) if one.kind == "stall")
+    ends = [0, *(outage.step for outage in plan.outages if outage.kind == "controller"), plan.steps]
+    for life, (begin, end) in enumerate(pairwise(ends)):
+        assert plan.of_life(life).faults == tuple(fault for fault in plan.faults if begin < fault.step < end)
+
+
+def resumed(outer_step: int) -> list[Record]:
+    """The run that follows the walkthrough's, whose controller was killed after 13 s."""
+    return [
+        event(20.0, "run_started", replicas=1, steps=80),
+        event(22.0, "run_restored", outer_step=outer_step, inner_step=20 * outer_step, path="p", replicas=[0]),
+        event(23.0, "first_step", 0, inner_step=20 * outer_step + 1),
+        sync(25.0, 0, 4, [0], 0.0),
+        event(26.0, "checkpoint_saved", 0, outer_step=4, path="p"),
+        event(27.0, "run_finished", status="succeeded", inner_step=80, outer_step=4),
+    ]
+
+
+def test_a_killed_controller_is_followed_into_the_next_run() -> None:
+    plan = FaultPlan(faults=WALK.faults, steps=80, outages=(Outage(kind="controller", step=60),))
+    first, kills = [each for each in events() if each["t"] <= START + 13], [START + 13]
+    verdict = judge(plan, first, resumed(3), kills=kills)
+    assert verdict.reasons == ()
+    assert [(strike.kind, strike.recovered_s) for strike in verdict.strikes] == [("kill", 3.8), ("controller", 10.0)]
+    (lost,) = judge(plan, first, resumed(2), kills=kills).reasons
+    assert lost.startswith("last_commit: the run went on from outer step 2, although replica")
+    assert "the run was not resumed after @60:controller" in judge(plan, first, [], kills=kills).reasons
+    assert "@60:controller did not happen" in judge(plan, events()).reasons
+
+
+@pytest.mark.parametrize(
+    ("commits", "is_noted", "reasons"),
+    [
+        (range(60), True, []),
+        (range(15), True, []),
+        (range(60), False, ["@1:stall was never detected"]),
+        ([*range(15), 41], True, ["nothing was committed in the last 15 s of @1:stall"]),
+        (range(1, 100, 20), True, []),
+    ],
+    ids=["harmless", "training ends", "not named", "holds up commits", "long intervals"],
+)
+def test_a_stall_is_named_and_holds_up_no_commit(commits: list[int], is_noted: bool, reasons: list[str]) -> None:
+    plan = FaultPlan(faults=(), steps=60, outages=(Outage(kind="stall", step=1),))
+    log = [sync(float(t), 0, number, [0], 0.0) for number, t in enumerate(commits, 1)]
+    log += [event(15.0, "note", text="the file system of run does not answer")] if is_noted else []
+    verdict = judge(plan, log, stalls=[(START + 10, START + 40)])
+    assert [reason for reason in verdict.reasons if "stall" in reason] == reasons
+
+
+@pytest.mark.parametrize(
+    ("kind", "flags"),
+    [
+        ("controller", "--diloco.engine torchft --diloco.weighting uniform --peer_ckpt.transport http"),
+        ("stall", ""),
+    ],
+)
+def test_an_outage_that_is_not_possible_is_refused_or_named(
+    kind: str, flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plans: list[FaultPlan] = []
+    monkeypatch.setattr("scripts.stress.run_under", lambda plan, *_, **__: plans.append(plan) or result(0).outcome)
+    # Without bindfs.
+    monkeypatch.setenv("PATH", str(tmp_path))
+    words = ["--seeds", "1", "--out", str(tmp_path), "--", *flags.split()]
+    refused = CliRunner().invoke(stress, ["--kinds", kind, *words])
+    assert (refused.exit_code, plans) == (2, [])
+    assert f'the fault "{kind}" is not possible here' in refused.output
+    assert f"left out: {kind}: " in CliRunner().invoke(stress, words).output
+    assert kind not in {outage.kind for outage in plans[0].outages}

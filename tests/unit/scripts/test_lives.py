@@ -1,0 +1,92 @@
+"""What the scripts read from the folders of a run whose controllers were killed, and the disk below them."""
+
+from pathlib import Path
+
+import pytest
+
+from elastic_train.events import Record
+from elastic_train.line_file import encoded
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
+from scripts.benchmarks.goodput import goodput
+from scripts.faults.lives import full_restarts, missing_from_storage, whole_log
+from scripts.faults.run_storage import run_storage, why_no_stalls
+from tests.support.walkthrough import START, event, sync
+
+COMMITS = [sync(float(step), 0, step, [0], 0.0) for step in (1, 2)]
+
+
+def write(path: Path, records: list[Record]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(b"".join(map(encoded, records)))
+
+
+def store(run_dir: Path, outer_step: int, *, whole: bool = True, state_hash: str = "") -> Path:
+    """Write a checkpoint, and return its one file."""
+    staging = run_dir / "checkpoint" / "staging"
+    staging.mkdir(parents=True)
+    (staging / "tensors").write_text("1234")
+    state_hash = state_hash or f"anchor-{outer_step}"
+    facts = CheckpointInfo(step=20 * outer_step, outer_step=outer_step, state_hash=state_hash, whole=whole, origin={})
+    return Path(str(finish(staging, facts, keep=0).path), "tensors")
+
+
+def test_the_log_of_a_killed_controller_is_completed_from_the_segments(tmp_path: Path) -> None:
+    merged = [event(0.0, "run_started", replicas=2, seq=1), COMMITS[0] | {"seq": 2}]
+    before, after = (event(t, "failure_detected", replica, cause="signal") for t, replica in ((1.5, 1), (4.0, 0)))
+    write(tmp_path / "events.jsonl", merged)
+    write(tmp_path / "segments" / "replica_0.events.jsonl", [*COMMITS, after])
+    write(tmp_path / "segments" / "host" / "replica_1.events.jsonl", [before])
+    assert whole_log(tmp_path, START + 3) == [*merged, before, COMMITS[1]]
+    assert whole_log(tmp_path, None) == merged
+
+
+def test_the_storage_decides_whether_the_last_commit_is_there(tmp_path: Path) -> None:
+    first, second = tmp_path / "run", tmp_path / "run-2"
+    log = [*COMMITS, event(3.0, "checkpoint_saved", 0, outer_step=2, path="p")]
+    store(first, 1)
+    (missing,) = missing_from_storage([log], [first], "checkpoint")
+    assert missing == "the run ended with outer step 1 on storage, although outer step 2 was written"
+    tensors = store(first, 2)
+    assert missing_from_storage([log, []], [first, second], "checkpoint") == []
+    tensors.write_text("4321")
+    assert missing_from_storage([log], [first], "checkpoint") == [missing]
+
+
+def test_the_last_checkpoint_must_have_the_state_that_was_committed(tmp_path: Path) -> None:
+    store(tmp_path, 2, state_hash="other")
+    assert missing_from_storage([COMMITS], [tmp_path], "checkpoint") == [
+        "the checkpoint of outer step 2 has anchor other, its commit anchor-2"
+    ]
+
+
+@pytest.mark.parametrize(("status", "is_enough"), [("succeeded", True), ("interrupted", False)])
+def test_weights_alone_are_enough_only_after_the_last_step(status: str, is_enough: bool, tmp_path: Path) -> None:
+    store(tmp_path, 2, whole=False)
+    log = [*COMMITS, event(3.0, "run_finished", status=status)]
+    assert (missing_from_storage([log], [tmp_path], "checkpoint") == []) == is_enough
+
+
+def test_only_a_resume_from_the_last_commit_is_no_full_restart() -> None:
+    at_one, at_two = (event(9.0, "run_restored", outer_step=step) for step in (1, 2))
+    assert list(full_restarts([COMMITS, [at_two], [at_two]])) == []
+    assert list(full_restarts([COMMITS, [at_one], [at_one]])) == [(2, 1)]
+    assert list(full_restarts([[*COMMITS, at_two], [at_two, at_one]])) == [(2, 2), (2, 1)]
+
+
+def test_the_time_without_a_controller_is_lost_time() -> None:
+    first = [event(0.0, "first_step", 0), *COMMITS]
+    second = [event(58.0, "run_restored", outer_step=2), event(58.0, "first_step", 0)]
+    second += [sync(56.0 + step, 0, step, [0], 0.0) for step in (3, 4, 5)]
+    assert goodput([*first, *second], 60.0).per_minute == 400
+
+
+def test_runs_on_a_disk_that_stalls_are_in_their_folder_afterwards(tmp_path: Path) -> None:
+    if reason := why_no_stalls():
+        pytest.skip(reason)
+    with run_storage(tmp_path, stalls=True) as storage:
+        write(storage.path / "run" / "events.jsonl", COMMITS)
+        storage.stall(3600.0)
+        assert storage.is_stalled
+        assert whole_log(storage.behind / "run", None) == COMMITS
+    assert len(storage.stalls) == 1
+    assert whole_log(tmp_path / "run", None) == whole_log(storage.path / "run", None) == COMMITS
