@@ -28,7 +28,7 @@ class Life:
 
     run: LaunchedRun
     folder: Path
-    """The run's folder, readable during a stall."""
+    """The run's folder as long as the storage is open, readable during a stall."""
     killed_t: float | None = None
     events: list[Record] = field(default_factory=list)
     """As of the last ``read``, like the following."""
@@ -118,7 +118,7 @@ class Lives:
 
     def logs(self) -> list[list[Record]]:
         """Return the whole log of each life, after ``end``."""
-        return [whole_log(life.folder, life.killed_t) for life in self.all]
+        return [whole_log(life.run.run_dir, life.killed_t) for life in self.all]
 
     def _launch(self, name: str, flags: Sequence[str]) -> None:
         storage = self._storage
