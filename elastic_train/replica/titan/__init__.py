@@ -9,6 +9,7 @@
 - ``rounding``: optimizer steps in bfloat16 that keep small updates
 - ``lr_schedule``: the schedule of the inner learning rate
 - ``steps``: a joiner's throw-away step, and moving the LR schedule
+- ``garbage``: when a rank collects its reference cycles
 - ``comm_traces``: the folder of the flight recorder, made without waiting for it
 - ``step_metrics``: metrics for the console, TensorBoard and ``metrics.jsonl``
 """
