@@ -3,99 +3,129 @@
 from __future__ import annotations
 
 import json
+import math
 import tempfile
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import ExitStack
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 import click
 
-from scripts.benchmarks.memory_growth import LOADS, SHARED, measure
+from scripts.benchmarks.memory_growth import FIGURES, LOADS, SHARED, STRUCK, measure
 from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main
 
-_MONTH_S = 30 * 24 * 3600
+_DAYS = 30
 _MOST_MB = 100.0
+_JUDGED = ("controller", "lighthouse", "replica_actor", "rank")
 _POSITIVE = click.FloatRange(min=0, min_open=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Month:
+    """The rates of the run that the slopes are extrapolated to, as in the options."""
+
+    hosts: int
+    step_s: float
+    log_freq: int
+    sync_s: float
+    checkpoints: float
+    restarts: float
+    new_hosts: float
+
+    def repetitions(self, load: str, role: str) -> float:
+        """Return how often a load's event concerns one process."""
+        if LOADS[load].is_of_run:
+            return _DAYS * float(getattr(self, load)) / (self.hosts if role.startswith(STRUCK) else 1)
+        step_s = self.step_s if role == "rank" else self.step_s * self.log_freq
+        period_s = {"seconds": 1.0, "steps": step_s, "syncs": self.sync_s}[load]
+        return _DAYS * 24 * 3600 / period_s * (self.hosts if role in SHARED else 1)
 
 
 @click.command(context_settings=CONTEXT)
 @click.option("--load", "loads", multiple=True, type=click.Choice(list(LOADS)), help="Repeat it for several; else all.")
-@click.option("--seconds", default=600.0, show_default=True, type=_POSITIVE, help="For each load.")
+@click.option("--seconds", default=170.0, show_default=True, type=_POSITIVE, help="For each load.")
 @click.option("--hosts", default=32, show_default=True, type=click.IntRange(min=1), help="In the month.")
 @click.option("--step_s", default=1.0, show_default=True, type=_POSITIVE, help="In the month.")
+@click.option("--log_freq", default=10, show_default=True, type=click.IntRange(min=1), help="In the month.")
 @click.option("--sync_s", default=30.0, show_default=True, type=_POSITIVE, help="In the month.")
+@click.option("--checkpoints", default=48.0, show_default=True, type=click.FloatRange(min=0), help="A day.")
 @click.option("--restarts", default=72.0, show_default=True, type=click.FloatRange(min=0), help="A day, on all hosts.")
 @click.option("--new_hosts", default=2.0, show_default=True, type=click.FloatRange(min=0), help="A day, in all.")
-@click.option("--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep the run folders here.")
+@click.option("--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep run folders and samples here.")
 @JSON
 @FLAGS
 def bench_memory(
-    loads: tuple[str, ...],
-    seconds: float,
-    hosts: int,
-    step_s: float,
-    sync_s: float,
-    restarts: float,
-    new_hosts: float,
-    keep: Path | None,
-    as_json: bool,
-    flags: tuple[str, ...],
+    loads: tuple[str, ...], seconds: float, keep: Path | None, as_json: bool, flags: tuple[str, ...], **rates: Any
 ) -> int:
     """Run two replicas of a tiny model on hosts of their own (scheduler.kind = "process"), once for each load. Fit the
     growth of each process, and add it up for 30 days. FLAGS go to the runs.
 
     \b
     The loads, and what they count:
-    seconds     of a host, with heartbeats, pings, probes and Monarch's polls up to 50 times as often
-    steps       inner steps of a replica, without a pause or a sync
+    seconds     of a host, with heartbeats, pings and probes up to 300 times as often
+    steps       inner steps of a replica, all logged, without a pause; a sync after 20
     syncs       of a replica, after each step
+    checkpoints with an evaluation, after each step
     restarts    of a killed rank, in place
     new_hosts   in place of a killed one
 
     \b
-    bytes, threads, descriptors   what the worst process of a role gains with each repetition
-    month_mb                      the sum over the loads; the goal is less than 100 for each role
+    What the worst process of a role gains with each repetition, each with its error at 95 %:
+    allocated   bytes that malloc has handed out, with Python's objects
+    resident    bytes; it also moves with the allocator's spare pages, so short runs say little
+    mappings, threads, descriptors
 
-    Each load also does some of the others' work, and memory grows in pages. So the sum is too high, the more so the
-    shorter the runs.
+    month_mb is the sum of the allocated bytes over the loads. The goal is less than 100 with its error, for controller,
+    Lighthouse, ReplicaActor and rank. Each load also does some of the others' work, so the sum is too high.
 
-    Exit code 0: the goal is met; 1: it is missed, or a run failed; 2: wrong use; 130: interrupted.
+    Exit code 0: the goal is met; 1: it is not shown, or a run failed; 2: wrong use; 130: interrupted.
     """
-    figures: dict[str, Any] = {"loads": {}}
+    month, found, failed = Month(**rates), {}, []
     with ExitStack() as stack:
         folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).absolute()
         folder.mkdir(parents=True, exist_ok=True)
         for name in dict.fromkeys(loads or LOADS):
             try:
-                found = measure(LOADS[name], seconds, folder / name, flags)
+                found[name] = measure(LOADS[name], seconds, folder / name, flags)
             except TimeoutError as error:
-                found = {"error": str(error)}
-            figures["loads"][name] = found
-            click.echo("\n".join([name, *(f"  {key:13}{value}" for key, value in found.items())]), err=as_json)
-    of_a_host = {
-        "seconds": _MONTH_S,
-        "steps": _MONTH_S / step_s,
-        "syncs": _MONTH_S / sync_s,
-        "restarts": 30 * restarts / hosts,
-        "new_hosts": 30 * new_hosts / hosts,
-    }
-    figures |= judge(figures["loads"], of_a_host, hosts)
-    verdict = f"month_mb {figures['month_mb']}; missed: {figures['missed'] or 'nothing'}"
-    click.echo(json.dumps(figures) if as_json else verdict)
+                failed.append(f"the run of {name}")
+                click.echo(f"{name}: {error}", err=True)
+            else:
+                click.echo(_table(name, found[name]), err=as_json)
+    figures = {"month": asdict(month), "loads": found, **judge(found, month)}
+    figures["missed"] += failed
+    sums = ", ".join(f"{role} {mean} ± {error}" for role, (mean, error) in figures["month_mb"].items())
+    click.echo(json.dumps(figures) if as_json else f"month_mb: {sums}; missed: {figures['missed'] or 'nothing'}")
     return FAILED if figures["missed"] else PASSED
 
 
-def judge(loads: Mapping[str, Any], of_a_host: Mapping[str, float], hosts: int) -> dict[str, Any]:
-    """Return ``month_mb`` by role, and what is ``missed``. ``of_a_host`` has each load's repetitions in a month."""
-    month: dict[str, Any] = Counter()
-    for name, found in loads.items():
-        for role, size in found.get("bytes", {}).items():
-            month[role] += size * of_a_host[name] * (hosts if role in SHARED else 1) / 1e6
-    missed = [f"the run of {name}" for name, found in loads.items() if "error" in found or not found["count"]]
-    missed += [role for role, size in month.items() if size >= _MOST_MB]
-    return {"month_mb": {role: round(size, 1) for role, size in month.items()}, "missed": missed}
+def judge(loads: Mapping[str, Mapping[str, Any]], month: Month) -> dict[str, Any]:
+    """Return ``month_mb`` by role with its error, and what is ``missed``."""
+    parts: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    missed = []
+    for name, roles in loads.items():
+        for role, found in roles.items():
+            (mean, error), scale = found["allocated"], month.repetitions(name, role) / 1e6
+            # What shrinks under one load makes up for no leak under another.
+            parts[role.removeprefix(STRUCK)].append((max(0.0, mean) * scale, error * scale))
+        expected = [role for role in _JUDGED if role in (LOADS[name].roles or _JUDGED)]
+        missed += [f"samples of the {role} under {name}" for role in expected if role not in roles]
+    sums = {
+        role: (round(sum(mean for mean, _ in each), 1), round(math.hypot(*(error for _, error in each)), 1))
+        for role, each in parts.items()
+    }
+    return {"month_mb": sums, "missed": missed + [role for role in _JUDGED if sum(sums.get(role, ())) >= _MOST_MB]}
+
+
+def _table(load: str, roles: Mapping[str, Any]) -> str:
+    lines = [f"{load:24}{'count':>8}" + "".join(f"{figure:>22}" for figure in FIGURES)]
+    for role, found in sorted(roles.items()):
+        slopes = (f"{mean:.4g} ± {error:.2g}" for mean, error in map(found.get, FIGURES))
+        lines.append(f"  {role:22}{found['count']:8}" + "".join(f"{slope:>22}" for slope in slopes))
+    return "\n".join(lines)
 
 
 if __name__ == "__main__":

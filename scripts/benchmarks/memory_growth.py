@@ -2,50 +2,66 @@
 
 from __future__ import annotations
 
+import json
+import keyword
+import math
 import os
+import random
 import statistics
+import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 
-from elastic_train.orchestrator.monarch_env import POLL, SETTINGS
 from elastic_train.replica.health.process_watch import kill_process
+from scripts.benchmarks import memory_probe
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 
 HOSTS = 2
 SHARED = ("controller", "lighthouse")
 """The roles whose one process serves all hosts."""
+STRUCK = "struck_"
+"""Precedes the role of a process on the host where the faults happen."""
+FIGURES = ("allocated", "resident", "mappings", "threads", "descriptors")
 
 _LIGHT = (
     *("--scheduler.kind", "process", "--orchestrator.replicas", str(HOSTS), "--training.steps", "100000000"),
-    *("--training.local_batch_size", "1", "--training.seq_len", "16", "--model.dim", "32"),
+    *("--training.local_batch_size", "1", "--training.seq_len", "16", "--model.dim", "32", "--model.n_layers", "1"),
     *("--recovery.forgive_after_s", "0.001", "--recovery.restarts_in_place", "1000"),
     *("--recovery.reallocations", "1000", "--recovery.backoff_initial_s", "0.001", "--recovery.backoff_max_s", "0.001"),
 )
-_SOON = ("--recovery.host_timeout_s", "6", "--recovery.isolation_timeout_s", "13")
+_SOON = ("--recovery.host_timeout_s", "4", "--recovery.isolation_timeout_s", "9")
 """A lost host is replaced only after its isolation timeout."""
+_SAVING = (
+    *("--checkpoint.enable", "true", "--checkpoint.interval", "1", "--checkpoint.keep_latest_k", "2"),
+    *("--validation.holdout", "0.01", "--validation.freq", "1", "--validation.steps", "1"),
+)
 _WAIT_S = 300.0
-_SAMPLE_S = 1.0
-_SPEEDUP = 50
-# Python imports it at the start of each process. Timeouts stay as they are, so nothing fails of the haste.
-_HASTE = """
-import asyncio, os, sys
+_SAMPLE_S = 0.5
+_WARM_UP = 0.25
+"""The share of the time that is not measured: caches fill in it."""
+_STUDENT = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)
+"""Student's t for 95 %, from one degree of freedom on."""
+_BLOCKS = len(_STUDENT) + 2
+_FEWEST = 4
 
-_sleep, _beats = asyncio.sleep, os.open({beats!r}, os.O_WRONLY | os.O_APPEND)
+Sample = dict[str, Any]
+"""A process's ``FIGURES`` at one ``count``, and what its loops have ``slept``."""
 
-def sleep(delay, result=None):
-    if sys._getframe(1).f_code.co_qualname == "HostMonitor._silent":
-        os.write(_beats, b"." * round(10 * delay))
-    return _sleep(delay / {speedup}, result)
 
-asyncio.sleep = sleep
-"""
+class Slope(NamedTuple):
+    """Growth for each repetition, and half of its confidence interval of 95 %."""
+
+    mean: float
+    error: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,31 +72,35 @@ class Load:
     count: Callable[[LaunchedRun], float]
     """How often it has happened, on all hosts together."""
     fault: Callable[[LaunchedRun], None] | None = None
-    """Lets it happen once more, and waits for the recovery."""
-    has_haste: bool = False
+    """Lets it happen once more to replica 1, and waits for the recovery."""
+    is_of_run: bool = False
+    """Whether each repetition concerns every process, on whichever host it happens."""
+    speedup: float = 1.0
+    """Of the timers. Then each process counts by its slowest loop."""
+    roles: tuple[str, ...] = ()
+    """Those that take part in it; empty: all."""
 
 
-def _pace(sync_every: int, step_s: float) -> tuple[str, ...]:
-    return ("--diloco.sync_every", str(sync_every), "--debug.min_step_s", str(step_s))
+def _pace(sync_every: int, step_s: float, gc_freq: int = 1) -> tuple[str, ...]:
+    # A rank is measured after a garbage collection.
+    pace = {"diloco.sync_every": sync_every, "debug.min_step_s": step_s, "training.gc_freq": gc_freq}
+    return tuple(word for key, value in pace.items() for word in (f"--{key}", str(value)))
 
 
 def _count(run: LaunchedRun, name: str) -> int:
     return sum(event["event"] == name for event in run.events())
 
 
-def _beats(run_dir: Path) -> Path:
-    return run_dir.with_name(f"{run_dir.name}.site") / "beats"
-
-
 def _steps(run: LaunchedRun) -> int:
-    return HOSTS * max((record["step"] for record in run.metrics()[-HOSTS:]), default=0)
+    with (run.run_dir / "metrics.jsonl").open("rb") as lines:
+        return sum(1 for _ in lines)
 
 
-def _recovers(run: LaunchedRun, victim: Callable[[], None]) -> None:
+def _recovers(run: LaunchedRun, victim: Callable[[], object]) -> None:
     """Wait until replica 1 is back after ``victim`` was called, with its standby."""
     began = time.time()
     victim()
-    for name in ("joined", "standby_ready"):
+    for name in ("joined", "sync_committed", "standby_ready"):
         run.wait_for_event(name, _WAIT_S, lambda event: event["replica"] == 1 and event["t"] > began)
 
 
@@ -94,78 +114,120 @@ def _kill_host(run: LaunchedRun) -> None:
     _recovers(run, lambda: run.command("inject", "--replica", "1", "--rank", "0", "--kind", "host").check_returncode())
 
 
+def _failures(run: LaunchedRun) -> int:
+    return _count(run, "failure_detected")
+
+
+_TRAINING = ("controller", "replica_actor", "rank")
+_ALL = (*_TRAINING, "lighthouse")
 LOADS = {
-    "seconds": Load(flags=_pace(25, 10), count=lambda run: _beats(run.run_dir).stat().st_size / 10, has_haste=True),
-    "steps": Load(flags=_pace(1_000_000, 0), count=_steps),
-    "syncs": Load(flags=_pace(1, 0), count=lambda run: _count(run, "sync_committed")),
-    "restarts": Load(flags=_pace(2, 0.2), count=lambda run: _count(run, "failure_detected"), fault=_kill_rank),
-    "new_hosts": Load(
-        flags=(*_pace(2, 1), *_SOON), count=lambda run: _count(run, "failure_detected"), fault=_kill_host
+    "seconds": Load(flags=_pace(10, 0.3), count=lambda _: 0, speedup=300, roles=_ALL),
+    "steps": Load(flags=_pace(20, 0, gc_freq=20), count=_steps, roles=_TRAINING),
+    "syncs": Load(flags=_pace(1, 0, gc_freq=5), count=lambda run: _count(run, "sync_committed"), roles=_ALL),
+    "checkpoints": Load(
+        flags=(*_pace(1, 0), *_SAVING), count=lambda run: _count(run, "checkpoint_saved"), roles=_ALL, is_of_run=True
     ),
+    "restarts": Load(flags=_pace(2, 0.1), count=_failures, fault=_kill_rank, is_of_run=True),
+    "new_hosts": Load(flags=(*_pace(2, 0.5), *_SOON), count=_failures, fault=_kill_host, is_of_run=True),
 }
 
 
-def measure(load: Load, seconds: float, run_dir: Path, flags: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the ``count`` of the measured repetitions, and by role the ``bytes``, threads and descriptors of each.
-
-    The first third of the time is not measured: caches fill in it.
+def measure(load: Load, seconds: float, run_dir: Path, flags: Sequence[str] = ()) -> dict[str, dict[str, Any]]:
+    """Return ``growth`` under a load. The samples go to a file beside the run folder.
 
     Raises:
         TimeoutError: the run does not train or recover.
     """
-    prefix = _hurried(run_dir) if load.has_haste else ()
-    samples: dict[tuple[str, int], list[tuple[float, ...]]] = defaultdict(list)
-    with LaunchedRun("llama3_tiny.toml", run_dir, [*_LIGHT, *load.flags, *flags], prefix=prefix) as run:
+    samples: dict[tuple[str, int], list[Sample]] = defaultdict(list)
+    flags = [*_LIGHT, *_small_data(run_dir.with_suffix(".jsonl")), *load.flags, *flags]
+    with (
+        # A Unix socket's path may have about 100 characters.
+        tempfile.TemporaryDirectory() as probes,
+        LaunchedRun("llama3_tiny.toml", run_dir, flags, prefix=probed(Path(probes))) as run,
+    ):
         for slot in range(HOSTS):
             run.wait_for_event("standby_ready", _WAIT_S, lambda event, slot=slot: event["replica"] == slot)  # type: ignore[misc]
-        began, counts = time.monotonic(), list[float]()
-        while len(counts) < 2 or time.monotonic() < began + seconds:
-            if load.fault is None:
-                time.sleep(_SAMPLE_S)
-            else:
-                load.fault(run)
-            if run.process.poll() is not None:
-                raise TimeoutError(f"the run ended:\n{run.tail()}")
-            if time.monotonic() >= began + seconds / 3:
-                counts.append(load.count(run))
-                for process, role in _roles(run).items():
-                    with suppress(psutil.NoSuchProcess):
-                        sizes = (_private_bytes(process), process.num_threads(), process.num_fds())
-                        samples[role, process.pid].append((counts[-1], *sizes))
-    lasting = {key: rows for key, rows in samples.items() if len(rows) == len(counts)}
-    return {"count": counts[-1] - counts[0], **growth(lasting, sharing=1 if load.fault else HOSTS)}
+        began, taken, is_warm = time.monotonic(), 0, False
+        roles = _roles(run, load)
+        with ThreadPoolExecutor(len(roles)) as pool:
+            while True:
+                if run.process.poll() is not None:
+                    raise TimeoutError(f"the run ended:\n{run.tail()}")
+                count = load.count(run)
+                answers = {process: pool.submit(take_sample, process, Path(probes), load.speedup) for process in roles}
+                for process, answer in answers.items():
+                    if (sample := answer.result()) and is_warm:
+                        samples[roles[process], process.pid].append(sample | {"count": count})
+                taken += is_warm
+                if taken >= _FEWEST and time.monotonic() >= began + seconds:
+                    break
+                if load.fault is None:
+                    time.sleep(_SAMPLE_S)
+                else:
+                    load.fault(run)
+                is_warm = time.monotonic() >= began + seconds * _WARM_UP
+    run_dir.with_suffix(".json").write_text(json.dumps(list(samples.items())), encoding="utf-8")
+    lasting = {key: rows for key, rows in samples.items() if len(rows) == taken}
+    return growth(lasting, load)
 
 
-def growth(samples: Mapping[tuple[str, int], Sequence[Sequence[float]]], sharing: int) -> dict[str, dict[str, float]]:
-    """Return the growth of each role's worst process, for each repetition that concerns it.
+def growth(samples: Mapping[tuple[str, int], Sequence[Sample]], load: Load) -> dict[str, dict[str, Any]]:
+    """Return by role the ``count`` of repetitions that concerned a process, and the worst ``Slope`` of each figure.
 
     Args:
-        samples: by role and pid; each is the count, bytes, threads and descriptors.
-        sharing: how many hosts share the count.
+        samples: by role and pid.
     """
-    found: dict[str, dict[str, float]] = {"bytes": {}, "threads": {}, "descriptors": {}}
+    found: dict[str, dict[str, Any]] = {}
     for (role, _), rows in samples.items():
-        counts, *columns = zip(*rows, strict=True)
-        for slopes, sizes in zip(found.values(), columns, strict=True):
-            slope = _slope(counts, sizes) * (1 if role in SHARED else sharing)
-            slopes[role] = round(max(slopes.get(role, 0.0), slope), 3)
+        sharing = 1 if load.is_of_run or role in SHARED else HOSTS
+        counts = _seconds(rows, role) if load.speedup > 1 else [row["count"] / sharing for row in rows]
+        if len(set(counts)) < _FEWEST:
+            continue
+        of_role = found.setdefault(role, {"count": round(counts[-1] - counts[0])})
+        for figure in filter(rows[0].__contains__, FIGURES):
+            slope = fit(counts, [row[figure] for row in rows])
+            of_role[figure] = max(slope, of_role.get(figure, slope), key=sum)
     return found
 
 
-def _slope(counts: Sequence[float], sizes: Sequence[float]) -> float:
-    """Return Theil and Sen's slope, which a buffer that comes and goes does not bend."""
-    points = list(zip(counts, sizes, strict=True))
-    slopes = [(b - a) / (later - count) for count, a in points for later, b in points if later > count]
-    return statistics.median(slopes) if slopes else 0.0
+def fit(counts: Sequence[float], sizes: Sequence[float]) -> Slope:
+    """Fit a line through the lowest point of each block of samples: a buffer in use only adds, and a leak lifts all."""
+    points = list(zip(sizes, counts, strict=True))
+    blocks = min(_BLOCKS, len(points))
+    borders = [len(points) * block // blocks for block in range(blocks + 1)]
+    floors, at = zip(*(min(points[start:stop]) for start, stop in pairwise(borders)), strict=True)
+    slope, offset = statistics.linear_regression(at, floors)
+    scatter = sum((floor - offset - slope * count) ** 2 for floor, count in zip(floors, at, strict=True)) / (blocks - 2)
+    error = _STUDENT[blocks - 3] * math.sqrt(scatter / blocks / statistics.pvariance(at))
+    return Slope(round(slope, 4), round(error, 4))
 
 
-def _private_bytes(process: psutil.Process) -> int:
-    """Return the resident memory without mapped files. A fork's copy of a page changes nothing in it."""
-    memory = process.memory_info()
-    return int(memory.rss - memory.shared)
+def _seconds(rows: Sequence[Sample], role: str) -> list[float]:
+    """Return the seconds by the slowest of a process's steady loops; for a shared one, those of all hosts together."""
+    weights = dict.fromkeys(rows[-1]["slept"], 1)
+    if role in SHARED:
+        weights = dict.fromkeys(memory_probe.OF_HOSTS, 1) | {memory_probe.RELAY: HOSTS}
+    loops = ([weight * row["slept"].get(name, 0.0) for row in rows] for name, weight in weights.items())
+    steady = (loop for loop in loops if sum(a < b for a, b in pairwise(loop)) > len(loop) / 2)
+    return min(steady, key=lambda loop: loop[-1] - loop[0], default=[])
 
 
-def _roles(run: LaunchedRun) -> dict[psutil.Process, str]:
+def take_sample(process: psutil.Process, probes: Path, speedup: float) -> Sample:
+    """Return what a process holds now; nothing if it has ended."""
+    with suppress(psutil.NoSuchProcess, OSError):
+        if (probed := memory_probe.ask(probes, process.pid, speedup)) is not None:
+            memory = process.memory_info()
+            return probed | {
+                # Without mapped files. A fork's copy of a page changes nothing in it.
+                "resident": memory.rss - memory.shared,
+                "mappings": Path(f"/proc/{process.pid}/maps").read_bytes().count(b"\n"),
+                "threads": process.num_threads(),
+                "descriptors": process.num_fds(),
+            }
+    return {}
+
+
+def _roles(run: LaunchedRun, load: Load) -> dict[psutil.Process, str]:
     known = {run.process.pid: "controller"}
     for event in run.events():
         if event["event"] in ("procs_started", "standby_started"):
@@ -177,15 +239,28 @@ def _roles(run: LaunchedRun) -> dict[psutil.Process, str]:
     for process in run.processes():
         with suppress(psutil.NoSuchProcess):
             named = (modules.get(word.rpartition(".")[2]) for word in process.cmdline())
-            roles[process] = known.get(process.pid) or next(filter(None, named), "other")
-    return roles
+            if role := known.get(process.pid) or next(filter(None, named), ""):
+                roles[process] = role
+    if load.fault and (rank := process_of_rank(run.events(), 1, 0)) is not None:
+        with suppress(psutil.NoSuchProcess):
+            worker = next(each for each in psutil.Process(rank[0]).parents() if roles.get(each) == "host_worker")
+            roles |= {
+                each: STRUCK + roles[each] for each in (worker, *worker.children(recursive=True)) if each in roles
+            }
+    return {process: role for process, role in roles.items() if role in load.roles or not load.roles}
 
 
-def _hurried(run_dir: Path) -> tuple[str, ...]:
-    """Return the prefix of a command whose heartbeats, pings, probes and polls come ``_SPEEDUP`` times as often."""
-    beats = _beats(run_dir)
-    beats.parent.mkdir()
-    beats.touch()
-    beats.with_name("sitecustomize.py").write_text(_HASTE.format(beats=str(beats), speedup=_SPEEDUP), encoding="utf-8")
-    path = os.pathsep.join(filter(None, (str(beats.parent), os.environ.get("PYTHONPATH"))))
-    return ("env", f"PYTHONPATH={path}", f"{POLL}={int(SETTINGS[POLL].removesuffix('s')) * 1000 // _SPEEDUP}ms")
+def _small_data(path: Path) -> tuple[str, ...]:
+    """Write short texts of few words, and return the flags. Real ones take hours to fill a reader's bounded caches."""
+    draw = random.Random(0)
+    texts = (" ".join(draw.choices(keyword.kwlist, k=40)) for _ in range(20_000))
+    path.write_text("".join(f"{json.dumps({'text': text})}\n" for text in texts), encoding="utf-8")
+    return ("--training.dataset", str(path), "--training.dataloader.virtual_shards", str(HOSTS))
+
+
+def probed(folder: Path) -> tuple[str, ...]:
+    """Return the prefix of a command whose processes answer ``memory_probe.ask`` in that folder."""
+    (folder / "sitecustomize.py").symlink_to(memory_probe.__file__)
+    path = os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
+    variables = {"PYTHONPATH": path, memory_probe.FOLDER: folder, **memory_probe.ENVIRONMENT}
+    return ("env", *(f"{name}={value}" for name, value in variables.items()))

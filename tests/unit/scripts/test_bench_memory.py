@@ -1,23 +1,103 @@
-"""The arithmetic of ``bench_memory``."""
+"""``bench_memory`` sees a planted leak, and adds it up."""
 
-from scripts.bench_memory import judge
-from scripts.benchmarks.memory_growth import growth
+import random
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import psutil
+import pytest
+
+from scripts.bench_memory import Month, judge
+from scripts.benchmarks.memory_growth import LOADS, Slope, fit, growth, probed, take_sample
+
+_MONTH = Month(hosts=32, step_s=1, log_freq=10, sync_s=30, checkpoints=48, restarts=72, new_hosts=2)
+_WORKER = """
+import sitecustomize, sys
+sitecustomize.start()
+kept = None
+print(flush=True)
+for line in sys.stdin:
+    for _ in range(100):
+        garbage = [bytearray(5000)]
+        garbage.append(garbage)
+        if sys.argv[1] == "leaks":
+            kept = (kept,)
+    print(flush=True)
+"""
 
 
-def test_a_slope_is_for_each_repetition_that_concerns_the_process_and_ignores_a_passing_buffer() -> None:
-    leaking = [(count, 100 * count + (count == 9) * 1e6, 5, count) for count in range(10)]
-    flat = [(count, 7, 5, 3) for count in range(10)]
+@pytest.mark.parametrize(("kind", "size"), [("leaks", 64), ("tight", 0)])
+def test_one_small_object_is_seen_in_a_real_process_beside_a_hundred_times_more_garbage(kind: str, size: int) -> None:
+    with tempfile.TemporaryDirectory() as name:
+        command = [*probed(Path(name)), sys.executable, "-c", _WORKER, kind]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as worker:
+            rows = []
+            for count in range(0, 3000, 100):
+                worker.stdin.write(b"\n" if count else b"")
+                worker.stdout.readline()
+                rows.append(take_sample(psutil.Process(worker.pid), Path(name), 1) | {"count": count})
 
-    found = growth({("controller", 1): leaking, ("rank", 2): leaking, ("rank", 3): flat}, sharing=2)
+    found = growth({("controller", worker.pid): rows[5:]}, LOADS["syncs"])["controller"]
 
-    assert found["bytes"] == {"controller": 100, "rank": 200}
-    assert found["threads"] == {"controller": 0, "rank": 0}
-    assert found["descriptors"] == {"controller": 1, "rank": 2}
+    assert found["allocated"].mean == pytest.approx(size, abs=3)
+    assert found["threads"] == (0, 0)
 
 
-def test_only_processes_that_serve_all_hosts_grow_with_their_number() -> None:
-    loads = {"syncs": {"count": 9, "bytes": {"controller": 50, "rank": 50}}, "steps": {"error": "the run ended"}}
+@pytest.mark.parametrize("leak", [0, 5])
+def test_the_error_covers_a_planted_slope_below_noise_and_passing_buffers(leak: int) -> None:
+    draw, counts = random.Random(leak), range(0, 20_000, 100)
+    slopes = [
+        fit(counts, [leak * count + draw.gauss(0, 10_000) + (draw.random() < 0.3) * 1e6 for count in counts])
+        for _ in range(200)
+    ]
 
-    found = judge(loads, {"syncs": 86_400}, hosts=32)
+    assert sum(abs(mean - leak) <= error for mean, error in slopes) >= 180
+    assert max(error for _, error in slopes) < 2
 
-    assert found == {"month_mb": {"controller": 138.2, "rank": 4.3}, "missed": ["the run of steps", "controller"]}
+
+def test_a_slope_is_of_the_worst_process_and_for_each_repetition_that_concerns_it() -> None:
+    leaking = [{"count": count, "allocated": 100 * count} for count in range(10)]
+    flat = [{"count": count, "allocated": 7} for count in range(10)]
+
+    found = growth({("controller", 1): leaking, ("rank", 2): leaking, ("rank", 3): flat}, LOADS["syncs"])
+
+    assert (found["controller"]["allocated"], found["rank"]["allocated"]) == ((100, 0), (200, 0))
+
+
+def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
+    rows = [{"allocated": 60 * n, "slept": {"fast": 30 * n, "slow": 20 * n, "once": min(n, 1)}} for n in range(10)]
+
+    assert growth({("rank", 1): rows}, LOADS["seconds"]) == {"rank": {"count": 180, "allocated": (3, 0)}}
+
+
+def test_the_controller_counts_the_seconds_of_its_hosts() -> None:
+    slept = {"HostMonitor._silent": 20, "WorkerLink._beat": 30, "HostChanges.keep": 2}
+    rows = [{"allocated": 60 * n, "slept": {loop: n * each for loop, each in slept.items()}} for n in range(10)]
+
+    assert growth({("controller", 1): rows}, LOADS["seconds"])["controller"]["allocated"] == (3, 0)
+
+
+def _slopes(**roles: tuple[float, float]) -> dict[str, dict[str, Slope]]:
+    flat = dict.fromkeys(("controller", "lighthouse", "replica_actor", "rank"), (0, 0))
+    return {role: {"allocated": Slope(*slope)} for role, slope in (flat | roles).items()}
+
+
+def test_shared_processes_grow_with_the_hosts_and_every_process_sees_every_fault() -> None:
+    loads = {
+        "syncs": _slopes(controller=(50, 0), rank=(50, 0)),
+        "restarts": _slopes(rank=(1000, 0), struck_replica_actor=(1e6, 0)),
+    }
+
+    assert judge(loads, _MONTH) == {
+        "month_mb": {"controller": (138.2, 0), "lighthouse": (0, 0), "replica_actor": (67.5, 0), "rank": (6.5, 0)},
+        "missed": ["controller"],
+    }
+
+
+def test_the_goal_is_not_shown_by_an_uncertain_or_missing_slope() -> None:
+    roles = _slopes(controller=(-50, 40))
+    del roles["rank"]
+
+    assert judge({"syncs": roles}, _MONTH)["missed"] == ["samples of the rank under syncs", "controller"]

@@ -1,0 +1,162 @@
+"""Tells ``memory_growth`` what a process has allocated. Python imports it at its start, as ``sitecustomize``.
+
+Resident memory moves by megabytes with the allocator's moods, which hides a leak of a byte a second. The bytes that
+malloc has handed out and not got back move by kilobytes. With ``ENVIRONMENT`` they include Python's objects.
+
+It imports only the standard library, and needs glibc 2.33.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import os
+import socket
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+FOLDER = "ELASTIC_TRAIN_MEMORY_PROBE"
+"""The variable with the folder in which each process listens, under its pid."""
+ENVIRONMENT = {"PYTHONMALLOC": "malloc", "GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
+"""malloc would count what a thread has freed to its own cache as in use."""
+
+_ANSWER_S = 60.0
+_SMALL = {"elastic_train.outer_steps": {"ROOM": 64, "RECENT": 16, "_CELLS": 8}}
+"""Bounded stores, shrunk so that they fill in the warm-up. At their real size they hold less than a megabyte."""
+_PERIODIC = frozenset(
+    {
+        "Fence._watch",
+        "Heartbeat._beat",
+        "HeartbeatRelay._send",
+        "RegistryHeartbeat._run",
+        "StorageWatch._keep_asking",
+    }
+)
+"""The threads whose ``Event.wait`` is a period. Elsewhere it is a timeout."""
+
+OF_HOSTS = frozenset(
+    {"HostMonitor._silent", "OrchestrationManager._keep_merging", "WorkerLink._beat", "RegistryHeartbeat._run"}
+)
+"""The loops by which each host keeps a shared process busy."""
+RELAY = "HeartbeatRelay._send"
+"""The Lighthouse's loop, which serves all hosts at once."""
+_OTHERS_SHARE = 0.1
+"""Of the speedup, for all other loops. Their number in a process does not grow with the hosts."""
+
+_slept: dict[str, float] = defaultdict(float)
+"""The seconds that each hastened loop believes to have slept."""
+
+
+class _Mallinfo(ctypes.Structure):
+    _fields_ = [(name, ctypes.c_size_t) for name in "a b c d mapped f g in_use i j".split()]  # noqa: SIM905
+
+
+def ask(folder: Path, pid: int, speedup: float = 1.0) -> dict[str, Any] | None:
+    """Return a process's ``allocated`` bytes and what its loops have ``slept``; None if it has no probe, or has ended.
+
+    Args:
+        speedup: of its timers, from the first question on. Timeouts stay as they are, so nothing fails of the haste.
+    """
+    with suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(_ANSWER_S)
+        connection.connect(str(folder / str(pid)))
+        connection.sendall(str(speedup).encode())
+        with connection.makefile("rb") as answer:
+            return dict(json.load(answer))
+    return None
+
+
+def start() -> None:
+    """Answer ``ask`` from now on."""
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(f"{os.environ[FOLDER]}/{os.getpid()}")
+    listener.listen()
+    threading.Thread(target=_serve, args=(listener,), name="memory probe", daemon=True).start()
+
+
+def _serve(listener: socket.socket) -> None:
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = _Mallinfo
+
+    def allocated() -> int:
+        # It keeps up to 4096 names alive.
+        sys._clear_type_cache()
+        figures = mallinfo()
+        return int(figures.in_use + figures.mapped)
+
+    is_first = True
+    while True:
+        with suppress(OSError), listener.accept()[0] as connection:
+            speedup = float(connection.recv(64))
+            if is_first:
+                _set(_SMALL)
+                if speedup > 1:
+                    _hasten(speedup)
+                is_first = False
+            connection.sendall(json.dumps({"allocated": _without_garbage(allocated), "slept": dict(_slept)}).encode())
+
+
+def _without_garbage(allocated: Callable[[], int]) -> int:
+    """Measure after a garbage collection. A rank collects by itself, and what that leaves behind is a leak."""
+    if gc.isenabled():
+        gc.collect()
+        return allocated()
+    found, collected = list[int](), threading.Event()
+
+    def after(phase: str, _: object) -> None:
+        if phase == "stop":
+            found.append(allocated())
+            collected.set()
+
+    gc.callbacks.append(after)
+    collected.wait()
+    gc.callbacks.remove(after)
+    return found[0]
+
+
+def _set(constants: Mapping[str, Mapping[str, float]]) -> None:
+    for module in constants.keys() & sys.modules.keys():
+        vars(sys.modules[module]).update(constants[module])
+
+
+def _hasten(speedup: float) -> None:
+    import asyncio
+
+    sleep, wait = asyncio.sleep, threading.Event.wait
+
+    def shortened(loop: str, seconds: float) -> float:
+        _slept[loop] += seconds
+        return seconds / speedup / (1 if loop in OF_HOSTS or loop == RELAY else _OTHERS_SHARE)
+
+    def short_sleep(delay: float, result: object = None) -> Any:
+        return sleep(shortened(sys._getframe(1).f_code.co_qualname, delay), result)
+
+    def short_wait(event: threading.Event, timeout: float | None = None) -> bool:
+        if timeout is None or (loop := sys._getframe(1).f_code.co_qualname) not in _PERIODIC:
+            return wait(event, timeout)
+        return wait(event, shortened(loop, timeout))
+
+    asyncio.sleep, threading.Event.wait = short_sleep, short_wait  # type: ignore[assignment, method-assign]
+    # As if each replica logged something every second.
+    _set({"elastic_train.orchestrator.manager": {"_MERGE_S": 1.0, "_EVENT_WAIT_S": 0.0}})
+
+
+class _StartWithMonarch:
+    """Starts the probe where Monarch is imported. That is after the last fork, which a thread would not survive."""
+
+    has_started = False
+
+    def find_spec(self, name: str, *_: object) -> None:
+        if name == "monarch.actor" and not self.has_started:
+            self.has_started = True
+            start()
+
+
+if __name__ == "sitecustomize":
+    sys.meta_path.insert(0, _StartWithMonarch())
