@@ -30,12 +30,12 @@ from elastic_train.orchestrator.scheduler.local import this_machine
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.peer_ckpt.tls import tls_of
 from elastic_train.replica.health.failure import TOLD_S, ProcessEnd, of_process, of_status
-from elastic_train.replica.health.process_watch import ProcessWatch, kill_process
+from elastic_train.replica.health.process_watch import ProcessWatch, kill_process, until_exit
 
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.1
-_PORT_POLL_S = 0.01
+_SHORT_POLL_S = 0.01
 _STOP_S = 10.0
 
 _PROBE_S = 1.0
@@ -127,15 +127,15 @@ class LighthouseProcess:
         serving, watch = asyncio.ensure_future(result(self._actor.serve.call_one())), self._watch
         try:
             while not serving.done() and not self.is_gone:
-                await asyncio.wait({serving}, timeout=_POLL_S)
-            for _ in range(round(TOLD_S / _POLL_S)):
+                await until_exit([] if watch is None else [watch], _POLL_S)
+            for _ in range(round(TOLD_S / _SHORT_POLL_S)):
                 if watch is not None and (status := watch.status()) is not None:
                     return of_status(status)
                 if serving.done() and (end := of_process(str(serving.exception()))):
                     return end
                 if serving.done() and not self.is_gone:
                     break
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_SHORT_POLL_S)
             reason = str(serving.exception()) if serving.done() else "its process is gone, with an unknown exit status"
             return ProcessEnd(cause="exception", error=reason)
         finally:
@@ -260,7 +260,9 @@ class LighthouseSupervisor:
                 self._spent = max(0, self._spent - int(served_s / recovery.forgive_after_s)) + 1
                 if self._spent > settings.restarts:
                     return self._given_up(lost)
-                await asyncio.sleep(_pause(self._spent, recovery.backoff_initial_s, recovery.backoff_max_s))
+                pause_s = _pause(self._spent, recovery.backoff_initial_s, recovery.backoff_max_s)
+                # As for a replica, the time since the last restart counts.
+                await asyncio.sleep(max(0.0, pause_s - served_s))
                 await self._until_ports_are_free()
                 try:
                     # Pass on the last known membership, so that no end and no order is forgotten.
@@ -337,7 +339,7 @@ class LighthouseSupervisor:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._run.config.orchestrator.start_timeout_s):
                 while not all(_is_free(self._run.config.lighthouse.host, port.number) for port in self._held):
-                    await asyncio.sleep(_PORT_POLL_S)
+                    await asyncio.sleep(_SHORT_POLL_S)
 
     def _discard(self) -> asyncio.Task[None]:
         """Kill the process, and return the task that cleans up. The cleanup may take long."""

@@ -167,7 +167,8 @@ def decide(
     )
     spent = _budget_spent([f for f in failures if f.cause != "preempted"], recovery.forgive_after_s)
     attempts = _budget_spent(failures, recovery.forgive_after_s)
-    delay_s = _delay(attempts, recovery, jitter)
+    # The backoff spaces restarts out, which the time that the replica has trained since the last one does too.
+    delay_s = max(0.0, _delay(attempts, recovery, jitter) - failure.healthy_s)
 
     if failure.cause == "preempted":
         return Reallocate(delay_s, exclude_host=False)

@@ -23,6 +23,7 @@ from monarch.actor import Actor, Port, current_rank
 
 from elastic_train.clock import SystemClock
 from elastic_train.config.fault_spec import FaultSpec
+from elastic_train.config.keys import keys
 from elastic_train.config.load import VARIABLES
 from elastic_train.data import read_monitor
 from elastic_train.futures import Endpoint, P, T
@@ -252,6 +253,8 @@ class PreloadActor(Actor):
     def warm(self) -> None:
         """Import the trainer at low priority, so that running ranks are not slowed down."""
         run_at_low_priority(lambda: import_module("elastic_train.replica.trainer"))
+        # The config's digest needs this table, which takes a tenth of a small trainer's start.
+        run_at_low_priority(keys)
 
 
 def run_at_low_priority(work: Callable[[], object]) -> None:

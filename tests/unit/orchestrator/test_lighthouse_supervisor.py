@@ -73,8 +73,8 @@ class Life:
 class World:
     """A run without replicas."""
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        recovery = RecoveryConfig(backoff_initial_s=0.0, backoff_max_s=0.0, forgive_after_s=60.0)
+    def __init__(self, folder: Path, backoff_s: float = 0.0, **settings: Any) -> None:
+        recovery = RecoveryConfig(backoff_initial_s=backoff_s, backoff_max_s=backoff_s, forgive_after_s=60.0)
         self.clock = ManualClock()
         self.events = folder / "events.jsonl"
         self.run = context_in(
@@ -213,6 +213,17 @@ def test_time_without_a_loss_forgives(world: Callable[..., World]) -> None:
             assert not keeping.done()
 
     asyncio.run(scene(world(restarts=1)))
+
+
+def test_the_time_that_it_has_served_counts_towards_the_backoff(world: Callable[..., World]) -> None:
+    async def scene(world: World) -> None:
+        async with world.kept():
+            for number in range(2):
+                world.clock.advance(WAIT_S + 1)
+                world.lives[number].end(KILLED)
+                await until(lives_begun(world, number + 2))
+
+    asyncio.run(scene(world(backoff_s=WAIT_S + 1)))
 
 
 def test_what_does_not_start_is_tried_again_and_counts(world: Callable[..., World]) -> None:

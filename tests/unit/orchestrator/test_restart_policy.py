@@ -117,6 +117,11 @@ def test_health_is_forgiven() -> None:
     assert verdict(healthy[-1], healthy[:-1]) == RestartInPlace(delay_s=0.0)
 
 
+@pytest.mark.parametrize(("healthy_s", "delay_s"), [(0.0, 4.0), (1.5, 2.5), (30.0, 0.0)])
+def test_training_since_the_last_restart_counts_towards_the_backoff(healthy_s: float, delay_s: float) -> None:
+    assert verdict(failure(step=90, healthy_s=healthy_s), different(4)) == RestartInPlace(delay_s=delay_s)
+
+
 def test_a_long_stretch_forgives_several_failures_but_no_more_than_there_were() -> None:
     failures = [*different(5), failure(step=90, healthy_s=100 * RECOVERY.forgive_after_s), failure(step=91)]
     assert verdict(failures[5], failures[:5]) == RestartInPlace(delay_s=0.0)
