@@ -57,13 +57,24 @@ def memfd_create(name: str) -> int:
     return _call(_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
 
 
+def small_memory_file(name: str) -> int:
+    """As ``memfd_create``. Where that is refused, it is a nameless file in /dev/shm, which may be small."""
+    try:
+        return memfd_create(name)
+    except OSError:
+        import tempfile
+
+        with tempfile.TemporaryFile(dir="/dev/shm") as file:
+            return os.dup(file.fileno())
+
+
 def kernel_keeps_exit_status() -> bool:
     """Return whether a pidfd tells a process's exit status after its parent has taken it."""
     return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
 
 
 def refused_call() -> str:
-    """Try the calls. Return a message that names the first one that this machine refuses; "" if all work."""
+    """Try the calls that a run needs. Return a message that names the first one that is refused; "" if all work."""
     name = "pidfd_open"
     try:
         process = pidfd_open(os.getpid())
@@ -72,8 +83,6 @@ def refused_call() -> str:
             pidfd_send_signal(process, 0)
         finally:
             os.close(process)
-        name = "memfd_create"
-        os.close(memfd_create("trial"))
     except OSError as error:
         return (
             f"the system call {name} fails on this machine ({error.strerror}; Linux {os.uname().release}): a run needs "

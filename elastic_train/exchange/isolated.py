@@ -22,7 +22,7 @@ import torch
 from elastic_train.device import page_lock, page_unlock, side_stream
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation, Setup
 from elastic_train.exchange.nccl import Connect, NcclCommunicator
-from elastic_train.system_calls import memfd_create
+from elastic_train.system_calls import small_memory_file
 
 
 class IsolatedCommunicator:
@@ -33,7 +33,7 @@ class IsolatedCommunicator:
         self._connect = connect
         self._device = device
         self._pipe, theirs = Pipe()
-        self._staging = _Staging(memfd_create("exchange"), device)
+        self._staging = _Staging(small_memory_file("exchange"), device)
         watched, held = os.pipe()
         with theirs, open(watched, "rb") as lifeline:
             files = (theirs.fileno(), self._staging.file)

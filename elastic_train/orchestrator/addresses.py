@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
 from elastic_train.clock import Clock
@@ -25,7 +24,6 @@ _PATIENCE_S = 10.0
 """A script may have started the Lighthouse just before the run."""
 _JOB_PATIENCE_S = 1800.0
 """A controller's job starts unattended, also in mid-training, and is not queued again once it has failed."""
-_PAGE_BYTES = 4096
 _LOOKUPS = 16
 """Hosts that are resolved at the same time."""
 _ANY_PORT = 9
@@ -141,9 +139,12 @@ def await_lighthouse(
 
 def lighthouse_problem(address: str) -> str:
     """Look at an external Lighthouse once. Return a sentence that says why it cannot be used; "" if it answers."""
+    # Only such a run needs it, and a slow import must not count as silence.
+    import grpc  # noqa: F401
+
     found: queue.SimpleQueue[str] = queue.SimpleQueue()
-    # No timeout of a socket bounds the resolver, or a server that answers byte by byte.
-    threading.Thread(target=lambda: found.put(_ask_lighthouse(address)), name="lighthouse", daemon=True).start()
+    # No timeout of a socket bounds the resolver.
+    threading.Thread(target=lambda: found.put(_reach_lighthouse(address)), name="lighthouse", daemon=True).start()
     try:
         why = found.get(timeout=_ANSWER_S)
     except queue.Empty:
@@ -151,26 +152,45 @@ def lighthouse_problem(address: str) -> str:
     return why and f'lighthouse.address (or TORCHFT_LIGHTHOUSE) = "{address}" {why}, or unset it for the run\'s own'
 
 
-def _ask_lighthouse(address: str) -> str:
-    """Read its status page, past any proxy. A request for a quorum or a heartbeat would count as a replica."""
+def _reach_lighthouse(address: str) -> str:
+    """Connect first, since gRPC has one status for all the reasons why that fails."""
     place = urlsplit(address)
-    other = "is not a Lighthouse, something else listens there ({}): correct the port"
     try:
-        with contextlib.closing(HTTPConnection(place.hostname or "", place.port, timeout=_ANSWER_S)) as connection:
-            connection.request("GET", "/status")
-            with connection.getresponse() as answer:
-                is_lighthouse = b"quorum_id" in answer.read(_PAGE_BYTES)
-                return "" if is_lighthouse else other.format(f"HTTP {answer.status} without a quorum's status")
+        with socket.create_connection((place.hostname, place.port or 80), _ANSWER_S) as connection:
+            host, port = connection.getpeername()[:2]
     except (socket.gaierror, UnicodeError) as error:
         return f"has an unknown name ({_why(error)}): correct the name"
     except ConnectionRefusedError:
         return "refuses connections: start that Lighthouse"
     except TimeoutError:
         return _no_answer()
-    except (HTTPException, ConnectionResetError, BrokenPipeError, ValueError):
-        return other.format("no answer in HTTP")
     except OSError as error:
         return f"cannot be reached ({_why(error)}): give an address that this machine reaches"
+    return _ask_lighthouse(f"{bracketed(host)}:{port}", place.netloc)
+
+
+def _ask_lighthouse(target: str, authority: str) -> str:
+    """Send an empty request for a quorum, which a Lighthouse refuses. Any valid request would count as a replica.
+
+    Its status page would not do: a proxy in front of it may pass only gRPC, which is all that replicas need.
+    """
+    import grpc
+
+    options = {"grpc.enable_http_proxy": 0, "grpc.default_authority": authority, "grpc.use_local_subchannel_pool": 1}
+    try:
+        with grpc.insecure_channel(target, tuple(options.items())) as channel:
+            channel.unary_unary("/torchft.LighthouseService/Quorum")(b"", timeout=_ANSWER_S)
+        status = grpc.StatusCode.OK
+    except grpc.RpcError as error:
+        status = error.code()
+    if status is grpc.StatusCode.INVALID_ARGUMENT:
+        return ""
+    if status is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return _no_answer()
+    return (
+        f"is not a Lighthouse, something else listens there (gRPC status {status.name}): correct the port, or start "
+        "the Lighthouse behind that proxy"
+    )
 
 
 def _no_answer() -> str:

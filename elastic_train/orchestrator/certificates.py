@@ -21,11 +21,11 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from elastic_train.config import RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator import monarch_env
 from elastic_train.orchestrator.addresses import address_of
 from elastic_train.peer_ckpt.tls import Tls, set_host_tls
-from elastic_train.system_calls import memfd_create
+from elastic_train.system_calls import small_memory_file
 
 # A run has no longest duration, and hosts' clocks may be wrong. The certificates end with the run, as all keys do.
 _NOT_BEFORE = datetime(2000, 1, 1, tzinfo=UTC)
@@ -190,7 +190,13 @@ def _pem(certificate: bytes) -> bytes:
 
 def _in_memory(content: bytes) -> Path:
     """Return the path of a file that lasts as long as this process, and that no cleaner of /tmp removes."""
-    descriptor = memfd_create("elastic_train-tls")
+    try:
+        descriptor = small_memory_file("elastic_train-tls")
+    except OSError as error:
+        raise EnvironmentProblem(
+            f"keys are kept in memory, but memfd_create is refused and /dev/shm fails ({error.strerror}): allow that "
+            "call, or mount a tmpfs there"
+        ) from error
     os.fchmod(descriptor, 0o400)
     os.write(descriptor, content)
     return Path(f"/proc/{os.getpid()}/fd/{descriptor}")

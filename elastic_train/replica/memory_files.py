@@ -11,7 +11,7 @@ import mmap
 import os
 
 from elastic_train.config import RunConfig
-from elastic_train.system_calls import memfd_create
+from elastic_train.system_calls import memfd_create, small_memory_file
 
 logger = logging.getLogger(__name__)
 
@@ -24,14 +24,16 @@ def keeps_memory(config: RunConfig) -> bool:
 class MemoryFiles:
     """One file per rank, for all its incarnations on this host."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, for_states: bool = False) -> None:
+        """States never go to /dev/shm: they would take the room of the collectives."""
+        self._create = memfd_create if for_states else small_memory_file
         self._files: list[int] = []
 
     def paths(self, ranks: int) -> tuple[str, ...]:
         """Return the paths by rank, creating the files on the first call. Empty if that fails."""
         try:
             for rank in range(len(self._files), ranks):
-                self._files.append(memfd_create(f"elastic_train rank {rank}"))
+                self._files.append(self._create(f"elastic_train rank {rank}"))
         except OSError as error:
             logger.warning("no shared memory for the ranks of this replica: %s", error)
             self.close()

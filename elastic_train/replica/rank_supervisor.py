@@ -70,7 +70,7 @@ class RankSupervisor:
         self._trainers: Any = None
         self._standbys: dict[int, Standby] = {}
         """By their numbers, from 0 to ``recovery.standbys`` - 1."""
-        self._memory = MemoryFiles()
+        self._memory = MemoryFiles(for_states=True)
         self._last_cause = ""
         """Cause of the latest failure."""
         self._orphans: list[ProcessId] = []

@@ -1,9 +1,9 @@
 import errno
 import os
-import select
 import signal
 import subprocess
 import sys
+from multiprocessing.connection import wait
 from types import SimpleNamespace
 
 import pytest
@@ -42,11 +42,11 @@ def test_a_pidfd_signals_its_process_and_shows_its_end(python):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         pidfd = pidfd_open(process.pid)
         assert not os.get_inheritable(pidfd)
-        assert not select.select([pidfd], [], [], 0)[0]
+        assert not wait([pidfd], 0)
 
         pidfd_send_signal(pidfd, signal.SIGUSR2)
 
-        assert select.select([pidfd], [], [], 60)[0]
+        assert wait([pidfd], 60)
         assert process.wait() == -signal.SIGUSR2
     with pytest.raises(ProcessLookupError):
         pidfd_send_signal(pidfd, 0)
@@ -77,11 +77,12 @@ def test_no_number_is_guessed_on_another_architecture(monkeypatch):
     monkeypatch.delattr("os.memfd_create", raising=False)
     monkeypatch.setattr("os.uname", lambda: SimpleNamespace(machine="s390x", release="6.1"))
 
-    assert "memfd_create fails on this machine (this Python lacks it, and its number on s390x" in refused_call()
+    with pytest.raises(OSError, match="this Python lacks it, and its number on s390x"):
+        memfd_create("trial")
 
 
 @pytest.mark.parametrize(("code", "lacking"), [(errno.EPERM, False), (errno.ENOSYS, True)])
-@pytest.mark.parametrize("call", NUMBERS)
+@pytest.mark.parametrize("call", ["pidfd_open", "pidfd_send_signal"])
 def test_a_refused_call_is_named(call, code, lacking):
     program = "from elastic_train.system_calls import refused_call; print(refused_call())"
 
@@ -90,12 +91,30 @@ def test_a_refused_call_is_named(call, code, lacking):
     assert said.startswith(f"the system call {call} fails on this machine ({os.strerror(code)}; Linux")
 
 
-def test_the_doctor_reports_a_refused_call():
+@pytest.mark.parametrize(("call", "level"), [("pidfd_open", "error"), ("memfd_create", "warning")])
+def test_the_doctor_reports_a_refused_call(call, level):
     program = """
 from elastic_train.tools.doctor.diagnosis import checks_of, lines, run_checks
 print(*lines(run_checks([check for check in checks_of(None) if check.name == "system calls"])))
 """
-    assert filtered("pidfd_open", errno.EPERM, program).stdout.startswith("error    system calls  the system call")
+    assert filtered(call, errno.EPERM, program).stdout.startswith(f"{level:9}system calls  the system call {call}")
+
+
+def test_without_memfd_a_run_may_start_and_only_states_have_no_memory():
+    program = """
+from elastic_train.orchestrator.certificates import _in_memory
+from elastic_train.replica.memory_files import MemoryFiles
+from elastic_train.system_calls import refused_call
+assert not refused_call()
+assert not MemoryFiles(for_states=True).paths(1)
+key = _in_memory(b"key")
+assert key.read_bytes() == b"key"
+for path in (key, *MemoryFiles().paths(1)):
+    print(os.readlink(path).startswith("/dev/shm/"), os.stat(path).st_nlink, os.stat(path).st_mode & 0o077)
+"""
+    done = filtered("memfd_create", errno.EPERM, program)
+
+    assert done.stdout == "True 0 0\n" * 2, done.stderr
 
 
 def test_a_host_with_a_refused_call_does_not_serve():
@@ -103,10 +122,10 @@ def test_a_host_with_a_refused_call_does_not_serve():
 from elastic_train.orchestrator.scheduler.host_worker import main
 sys.exit(main(["--address", "127.0.0.1", "--isolation", "0"]))
 """
-    done = filtered("memfd_create", errno.EPERM, program)
+    done = filtered("pidfd_open", errno.EPERM, program)
 
     assert (done.returncode, done.stdout) == (1, "")
-    assert "the system call memfd_create fails" in done.stderr
+    assert "the system call pidfd_open fails" in done.stderr
 
 
 def test_a_run_with_a_refused_call_starts_nothing(tmp_path):

@@ -17,7 +17,7 @@ from elastic_train.observe import messages
 from elastic_train.orchestrator.addresses import address_of, lighthouse_problem, try_addresses, with_addresses
 from elastic_train.orchestrator.scheduler.host_worker import interface_of
 from elastic_train.process_setup import has_proxy, settle_temporary_folder
-from elastic_train.system_calls import refused_call
+from elastic_train.system_calls import memfd_create, refused_call
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 
@@ -78,8 +78,18 @@ def is_clock_synced() -> bool | None:
 
 def judge_system_calls() -> Iterator[Finding]:
     """Try the calls that an old kernel or a container's seccomp profile may refuse."""
-    refusal = refused_call()
-    yield error(refusal) if refusal else ok(f"Linux {os.uname().release} allows pidfds and files in memory")
+    if refusal := refused_call():
+        yield error(refusal)
+        return
+    try:
+        os.close(memfd_create("trial"))
+    except OSError as failure:
+        yield warning(
+            f"the system call memfd_create fails ({failure.strerror}), so a restarted rank finds no state on its host",
+            "allow the call in the container's seccomp profile",
+        )
+    else:
+        yield ok(f"Linux {os.uname().release} allows pidfds and files in memory")
 
 
 def judge_limits(has: Limits, *, has_rdma: bool) -> Iterator[Finding]:

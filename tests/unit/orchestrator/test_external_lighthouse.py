@@ -2,9 +2,12 @@
 
 import socket
 import threading
-from contextlib import closing, nullcontext
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 
+import grpc
 import pytest
 
 from elastic_train.clock import ManualClock
@@ -50,6 +53,40 @@ def test_the_doctor_tells_a_lighthouse_from_a_closed_port(address, start_lightho
     assert f'"{address}" refuses connections' in closed.text
 
 
+class GrpcProxy(grpc.GenericRpcHandler):
+    def __init__(self, target):
+        self._target = target
+
+    def service(self, details):
+        def forward(request, context):
+            try:
+                options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+                with grpc.insecure_channel(self._target, options) as channel:
+                    return channel.unary_unary(details.method)(request)
+            except grpc.RpcError as error:
+                context.abort(error.code(), error.details())
+
+        return grpc.unary_unary_rpc_method_handler(forward)
+
+
+def test_behind_a_proxy_that_passes_only_grpc(port, address, start_lighthouse, request, monkeypatch):
+    proxy = grpc.server(ThreadPoolExecutor(1), [GrpcProxy(f"127.0.0.1:{port.number}")])
+    public = f"http://127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
+    proxy.start()
+    request.addfinalizer(lambda: proxy.stop(None).wait())
+
+    assert "(gRPC status UNAVAILABLE): correct the port, or start the Lighthouse behind" in lighthouse_problem(public)
+    start_lighthouse()
+    page = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+    before = page(f"{address}/status").read()
+    # A proxy for downloads is not asked.
+    monkeypatch.setenv("http_proxy", address)
+    monkeypatch.setenv("no_proxy", "")
+
+    assert lighthouse_problem(public) == ""
+    assert page(f"{address}/status").read() == before, "it counts no replica"
+
+
 def test_a_port_that_gives_no_answer(port, address, monkeypatch):
     monkeypatch.setattr(addresses, "_ANSWER_S", 0.1)
     port.listen()
@@ -78,9 +115,10 @@ def test_a_resolver_that_hangs(monkeypatch, request):
 @pytest.mark.parametrize("reply", [b"", b"SSH-2.0-x\r\n", b"HTTP/1.0 404 No\r\n\r\n", b"HTTP/1.0 200 OK\r\n\r\nhello"])
 def test_another_server(reply):
     def answer():
-        with server.accept()[0] as connection:
-            connection.recv(4096)
-            connection.sendall(reply)
+        for _ in range(2):
+            with server.accept()[0] as connection, suppress(OSError):
+                connection.recv(4096)
+                connection.sendall(reply)
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=answer, daemon=True).start()
