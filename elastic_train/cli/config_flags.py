@@ -13,7 +13,7 @@ from elastic_train.cli.path_arguments import examples
 from elastic_train.cli.suggestions import foreign_flag
 from elastic_train.config import ConfigError, Loaded, RunConfig, load_config
 from elastic_train.config.key_conditions import notes_on_cpu, remark
-from elastic_train.config.keys import Key, keys, sections, value_text
+from elastic_train.config.keys import ENVIRONMENT, Key, keys, sections, value_text
 from elastic_train.store_path import Location
 
 USUAL_KEYS = (
@@ -81,6 +81,7 @@ class ConfigCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as click does, but a boolean needs no value. For a flag of another tool, say what to write here."""
+        _refuse_loose_variables(args)
         try:
             rest = super().parse_args(ctx, list(with_boolean_values(args)))
         except click.NoSuchOption as error:
@@ -115,6 +116,15 @@ class ConfigCommand(click.Command):
                 about = " ".join(filter(None, (section.doc, remark(section.path)))).rstrip(".")
                 with formatter.section(f"[{section.path}] {about}"):
                     formatter.write_dl(records)
+
+
+def _refuse_loose_variables(args: Sequence[str]) -> None:
+    """Refuse variables as separate words. The later ones would be quoted, with their values, as stray arguments."""
+    flag = f"--{ENVIRONMENT}"
+    words = [part for word in args for part in (word.split("=", 1) if word.startswith(f"{flag}=") else [word])]
+    for word, value, following in zip(words, words[1:], words[2:], strict=False):
+        if word == flag and not following.startswith("-") and not value.rstrip().endswith("]"):
+            raise ConfigError(f"""{flag} takes one array: write {flag} '["NAME=value", "NAME"]'""")
 
 
 def _show_all_keys(ctx: click.Context, param: click.Parameter, wanted: bool) -> None:

@@ -10,7 +10,7 @@ import click
 
 from elastic_train.cli.config_flags import ConfigCommand, ConfigOption, with_boolean_values
 from elastic_train.config import ConfigError
-from elastic_train.config.keys import value_text
+from elastic_train.config.keys import ENVIRONMENT, value_text
 from elastic_train.config.load import flag_value
 from elastic_train.config.mixture import SOURCES
 
@@ -48,7 +48,8 @@ def _problems(ctx: click.Context, values: dict[str, list[str]]) -> Iterator[str]
             *others, last = map(shlex.quote, different)
             times = "twice" if len(texts) == 2 else f"{len(texts)} times"
             remedy = _remedy(option, different, str(ctx.command.name))
-            yield f"{option.opts[0]} is given {times}, as {', '.join(others)} and {last}: {remedy}"
+            quoted = "" if option.opts[0] == f"--{ENVIRONMENT}" else f", as {', '.join(others)} and {last}"
+            yield f"{option.opts[0]} is given {times}{quoted}: {remedy}"
 
 
 def _meaning(option: click.Option, text: str, ctx: click.Context) -> object:

@@ -22,6 +22,9 @@ from elastic_train.config.schema import RunConfig
 from elastic_train.config.source_schema import DATASET_FIELDS, SourceConfig, WeightSteps
 from elastic_train.config.training_schema import TrainingConfig
 
+ENVIRONMENT = "scheduler.environment"
+"""Its values may be secrets, so no message has them."""
+
 
 @dataclass(frozen=True)
 class Key:
@@ -197,7 +200,22 @@ class Problem(NamedTuple):
 
 def setting_text(config: RunConfig, key: str) -> str:
     """Return ``key = value``, for messages."""
-    return f"{key} = {value_text(value_of(config, key))}"
+    return f"{key} = {value_text(without_values(key, value_of(config, key)))}"
+
+
+def without_values(key: str, value: Any) -> Any:
+    """Return what a message may show of a key's value, which may be of a wrong type or form."""
+    if key != ENVIRONMENT:
+        return value
+    match value:
+        case list() | tuple():
+            return [without_values(key, item) for item in value]
+        case dict():
+            return {without_values(key, name): "..." for name in value}
+        case str():
+            return re.sub(r"(?s)(\w\W).+", r"\1...", value, count=1)
+        case _:
+            return value
 
 
 def value_text(value: Any) -> str:

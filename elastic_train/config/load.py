@@ -23,7 +23,7 @@ from elastic_train.config.defaults import adapted
 from elastic_train.config.errors import ConfigError, nearest
 from elastic_train.config.key_conditions import UNSUPPORTED
 from elastic_train.config.key_conditions import notes as notes_on_keys
-from elastic_train.config.keys import Key, Problem, keys, sections, value_text
+from elastic_train.config.keys import Key, Problem, keys, sections, value_text, without_values
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.model_checks import unbuildable
 from elastic_train.config.model_files import sizes_from_weights, vocabulary_from_tokenizer
@@ -410,7 +410,8 @@ def _build(given: Mapping[str, Setting]) -> tuple[RunConfig | None, list[str]]:
         except ValidationError as error:
             wrong = {detail["loc"][0] for detail in error.errors(include_url=False)}
             problems += [
-                f"{given[key.path]} wants {key.wanted}, got {described(given[key.path].value)}"
+                f"{given[key.path]} wants {key.wanted}, got "
+                + described(without_values(key.path, given[key.path].value))
                 + several_datasets(key.path, given[key.path].value)
                 for key in reversed(section.keys)
                 if key.field in wrong
@@ -433,7 +434,7 @@ def _beyond_limits(given: Mapping[str, Setting]) -> Iterator[str]:
             wanted = "UTF-8 text"
         else:
             continue
-        yield f"{one} wants {wanted}, got {described(one.value)}"
+        yield f"{one} wants {wanted}, got {described(without_values(key, one.value))}"
 
 
 def _inside(path: str, built: Mapping[str, Any]) -> list[str]:

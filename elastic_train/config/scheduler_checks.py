@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 from functools import partial
 
-from elastic_train.config.keys import Problem, setting_text, value_of
+from elastic_train.config.keys import ENVIRONMENT, Problem, setting_text, value_of, without_values
 from elastic_train.config.kubernetes_checks import kubernetes
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.skypilot_checks import skypilot
@@ -97,7 +97,7 @@ def _addresses(config: RunConfig) -> Iterator[Problem]:
 
 
 def _environment(config: RunConfig) -> Iterator[Problem]:
-    key, seen = "scheduler.environment", set()
+    key, seen = ENVIRONMENT, set()
     for entry in config.scheduler.environment:
         # A message never has the value, which may be a secret.
         name, _, value = entry.partition("=")
@@ -112,7 +112,7 @@ def _environment(config: RunConfig) -> Iterator[Problem]:
         else:
             seen.add(name)
             continue
-        yield Problem((key,), f'{key}: "{name[:_SHOWN]}" {why}')
+        yield Problem((key,), f'{key}: "{without_values(key, name)[:_SHOWN]}" {why}')
         return
 
 

@@ -18,6 +18,7 @@ from elastic_train import __version__
 from elastic_train.atomic_file import write_atomically
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
+from elastic_train.config.keys import without_values
 from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages, palette, places, vocabulary
 from elastic_train.observe.report import pictures
@@ -159,7 +160,7 @@ def _flat(settings: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, An
                 for number, each in enumerate(value):
                     yield from _flat(each, f"{path}{key}[{number}].")
             else:
-                yield f"{path}{key}", value
+                yield f"{path}{key}", without_values(f"{path}{key}", value)
 
 
 def _seconds(value: float | None) -> str:

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from elastic_train.cli import main
 from elastic_train.config import ConfigError, RunConfig, SchedulerConfig, load_config
+from elastic_train.observe.report.page import differences
 from elastic_train.orchestrator.scheduler.worker_command import (
     job_request,
     python_command,
@@ -62,7 +64,7 @@ def test_a_batch_job_has_them_in_its_environment() -> None:
     ("entries", "message"),
     [
         (["A = 1"], '"A " is not the name of a variable'),
-        (["export A=1"], '"export A" is not the name of a variable'),
+        (["export A=1"], '"export ..." is not the name of a variable'),
         (["A=1", "A"], '"A" is there more than once'),
         (["ELASTIC_TRAIN_CALL_TOKEN=x"], "is set by the controller"),
         (["A=1\n2"], "line break"),
@@ -72,3 +74,44 @@ def test_a_wrong_entry_is_refused(entries: list[str], message: str, tmp_path: Pa
     (tmp_path / "run.toml").write_text(f'[scheduler]\nkind = "process"\nenvironment = {json.dumps(entries)}\n')
     with pytest.raises(ConfigError, match=message):
         load_config(tmp_path / "run.toml", {}, {})
+
+
+FLAG = "--scheduler.environment"
+
+
+@pytest.mark.parametrize(
+    ("lines", "flags"),
+    [
+        ('kind = "local"\nenvironment = ["TOKEN=hunter2"]', ()),
+        ('environment = "TOKEN=hunter2"', ()),
+        ('environment = ["TOKEN=hunter2", 1]', ()),
+        ('environment = [["TOKEN=hunter2"]]', ()),
+        ('environment = {TOKEN = "hunter2"}', ()),
+        ("environment = [TOKEN=hunter2]", ()),
+        ('kind = "process"\nenvironment = ["TOKEN: hunter2"]', ()),
+        ('kind = "process"\nenvironment = ["TOKEN hunter2=="]', ()),
+        ("", (FLAG, "TOKEN=hunter2")),
+        ("", (FLAG, '["TOKEN=hunter2"')),
+        ("", (FLAG, '["TOKEN=hunter2\udcff"]')),
+        ("", (FLAG, "A=1", "TOKEN=hunter2")),
+        ("", (f"{FLAG}=[A=1,", "TOKEN=hunter2]")),
+        ("", (FLAG, '["A=1"]', FLAG, '["TOKEN=hunter2"]')),
+    ],
+)
+def test_no_error_shows_a_value(
+    lines: str, flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "run.toml").write_text(f"[scheduler]\n{lines}\n")
+
+    with pytest.raises(SystemExit, match="2"):
+        main(["run", str(tmp_path / "run.toml"), "--dry_run", *flags])
+
+    said = capsys.readouterr().err
+    assert "TOKEN" in said or FLAG in said
+    assert "hunter2" not in said
+
+
+def test_a_report_compares_variables_by_their_names() -> None:
+    runs: Any = [SimpleNamespace(settings={"scheduler": {"environment": each}}) for each in (["TOKEN=hunter2"], [])]
+
+    assert [row.values for row in differences(runs)] == [["['TOKEN=...']", "[]"]]
