@@ -27,6 +27,15 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+CLIENT_VARIABLES = {
+    "s3": (
+        *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"),
+        *("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_REGION", "AWS_DEFAULT_REGION"),
+    ),
+    "gs": ("GOOGLE_APPLICATION_CREDENTIALS", "STORAGE_EMULATOR_HOST"),
+}
+"""The usual variables by which a scheme's client finds its store and its credentials."""
+
 _EXTRAS = {"s3": "s3", "gs": "gcs"}
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*://")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")

@@ -226,12 +226,13 @@ def _view(config: RunConfig) -> LiveView:
 
 
 def _show_plan(loaded: Loaded, run_dir: Path | None, resume: Location | None) -> int:
+    from elastic_train.orchestrator.store_runs import credentials_note
     from elastic_train.tools.planning.job_requests import requests_of
     from elastic_train.tools.planning.machine_fit import machine_notes
     from elastic_train.tools.planning.plan import plan_lines, plan_of
 
     config, data_notes = _rehearse_start(loaded.config, run_dir, resume)
-    notes = [*loaded.notes, *data_notes, *machine_notes(config)]
+    notes = [*loaded.notes, *data_notes, *machine_notes(config), *filter(None, [credentials_note(config)])]
     for line in plan_lines(config, plan_of(config), requests_of(config)):
         click.echo(line)
     for note in notes:
@@ -248,10 +249,16 @@ def _rehearse_start(config: RunConfig, run_dir: Path | None, resume: Location | 
     from elastic_train.orchestrator.store_runs import require_store
     from elastic_train.tools.planning.input_notes import Resumed, input_notes
 
-    require_store(config, writes=False)
     if resume is None:
         refuse_step_without_run(config)
-        return config, input_notes(config)
+        notes = input_notes(config)
+        try:
+            require_store(config, writes=False)
+        except StoreRefused as refusal:
+            # A plan often precedes the bucket, and is made on a machine without the credentials.
+            notes.append(f"a run would not start on this machine: {refusal}")
+        return config, notes
+    require_store(config, writes=False)
     config, checkpoint, notes = resumption(config, resume)
     refuse_taken(run_dir)
     data, remarks = continued(config, settle(config), checkpoint.path, checkpoint.facts.origin)

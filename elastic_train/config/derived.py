@@ -81,12 +81,16 @@ def _plain(value: Any) -> Any:
     return dataclasses.asdict(value) if is_section else value
 
 
-def save_s(config: RunConfig) -> int:
-    """Return the seconds that writing a resumable checkpoint takes at ``recovery.save_mb_per_s``."""
+def checkpoint_bytes(config: RunConfig) -> int:
+    """Return the size of a resumable checkpoint."""
     # Parameters, Adam's moments and the outer momentum in float32, and the anchor where it is not the parameters.
     per_parameter = 20 if config.diloco.fragments > 1 or config.diloco.overlap_steps else 16
-    size = per_parameter * total(shape_of(config.model))
-    return int(min(size / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
+    return per_parameter * total(shape_of(config.model))
+
+
+def save_s(config: RunConfig) -> int:
+    """Return the seconds that writing a resumable checkpoint takes at ``recovery.save_mb_per_s``."""
+    return int(min(checkpoint_bytes(config) / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
 
 
 def tokens_of_step(config: RunConfig) -> int:

@@ -17,7 +17,7 @@ from elastic_train.config.keys import Problem, keys, value_of, value_text
 from elastic_train.config.mixture import SOURCES
 from elastic_train.config.schema import RunConfig
 from elastic_train.config.toml_text import NOT_UTF8
-from elastic_train.store_path import StorePath, is_url, parse_url, without_secrets
+from elastic_train.store_path import CLIENT_VARIABLES, StorePath, is_url, parse_url, without_secrets
 
 MAX_PATH = 4096
 
@@ -101,8 +101,7 @@ def _store_problems(config: RunConfig) -> Iterator[Problem]:
             ("checkpoint.initial_load_in_hf", "checkpoint.initial_load_path"),
             "weights in Hugging Face's format are read from folders only: download them, and write that path",
         )
-    mixed = [place for source in config.training.sources for place in (source.dataset, source.dataset_path)]
-    if any(map(is_url, [*mixed, *(value_of(config, key) or "" for key in (*_ON_STORES, *_DATASETS))])):
+    if store_schemes(config):
         for name, has_value, _ in (entry.partition("=") for entry in config.scheduler.environment):
             if has_value and name in _SECRET_VARIABLES:
                 yield Problem(
@@ -110,6 +109,13 @@ def _store_problems(config: RunConfig) -> Iterator[Problem]:
                     f"scheduler.environment has a value for {name}, and every checkpoint holds the config: write "
                     f'"{name}" alone, and export the variable',
                 )
+
+
+def store_schemes(config: RunConfig) -> list[str]:
+    """Return the schemes of the object stores that have a run's checkpoints, initial weights or data."""
+    mixed = [place for source in config.training.sources for place in (source.dataset, source.dataset_path)]
+    places = [*mixed, *(value_of(config, key) or "" for key in (*_ON_STORES, *_DATASETS))]
+    return [scheme for scheme in CLIENT_VARIABLES if any(place.startswith(f"{scheme}://") for place in places)]
 
 
 def is_same_value(config: RunConfig, key: str, stored: object) -> bool:

@@ -20,6 +20,7 @@ from elastic_train.config.derived import save_s
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.kubernetes_forms import label, volume
 from elastic_train.config.kubernetes_template import with_template_inside
+from elastic_train.config.path_keys import store_schemes
 from elastic_train.orchestrator.resume import refuse_step_without_run, toml_without
 from elastic_train.orchestrator.scheduler import kubernetes_objects as objects
 from elastic_train.orchestrator.scheduler.kubernetes import POD_NAME_VARIABLE, POD_UID_VARIABLE
@@ -134,6 +135,12 @@ def manifest_notes(config: RunConfig) -> list[str]:
         notes.append(f'job.dump_folder = "{config.job.dump_folder}" is on none of scheduler.kubernetes.volumes: {lost}')
     if (is_on_volume or is_on_store) and not config.checkpoint.enable:
         notes.append("checkpoint.enable = false: if all replicas die at once, the training is lost")
+    if not config.scheduler.kubernetes.environment_from:
+        secret = "put them into a Secret, and name that in scheduler.kubernetes.environment_from"
+        if names := [entry for entry in config.scheduler.environment if "=" not in entry]:
+            notes.append(f"the controller's pod does not get this machine's values of {', '.join(names)}: {secret}")
+        elif store_schemes(config):
+            notes.append(f"the pods need credentials for the object store: unless they have a role, {secret}")
     if config.dashboard.enable and config.dashboard.host in _LOOPBACK and config.scheduler.kubernetes.host_network:
         notes.append(
             "the dashboard stays on loopback, because no NetworkPolicy protects a pod with host_network: to scrape "

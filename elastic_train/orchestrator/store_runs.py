@@ -6,13 +6,16 @@ says which checkpoint its run began from, and ``run_files/`` has what a run fold
 
 from __future__ import annotations
 
+import os
 import re
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
 from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
+from elastic_train.config.path_keys import store_schemes
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
 from elastic_train.lineage import FolderOwner, owner_of, take_folder
@@ -25,7 +28,7 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     step_in_name,
 )
-from elastic_train.store_path import StorePath, location
+from elastic_train.store_path import CLIENT_VARIABLES, StorePath, location
 
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]")
 
@@ -34,6 +37,27 @@ def require_store(config: RunConfig, *, writes: bool) -> None:
     """Raise StoreRefused if ``checkpoint.folder`` is on a store that this machine cannot use."""
     if isinstance(folder := location(config.checkpoint.folder), StorePath):
         folder.require(writes=writes)
+
+
+def variables_left_here(config: RunConfig, environ: Mapping[str, str] = os.environ) -> list[str]:
+    """Return the names of the variables that lead this machine to the run's stores, and that its hosts will lack."""
+    scheduler = config.scheduler
+    # SLURM's jobs inherit them, and a Secret may have any.
+    if scheduler.kind not in ("ssh", "kubernetes", "skypilot") or scheduler.kubernetes.environment_from:
+        return []
+    passed = {entry.partition("=")[0] for entry in scheduler.environment}
+    names = (name for scheme in store_schemes(config) for name in CLIENT_VARIABLES[scheme])
+    return [name for name in names if environ.get(name) and name not in passed]
+
+
+def credentials_note(config: RunConfig) -> str:
+    """Return a note if the hosts may not reach a store as this machine does, else ""."""
+    if not (names := variables_left_here(config)):
+        return ""
+    return (
+        f"the hosts do not get this machine's {', '.join(names)}: unless they have their own access to the store, add "
+        "these names to scheduler.environment"
+    )
 
 
 def take_store_folder(

@@ -14,7 +14,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from elastic_train import store_path
-from elastic_train.config import CheckpointConfig, RunConfig
+from elastic_train.config import CheckpointConfig, RunConfig, load_config
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.observe.invariants import violations
 from elastic_train.orchestrator.checkpoint_history import history
@@ -28,7 +28,8 @@ from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folde
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, check, step_folders, writes_under_way
 from elastic_train.replica.checkpoint.writer import CheckpointWriter
 from elastic_train.store_path import StoreRefused, location
-from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
+from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
 from tests.support.groups import group_of_one
@@ -309,3 +310,12 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
     exported = command("export", folder, "--out", tmp_path / "hf")
     assert f"the model of step {last + 4}," in exported.stdout, exported.stderr
     assert (tmp_path / "hf" / "tokenizer.json").is_file()
+
+    # The URL of one checkpoint.
+    one = str(folder / f"step-{last}")
+    generated = command("generate", one, "--prompt", "def ", "--max_new_tokens", 2)
+    assert (generated.returncode, generated.stdout[:4]) == (0, "def "), generated.stderr
+    flags = {"checkpoint.initial_load_path": one, "checkpoint.folder": str(folder / "tuned")}
+    config = load_config(config_path("llama3_tiny.toml"), flags, {}).config
+    found = run_checks([check for check in checks_of(config) if check.name in ("weights", "store")])
+    assert [each.finding.level for each in found] == ["ok", "ok"], found

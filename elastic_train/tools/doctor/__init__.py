@@ -7,5 +7,5 @@
 - ``hardware``: accelerators, RDMA and memory
 - ``machine``: system calls, resource limits, /dev/shm, clock, addresses and ports
 - ``batch_system``: the scheduler and its hosts
-- ``paths``: data, tokenizer, weights, certificates and the run folder
+- ``paths``: data, tokenizer, weights, certificates, the run folder and the object store
 """

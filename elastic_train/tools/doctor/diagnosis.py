@@ -16,6 +16,7 @@ from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import RunConfig
 from elastic_train.machine_limits import usable_memory
 from elastic_train.orchestrator import visible_devices
+from elastic_train.store_path import StoreRefused
 from elastic_train.tools.doctor import batch_system, hardware, machine, paths, versions
 from elastic_train.tools.doctor.finding import Finding, Level, error
 from elastic_train.tools.doctor.probe import Probe, ProbeFailed, run_probe
@@ -101,6 +102,7 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Chec
         ("tls", lambda: paths.judge_tls(config)),
         ("cache", lambda: paths.judge_cache(config)),
         ("run folder", lambda: _folder(config)),
+        ("store", lambda: paths.judge_store(config)),
     ]
     return [Check(name=name, examine=examine) for name, examine in found]
 
@@ -147,7 +149,7 @@ def _folder(config: RunConfig | None) -> Iterator[Finding]:
 
 
 def _failure_text(failure: Exception) -> str:
-    if isinstance(failure, ProbeFailed):
+    if isinstance(failure, ProbeFailed | StoreRefused):
         return str(failure)
     return f"the check itself failed: {type(failure).__name__}: {failure}"
 

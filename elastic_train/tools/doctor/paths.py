@@ -1,4 +1,4 @@
-"""Check a run's files: data, tokenizer, weights, certificates, the cache and the run folder."""
+"""Check a run's files: data, tokenizer, weights, certificates, the cache, the run folder and the object store."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ from elastic_train.data.sources import (
 )
 from elastic_train.observe import messages
 from elastic_train.orchestrator.certificates import tls_note
+from elastic_train.orchestrator.store_runs import credentials_note, require_store
 from elastic_train.peer_ckpt.tls import Tls, TlsProblem
 from elastic_train.replica.weights.initial import find_initial_weights
-from elastic_train.store_path import is_url
+from elastic_train.store_path import StoreRefused, is_url
 from elastic_train.tools.doctor.finding import Finding, error, ok, problem, warning
 from elastic_train.tools.doctor.hardware import ON_THIS_MACHINE
 from elastic_train.tools.planning.memory import share_of
@@ -164,7 +165,8 @@ def judge_initial_weights(config: RunConfig | None) -> Iterator[Finding]:
     except EnvironmentProblem as refusal:
         yield problem(refusal)
         return
-    yield ok("; ".join(notes) + _everywhere(config) if notes else "new ones")
+    hosts = "" if is_url(config.checkpoint.initial_load_path or "") else _everywhere(config)
+    yield ok("; ".join(notes) + hosts if notes else "new ones")
 
 
 def judge_tls(config: RunConfig | None) -> Iterator[Finding]:
@@ -204,8 +206,8 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
     if elsewhere and not folder.filesystem.startswith(_SHARED):
         yield warning(
             f"{folder.wanted} is on {folder.filesystem or 'a file system'}, which other hosts do not see",
-            "put job.dump_folder on a shared file system: checkpoints are written by a replica, and read by all "
-            "(docs/hosts.md)",
+            "put job.dump_folder on a shared file system, or checkpoint.folder on an object store: checkpoints are "
+            "written by a replica, and read by all (docs/hosts.md)",
         )
     kept = 1 + (checkpoint.keep_latest_k if checkpoint.enable else 0)
     needed = _CHECKPOINT_BYTES * share_of(config).numel * config.orchestrator.procs_per_replica * kept
@@ -215,6 +217,23 @@ def judge_folder(folder: FolderFacts, config: RunConfig) -> Iterator[Finding]:
             f"{messages.size(folder.free_bytes)} are free",
             "make room, or lower checkpoint.keep_latest_k",
         )
+
+
+def judge_store(config: RunConfig | None) -> Iterator[Finding]:
+    """Check that the checkpoints' store can be written, and that the hosts get the variables for any store."""
+    if config is None:
+        return
+    if is_url(config.checkpoint.folder):
+        try:
+            require_store(config, writes=True)
+        except StoreRefused as refusal:
+            in_pod = "a controller in a pod may still reach it: run the doctor there"
+            yield warning(str(refusal), in_pod) if config.scheduler.kind == "kubernetes" else problem(refusal)
+        else:
+            yield ok(f"{config.checkpoint.folder} can be listed, written and read from this machine")
+    if note := credentials_note(config):
+        fact, _, remedy = note.rpartition(": ")
+        yield warning(fact, remedy)
 
 
 def _everywhere(config: RunConfig) -> str:

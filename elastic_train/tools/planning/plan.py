@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from elastic_train.config import RunConfig
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.derived import checkpoint_bytes, tokens_of_step
 from elastic_train.config.model_schema import model_title, shape_of
 from elastic_train.config.parameter_count import active, total
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.observe import messages
+from elastic_train.store_path import is_url
 from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
@@ -151,6 +152,7 @@ def plan_lines(config: RunConfig, plan: RunPlan, requests: Sequence[Request]) ->
         *_memory(plan),
         "",
         *_traffic(config, plan),
+        *_uploads(config),
         *(line for request in requests for line in ("", f"{request.title}:", "", *request.text.splitlines())),
     ]
 
@@ -234,6 +236,13 @@ def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
         yield f"  its host needs {_times(traffic.state_replica // hosts)}"
         if config.scheduler.kind not in ("local", "process") and config.orchestrator.replicas > 1:
             yield from _late_state(config, traffic.state_replica // hosts)
+
+
+def _uploads(config: RunConfig) -> Iterator[str]:
+    if is_url(folder := config.checkpoint.folder):
+        size = checkpoint_bytes(config)
+        yield f"a checkpoint sends {messages.size(size)} from one replica to {folder}; hosts need share no folder"
+        yield f"  its host needs {_times(size // config.orchestrator.hosts_per_replica)}"
 
 
 def _sync_times(config: RunConfig, plan: RunPlan) -> str:
