@@ -47,6 +47,7 @@ from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd, TrainResult
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
+from elastic_train.replica.titan.garbage import GarbageCollector
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
@@ -144,6 +145,7 @@ class ElasticTrainer(Trainer):
                 )
             )
         self._data_ranks = len(set(batch_ranks)) * self.parallel_dims.cp
+        self._garbage = GarbageCollector(self.gc_handler)
         self._tokens_trained = 0
         self.first_step_done = False
         self._losses: list[torch.Tensor] = []
@@ -376,7 +378,7 @@ class ElasticTrainer(Trainer):
         self.dataloader.set_step(self.step)
         self.heartbeat.record_progress(Phase.STEP if self.first_step_done else Phase.FIRST_STEP, self.step)
         self.faults.passing("step", self.step)
-        self.gc_handler.run(self.step)
+        self._garbage.before_step()
         seen, lr = self.ntokens_seen, largest_lr(self)
         self._losses.clear()
         self._grad_norm = None
