@@ -33,6 +33,8 @@ from elastic_train.data.tokenizer import Tokenizer
 from elastic_train.machine_limits import usable_memory
 from elastic_train.observe.messages import size as size_text
 from elastic_train.orchestrator import visible_devices
+from elastic_train.orchestrator.store_runs import variables_left_here
+from elastic_train.store_path import is_url, parse_url
 from elastic_train.tools.planning.memory import memory_of
 
 _LARGE_DIM = 1024
@@ -67,6 +69,7 @@ class InitAnswers:
     partition: str = ""
     image: str = ""
     volume: str = ""
+    store: str = ""
     gpu_type: str = ""
     python: str = ""
 
@@ -112,6 +115,18 @@ def check_data(answers: InitAnswers) -> None:
             check_with_flags(source, is_mixed=len(sources) > 1)
 
 
+def check_store(answers: InitAnswers) -> None:
+    """Raise ConfigError if the place of the checkpoints is given, and is no URL on an object store."""
+    if not answers.store:
+        return
+    if not is_url(answers.store):
+        raise ConfigError("--store is not a URL: write s3://BUCKET/FOLDER or gs://BUCKET/FOLDER")
+    try:
+        parse_url(answers.store)
+    except ValueError as error:
+        raise ConfigError(f"--store {error}") from None
+
+
 def usual_size(answers: InitAnswers) -> str:
     """Return the flavor that suits the tokenizer and the machines.
 
@@ -136,6 +151,7 @@ def first_config(answers: InitAnswers) -> FirstConfig:
         ConfigError: the answers give no valid config.
         EnvironmentProblem: the data or the tokenizer is unusable.
     """
+    check_store(answers)
     check_data(answers)
     usual, flavors = usual_size(answers), FLAVORS[answers.family]
     flavor = answers.size or usual
@@ -143,6 +159,10 @@ def first_config(answers: InitAnswers) -> FirstConfig:
         raise ConfigError(f"--model {answers.family} has no --size {flavor}: choose {', '.join(flavors)}")
     entries = [*_training(answers, flavor), *_machines(answers, _gpus(answers, flavor))]
     config, notes = _checked(entries), list[str]()
+    if names := variables_left_here(config):
+        place = next(number for number, entry in enumerate(entries) if entry.key == "scheduler.python")
+        comment = "The hosts get the controller's values of these, for the object store."
+        entries.insert(place + 1, _Entry("scheduler.environment", names, comment))
     sources = training_sources(config)
     here = {
         section: source_of(source, section)
@@ -226,10 +246,12 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
     # Evaluations and checkpoints follow syncs.
     every = max(1, min(500, steps // 3) // interval) * interval
     yield _Entry("validation.freq", every)
-    shared = "" if answers.scheduler == "local" else " All hosts must see job.dump_folder."
+    shared = "" if answers.scheduler == "local" or answers.store else " All hosts must see job.dump_folder."
     yield _Entry(
         "checkpoint.enable", True, f"For --resume, also after the end, and in case all replicas fail together.{shared}"
     )
+    if answers.store:
+        yield _Entry("checkpoint.folder", answers.store, "Every host needs credentials for it (docs/object-stores.md).")
     yield _Entry("checkpoint.interval", every)
     yield _Entry("checkpoint.last_save_model_only", False)
 
@@ -276,7 +298,8 @@ def _pods(answers: InitAnswers, gpus: int) -> Iterator[_Entry]:
         yield _Entry(f"{section}.shared_memory", "16Gi", "The default of 64 MiB is too little for NCCL.")
     yield _Entry(f"{section}.volumes", [answers.volume] if answers.volume else [], 'Each is "claim:/path".')
     if answers.volume:
-        yield _Entry("job.dump_folder", answers.volume.partition(":")[2], "Run folders and checkpoints.")
+        comment = "Run folders." if answers.store else "Run folders and checkpoints."
+        yield _Entry("job.dump_folder", answers.volume.partition(":")[2], comment)
 
 
 def _gpus(answers: InitAnswers, flavor: str) -> int:
@@ -316,8 +339,11 @@ def _text(entries: list[_Entry]) -> str:
 def _notes(answers: InitAnswers, config: RunConfig) -> Iterator[str]:
     for path in filter(answers.is_elsewhere, dict.fromkeys((*answers.data, answers.tokenizer))):
         yield f"{path} does not exist on this machine, so it was not checked"
-    if answers.scheduler == "kubernetes" and not answers.volume:
-        yield "checkpoints need a shared volume: set scheduler.kubernetes.volumes, and job.dump_folder on it"
+    if answers.scheduler == "kubernetes" and not (answers.volume or answers.store):
+        yield (
+            "checkpoints need a shared volume: set scheduler.kubernetes.volumes, and job.dump_folder on it, or give "
+            "--store"
+        )
     if answers.scheduler == "skypilot" and not answers.image:
         yield "the machines need elastic_train: set scheduler.skypilot.setup and scheduler.python (docs/skypilot.md)"
     if answers.scheduler != "local":

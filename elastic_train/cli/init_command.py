@@ -70,6 +70,7 @@ _QUESTIONS = {
 @click.option("--partition", help="slurm: the partition.")
 @click.option("--image", help="kubernetes, skypilot: container image with elastic_train.")
 @click.option("--volume", metavar="CLAIM:/PATH", help="kubernetes: shared volume for run folders and checkpoints.")
+@click.option("--store", metavar="URL", help="s3:// or gs:// URL for the checkpoints. [default: the run's folder]")
 @click.option("--gpu_type", help="kubernetes: resource name [nvidia.com/gpu]; skypilot: accelerator [H100].")
 @click.option("--python", metavar="PATH", help="Any cluster: the hosts' interpreter. [default: the same path as here]")
 @click.option("--force", is_flag=True, help="Overwrite FILE.")
@@ -121,7 +122,7 @@ def _check_flags(answers: InitAnswers) -> None:
 
 
 def _ask(answers: InitAnswers) -> InitAnswers:
-    from elastic_train.cli.first_config import check_data, usual_size
+    from elastic_train.cli.first_config import check_data, check_store, usual_size
 
     where = click.prompt("Where to train", type=click.Choice(_SCHEDULERS), default=answers.scheduler)
     answers = replace(answers, scheduler=where)
@@ -137,7 +138,8 @@ def _ask(answers: InitAnswers) -> InitAnswers:
     for name, question in _QUESTIONS.items():
         if where in _ONLY_FOR[name]:
             more[name] = click.prompt(question, None if name == _NEEDED.get(where) else "", show_default=False).strip()
-    return replace(answers, **more)
+    question = "URL for checkpoints, as s3://bucket/run (empty: the hosts share a folder)"
+    return _until_right(replace(answers, **more), "store", question, check_store)
 
 
 def _until_right(answers: InitAnswers, name: str, question: str, check: Callable[[InitAnswers], object]) -> InitAnswers:

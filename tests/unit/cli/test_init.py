@@ -126,6 +126,8 @@ def test_a_cluster_may_have_files_that_this_machine_lacks(call, flags):
         ("--partition gpu", "needs --scheduler slurm"),
         ("--scheduler slurm --partition \udcff", "is not UTF-8"),
         ("--data \udcff", "is not UTF-8"),
+        ("--store /shared", "is not a URL"),
+        ("--store s3://key:secret@b", "--store has credentials"),
         ("--data=", "--data is empty"),
         ("--data /no/data --data texts", "/no/data"),
         ("--data texts --split a --split b", '--split is given as "a" and "b": give it once'),
@@ -201,7 +203,7 @@ def test_a_file_is_overwritten_only_on_request(call):
 
 
 def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_path):
-    answers = ["ssh", "no/such/data", texts(), tokenizer(300), "", "3", "0", "a, b c", ""]
+    answers = ["ssh", "no/such/data", texts(), tokenizer(300), "", "3", "0", "a, b c", "", "bucket", "gs://b/run"]
     monkeypatch.setattr(init_command, "_is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(answers) + "\n"))
     code, out, _ = call("init")
@@ -209,6 +211,7 @@ def test_a_terminal_is_asked_again_after_a_wrong_answer(call, monkeypatch, tmp_p
     config = written()
     assert (config.training.dataset, config.model.flavor) == (str(tmp_path / "texts"), "tiny")
     assert (config.orchestrator.replicas, config.scheduler.hosts) == (3, ("a", "b", "c"))
+    assert config.checkpoint.folder == "gs://b/run"
 
 
 @pytest.mark.parametrize(
