@@ -21,5 +21,6 @@
 - ``peer_endpoint``: what a rank shows to its peers and reports to the registry
 - ``peers``: requests to peers outside a quorum
 - ``healing``: loads a peer's state, to heal or to catch up
+- ``fences``: what a replica does when its own state is bad
 - ``torchft_engine``: the other engine, torchft's own DiLoCo
 """

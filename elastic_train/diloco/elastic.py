@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import NoReturn
 
 import torch
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
+from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import (
     CommitOutcome,
     CommitResult,
@@ -24,12 +23,9 @@ from elastic_train.diloco.commit import (
     failure_reason,
 )
 from elastic_train.diloco.engine import (
-    Diverged,
     Interval,
-    NonFinite,
     NoPeerState,
     OuterSync,
-    Outlier,
     Sync,
     SyncFailed,
     SyncKind,
@@ -37,6 +33,7 @@ from elastic_train.diloco.engine import (
     Trained,
     TrainerHooks,
 )
+from elastic_train.diloco.fences import Fences
 from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
@@ -55,11 +52,6 @@ from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
-
-_MAX_HEALS = 2
-"""Heals in place before the replica restarts."""
-_FORGIVEN_AFTER = 100
-"""Outer steps after which a fence no longer counts towards ``_MAX_HEALS``, if the replica has committed since."""
 
 
 class ElasticEngine(OuterSync):
@@ -156,9 +148,14 @@ class ElasticEngine(OuterSync):
         self._early = False
         """A quorum request is pending in mid-interval. The interval ends with the step in which the quorum arrives."""
         self._ahead: PeerState | None = None
-        self._fences: list[int] = []
-        """The outer steps of this incarnation's fences that still count."""
-        self._mismatches = 0
+        self._fences = Fences(
+            control=control,
+            committed_state=self._committed_state,
+            interval=self._interval,
+            phases=self._phases,
+            sync_events=sync_events,
+            heal=self._heal,
+        )
 
     # -- the trainer's interface -----------------------------------------------------------------------------------
 
@@ -296,17 +293,16 @@ class ElasticEngine(OuterSync):
             match decided.commit_outcome:
                 case CommitOutcome.COMMITTED:
                     attempted.wait_s += guarded_s
-                    self._mismatches = 0
-                    self._fences = [step for step in self._fences if self.outer_step - step < _FORGIVEN_AFTER]
+                    self._fences.before_commit()
                     return self._phases.commit(attempted, decided)
                 case CommitOutcome.LEFT_OUT if attempted.status is MemberStatus.OUTLIER and not attempted.counted:
                     return self._train_again(attempted.excess)
                 case CommitOutcome.LEFT_OUT:
                     sync = self._after_left_out(attempted, decided)
                 case CommitOutcome.MISMATCH:
-                    sync = self._after_mismatch(decided)
+                    sync = self._fences.after_mismatch(decided)
                 case _:
-                    sync = self._after_abort(attempted)
+                    sync = self._fences.after_abort(attempted)
             if sync is not None:
                 return self._rejoin(sync)
             self._phases.recheck()
@@ -368,48 +364,20 @@ class ElasticEngine(OuterSync):
         """Fetch the state of a participant after this replica was left out of the average."""
         # An outlier without participants returns to its last commit, which it still serves.
         donors = [row.slot for row in attempted.counted or attempted.compared]
-        match attempted.status:
-            case MemberStatus.BEHIND:
-                # If the vote passed, the participants are about to replace their snapshots with the next outer step.
-                next_one = attempted.newest + int(decided.unbroken)
-                offer = self._healer.find_donors(next_one, donors) or self._healer.find_donors(attempted.newest, donors)
-                return self._catch_up(offer) if offer is not None else None
-            case MemberStatus.NON_FINITE | MemberStatus.OUTLIER if donors and not self._is_sound():
-                # The pseudo-gradient was measured against a corrupt anchor.
-                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
-            case MemberStatus.OUTLIER:
-                self._phases.expect_rereading()
-                return self._heal_in_place("outlier", Outlier, attempted.newest, donors, attempted.excess)
-            case MemberStatus.NON_FINITE:
-                if not donors:
-                    raise NonFinite(
-                        f"no replica's parameters are finite at step {self.next_step - 1}: the training has diverged; "
-                        "lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
-                    )
-                return self._heal_in_place("non_finite", NonFinite, attempted.newest, donors)
-            case _:
-                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+        if attempted.status is not MemberStatus.BEHIND:
+            return self._fences.after_left_out(attempted, donors)
+        # If the vote passed, the participants are about to replace their snapshots with the next outer step.
+        next_one = attempted.newest + int(decided.unbroken)
+        offer = self._healer.find_donors(next_one, donors) or self._healer.find_donors(attempted.newest, donors)
+        return self._catch_up(offer) if offer is not None else None
 
     def _train_again(self, excess: Excess) -> Sync:
         """Return to the last commit, as an outlier that has no participant to heal from."""
-        if not self._is_sound():
-            return self._rejoin(self._heal_in_place("diverged", Diverged, self.outer_step, None))
-        self._sync_events.fenced("outlier", self.outer_step, excess)
-        if self._phases.repeated == self.outer_step:
-            self._give_up(
-                "outlier",
-                Outlier,
-                f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
-                "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
-            )
-        self._phases.repeated = self.outer_step
+        if (healed := self._fences.after_lone_outlier(excess)) is not None:
+            return self._rejoin(healed)
         self._peer_endpoint.set_at_sync(False)
         self.rewind()
         return Sync(kind=SyncKind.HEALED, outer_step=self.outer_step)
-
-    def _is_sound(self) -> bool:
-        """Return whether anchor and momentum still have the committed hashes, on all ranks."""
-        return self._control.all(self._committed_state.is_sound())
 
     def _wait_for_absent(self, began: float, rows: Sequence[MemberReport]) -> Sync | None:
         """Wait while a member that the quorum lacked still trains. The guard would stop any earlier attempt.
@@ -424,44 +392,6 @@ class ElasticEngine(OuterSync):
             if not self._control.any(self._control.rank == 0 and bool(self._guard.still_training(rows))):
                 return None
         return self._catch_up(offer)
-
-    def _after_abort(self, attempted: AttemptResult) -> Sync | None:
-        """Heal if the mean was not finite and this replica's anchor is corrupt, which may be the cause."""
-        if not self._control.any(isinstance(attempted.error, NonFiniteMean)) or self._is_sound():
-            return None
-        return self._heal_in_place("diverged", Diverged, self.outer_step, None)
-
-    def _after_mismatch(self, decided: CommitResult) -> Sync | None:
-        """Handle different candidates from the same data: one replica's outer state is corrupt."""
-        if not self._is_sound():
-            return self._heal_in_place("diverged", Diverged, self.outer_step, None)
-        self._mismatches += 1
-        if self._mismatches > 1 and decided.in_minority:
-            raise Diverged(f"the candidate for outer step {self.outer_step + 1} differs from that of most replicas")
-        return None
-
-    def _heal_in_place(
-        self,
-        cause: str,
-        error: type[Exception],
-        at_least: int,
-        among: Sequence[int] | None,
-        excess: Excess | None = None,
-    ) -> Sync:
-        """Replace this replica's invalid state with a peer's, without a restart."""
-        self._sync_events.fenced(cause, self.outer_step, excess)
-        self._fences.append(self.outer_step)
-        if len(self._fences) > _MAX_HEALS:
-            times = f"{len(self._fences)} times since outer step {self._fences[0]}"
-            self._give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
-        healed = self._heal(at_least, among)
-        if healed is None:
-            self._give_up(cause, error, f"this replica is fenced ({cause}) and no peer's state healed it")
-        return healed
-
-    def _give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
-        self._sync_events.heal_failed(cause, text)
-        raise error(text)
 
     def _heal(self, at_least: int, among: Sequence[int] | None) -> Sync | None:
         """Load the full state of the newest peer. Return None if no donor delivered it in time."""

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco import elastic
+from elastic_train.diloco import fences
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, SyncKind, Trained
 from elastic_train.diloco.outer_state import FlatFragment, flatten
@@ -897,7 +897,7 @@ def test_alone_a_large_update_that_repeats_is_averaged_and_garbage_is_not() -> N
 def test_one_that_is_sick_again_and_again_gives_up(
     forgiven_after: int, gives_up: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(elastic, "_FORGIVEN_AFTER", forgiven_after)
+    monkeypatch.setattr(fences, "_FORGIVEN_AFTER", forgiven_after)
     with world(2) as run:
         sick, sound = run.replicas
 

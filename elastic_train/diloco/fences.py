@@ -1,0 +1,129 @@
+"""What a replica does when its own state is bad: it heals in place, and gives up if that happens too often."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
+from elastic_train.diloco.commit import CommitResult, CommittedState
+from elastic_train.diloco.engine import Diverged, Interval, NonFinite, Outlier, Sync, SyncListener
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.diloco.sync_phases import SyncPhases
+from elastic_train.diloco.votes_and_weights import Excess, MemberStatus
+
+_MAX_HEALS = 2
+"""Heals in place before the replica restarts."""
+_FORGIVEN_AFTER = 100
+"""Outer steps after which a fence no longer counts towards ``_MAX_HEALS``, if the replica has committed since."""
+
+
+class Fences:
+    """The fences of one rank. All ranks of a replica call each method together."""
+
+    def __init__(
+        self,
+        *,
+        control: ReplicaGroup,
+        committed_state: CommittedState,
+        interval: Interval,
+        phases: SyncPhases,
+        sync_events: SyncListener,
+        heal: Callable[[int, Sequence[int] | None], Sync | None],
+    ) -> None:
+        """
+        Args:
+            heal: loads a peer's full state, from an outer step on and optionally from some slots; None if that fails.
+        """
+        self._control = control
+        self._committed_state = committed_state
+        self._interval = interval
+        self._phases = phases
+        self._sync_events = sync_events
+        self._heal = heal
+        self._fences: list[int] = []
+        """The outer steps of this incarnation's fences that still count."""
+        self._mismatches = 0
+
+    def before_commit(self) -> None:
+        self._mismatches = 0
+        self._fences = [step for step in self._fences if self._interval.outer_step - step < _FORGIVEN_AFTER]
+
+    def after_left_out(self, attempted: AttemptResult, donors: Sequence[int]) -> Sync:
+        """Heal from ``donors``, after the members have found this replica's state or update invalid."""
+        match attempted.status:
+            case MemberStatus.NON_FINITE | MemberStatus.OUTLIER if donors and not self._is_sound():
+                # The pseudo-gradient was measured against a corrupt anchor.
+                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+            case MemberStatus.OUTLIER:
+                self._phases.expect_rereading()
+                return self._heal_in_place("outlier", Outlier, attempted.newest, donors, attempted.excess)
+            case MemberStatus.NON_FINITE:
+                if not donors:
+                    raise NonFinite(
+                        f"no replica's parameters are finite at step {self._interval.next_step - 1}: the training has "
+                        "diverged; lower optimizer.lr or lengthen lr_scheduler.warmup_steps"
+                    )
+                return self._heal_in_place("non_finite", NonFinite, attempted.newest, donors)
+            case _:
+                return self._heal_in_place("diverged", Diverged, attempted.newest, donors)
+
+    def after_lone_outlier(self, excess: Excess) -> Sync | None:
+        """Fence an outlier that has no participant to heal from. Return None if it must train its interval again."""
+        if (healed := self._heal_if_corrupt()) is not None:
+            return healed
+        outer_step = self._interval.outer_step
+        self._sync_events.fenced("outlier", outer_step, excess)
+        if self._phases.repeated == outer_step:
+            self._give_up(
+                "outlier",
+                Outlier,
+                f"this replica's update is {excess.ratio:.3g} times the usual size although it trained the interval "
+                "twice, and no peer can heal it: check its host's memory, then resume from a checkpoint",
+            )
+        self._phases.repeated = outer_step
+        return None
+
+    def after_abort(self, attempted: AttemptResult) -> Sync | None:
+        """Heal if the mean was not finite and this replica's anchor is corrupt, which may be the cause."""
+        return self._heal_if_corrupt() if self._control.any(isinstance(attempted.error, NonFiniteMean)) else None
+
+    def after_mismatch(self, decided: CommitResult) -> Sync | None:
+        """Handle different candidates from the same data: one replica's outer state is corrupt."""
+        if (healed := self._heal_if_corrupt()) is not None:
+            return healed
+        self._mismatches += 1
+        if self._mismatches > 1 and decided.in_minority:
+            step = self._interval.outer_step + 1
+            raise Diverged(f"the candidate for outer step {step} differs from that of most replicas")
+        return None
+
+    def _is_sound(self) -> bool:
+        """Return whether anchor and momentum still have the committed hashes, on all ranks."""
+        return self._control.all(self._committed_state.is_sound())
+
+    def _heal_if_corrupt(self) -> Sync | None:
+        return None if self._is_sound() else self._heal_in_place("diverged", Diverged, self._interval.outer_step, None)
+
+    def _heal_in_place(
+        self,
+        cause: str,
+        error: type[Exception],
+        at_least: int,
+        among: Sequence[int] | None,
+        excess: Excess | None = None,
+    ) -> Sync:
+        """Replace this replica's invalid state with a peer's, without a restart."""
+        self._sync_events.fenced(cause, self._interval.outer_step, excess)
+        self._fences.append(self._interval.outer_step)
+        if len(self._fences) > _MAX_HEALS:
+            times = f"{len(self._fences)} times since outer step {self._fences[0]}"
+            self._give_up(cause, error, f"this replica was fenced {times}: check its host's memory")
+        healed = self._heal(at_least, among)
+        if healed is None:
+            self._give_up(cause, error, f"this replica is fenced ({cause}) and no peer's state healed it")
+        return healed
+
+    def _give_up(self, cause: str, error: type[Exception], text: str) -> NoReturn:
+        self._sync_events.heal_failed(cause, text)
+        raise error(text)
