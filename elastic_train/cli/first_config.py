@@ -40,6 +40,8 @@ from elastic_train.tools.planning.memory import memory_of
 _LARGE_DIM = 1024
 """From this width on, a model gets settings for accelerators."""
 _NODE_GPUS = 8
+_FEWEST_FOR_GRACE = 3
+"""Of fewer replicas no strict majority can leave one out."""
 _HOST = re.compile(r"(?:\[[^\[\]]*\]|[^\s,])+")
 """A comma in brackets belongs to a range, as in node[1-4,7]."""
 
@@ -238,8 +240,8 @@ def _training(answers: InitAnswers, flavor: str) -> Iterator[_Entry]:
         yield _Entry("activation_checkpoint.mode", "none")
     interval = min(steps, 30 if is_large else 10)
     yield _Entry("diloco.sync_every", interval, "Steps between two averagings. The run chooses the outer optimizer.")
-    if answers.scheduler != "local":
-        yield _Entry("diloco.grace_s", 5.0, "How long a majority waits for a slow or hung replica. It takes three.")
+    if answers.scheduler != "local" and answers.replicas >= _FEWEST_FOR_GRACE:
+        yield _Entry("diloco.grace_s", 5.0, "How long a majority waits for a slow or hung replica.")
     yield _Entry(
         "validation.holdout", 0.01, "Share of the documents that are kept out of training, for the held-out loss."
     )

@@ -36,7 +36,8 @@ from elastic_train.diloco.votes_and_weights import (
     minority,
 )
 from elastic_train.exchange.communicator import ExchangeError
-from elastic_train.lighthouse.members import Member
+from elastic_train.lighthouse.grace_window import majority_has_arrived
+from elastic_train.lighthouse.members import Member, ReplicaProgress
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.snapshot import Snapshot
 
@@ -395,9 +396,21 @@ class MajorityGuard(MemberGuard):
             raise LiveMemberMissing(f"this quorum lacks replica {slot}, and has no majority of the last commit")
 
     def still_training(self, rows: Sequence[MemberReport]) -> list[int]:
-        """Return none: the next quorum may have a majority without them."""
-        return []
+        """Return the absent slots that have not reached the sync, silent ones too; none once a majority has."""
+        reports = self._peers.reports()
+        if majority_has_arrived(reports.values()):
+            return []
+        return sorted(slot for slot, _ in _needed(reports, rows) if not reports[slot].at_sync)
 
-    def is_surplus(self, rows: Sequence[MemberReport], slot: int) -> bool:
-        """Return False: any majority may commit."""
-        return False
+    def _absent(self, rows: Sequence[MemberReport]) -> list[Member]:
+        return _needed(self._peers.reports(), rows)
+
+
+def _needed(reports: Mapping[int, ReplicaProgress], rows: Sequence[MemberReport]) -> list[Member]:
+    """Return the replicas that a quorum without a majority lacks: all that hold a state and have not left."""
+    present = {row.slot for row in rows}
+    return [
+        (slot, report.incarnation)
+        for slot, report in reports.items()
+        if slot not in present and report.outer_step >= 0 and not report.left
+    ]

@@ -34,7 +34,7 @@ from elastic_train.diloco.engine import (
     TrainerHooks,
 )
 from elastic_train.diloco.fences import Fences
-from elastic_train.diloco.grace import Pacer
+from elastic_train.diloco.grace import EmptyInterval, Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.outer_state import FlatFragment
@@ -174,6 +174,10 @@ class ElasticEngine(OuterSync):
     @property
     def steps_to_sync(self) -> int:
         return max(0, self._interval.quota - self._interval.done)
+
+    @property
+    def is_deserted(self) -> bool:
+        return self._pacer is not None and self._peers.have_deserted(self._committed_state.members)
 
     @property
     def tokens(self) -> int:
@@ -316,12 +320,21 @@ class ElasticEngine(OuterSync):
                     return self._rejoin(sync)
                 guarded_s += time.monotonic() - arrived
                 continue
+            if self._control.any(isinstance(attempted.error, EmptyInterval)):
+                return self._postpone()
             attempt += 1
             self._sync_events.retried(self.outer_step + 1, attempt, cause, time.monotonic() - arrived)
             # Syncs fail on all replicas at once. They give up in turn, so that one keeps the run's state.
             place = attempted.formed.rank if attempted.formed is not None else 0
             if self._control.any(attempt > self._config.max_retries + place):
                 raise SyncFailed(f"{attempt} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
+
+    def _postpone(self) -> Sync:
+        """Give up the sync, and begin the interval again in its whole length."""
+        self._phases.discard()
+        self._peer_endpoint.set_at_sync(False)
+        self._interval.begin(self.outer_step)
+        return Sync(kind=SyncKind.POSTPONED, outer_step=self.outer_step)
 
     def _attempt(self, began: float, *, is_retry: bool) -> AttemptResult | Sync:
         """Run an attempt up to its candidate. Return a ``Sync`` if the replica caught up with a peer instead."""
@@ -348,7 +361,7 @@ class ElasticEngine(OuterSync):
                 if self._phases.cancel():
                     if (caught_up := self._catch_up(DonorOffer.of(ahead))) is not None:
                         return caught_up
-                    self._phases.capture(store=False)
+                    self._phases.start()
                     # The peer's state is no longer available, so poll again.
                     self._waiter.start(FAST_POLL_S)
         finally:
@@ -402,6 +415,8 @@ class ElasticEngine(OuterSync):
 
     def _catch_up(self, offer: DonorOffer) -> Sync | None:
         """Load the outer state of peers that are ahead. Return None if the transfer failed."""
+        # No quorum may wait for the transfer.
+        self._peer_endpoint.set_at_sync(False)
         caught_up = self._healer.catch_up(offer, self._phases.voted)
         if caught_up is not None:
             self._phases.discard()

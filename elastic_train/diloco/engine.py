@@ -58,6 +58,8 @@ class SyncKind(Enum):
     """This replica loaded the state of a peer that was ahead, and carried its local updates over."""
     HEALED = "healed"
     """This replica replaced its invalid state with a peer's or its last commit, and lost its local updates."""
+    POSTPONED = "postponed"
+    """Only with a grace window: no participant had trained, so this replica trains the interval first."""
     FAILED = "failed"
     """Only with the torchft engine: the interval is lost."""
 
@@ -139,6 +141,11 @@ class OuterSync(ABC):
     def steps_to_sync(self) -> int:
         """The most inner steps that this replica runs before its next sync; 0 if unknown."""
         return 0
+
+    @property
+    def is_deserted(self) -> bool:
+        """With a grace window, whether no other member of the last commit trains on. Ranks may differ."""
+        return False
 
     @abstractmethod
     def open_membership(self) -> None:

@@ -16,6 +16,7 @@ import torch
 
 from elastic_train.diloco.in_doubt import AttemptReply
 from elastic_train.diloco.votes_and_weights import IntRecord
+from elastic_train.lighthouse.grace_window import newest_voters
 from elastic_train.lighthouse.members import Member, PeerEntry, ReplicaProgress
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import Destination, Donor, Fetched, PeerClient, TransferFailed
@@ -208,13 +209,26 @@ class Peers:
                 return slot
         return None
 
+    def reports(self) -> Mapping[int, ReplicaProgress]:
+        """Return the progress that the replicas have reported; none if the registry does not answer."""
+        return self._registry.bulletin.progress if self._registry.refresh() else {}
+
     def is_reported(self, at_least: int) -> bool:
         """Return whether a replica has reported outer step ``at_least`` or a later one; sends no request."""
         return any(report.outer_step >= at_least for report in self._registry.bulletin.progress.values())
 
+    def have_deserted(self, members: Collection[Member]) -> bool:
+        """Return whether the last commit had other ``members``, of which none trains on; sends no request."""
+        if all(slot == self._slot for slot, _ in members):
+            return False
+        reports = self._registry.bulletin.progress
+        # This replica's own report sets the newest outer step too, but must not count.
+        own = [reports[self._slot]._replace(voters=0)] if self._slot in reports else []
+        return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self._slot)])
+
     def time_to_sync(self, outer_step: int) -> tuple[float, float]:
         """Return the seconds until a voter of ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
-        reports, known = self._reports(), self._registry.known.peers
+        reports, known = self.reports(), self._registry.known.peers
         voters = [slot for slot, report in reports.items() if report.voters and report.outer_step == outer_step]
         for slot in _some([slot for slot in voters if slot in known], _ASKED):
             status = self._client.replica_status(known[slot].addresses[0]) or {}
@@ -233,7 +247,7 @@ class Peers:
         Args:
             confirm: return only members that answer. Otherwise a report to the registry is enough.
         """
-        reports, known = self._reports(), self._registry.known.peers
+        reports, known = self.reports(), self._registry.known.peers
         living = [slot for slot, incarnation in members if slot in known and known[slot].incarnation == incarnation]
         training = [slot for slot in living if slot in reports and not (reports[slot].at_sync or reports[slot].left)]
         unreported = [slot for slot in living if slot not in reports]
@@ -349,10 +363,6 @@ class Peers:
             entry = self._registry.peers().get(slot)
         return entry if entry is not None and entry.incarnation == incarnation else None
 
-    def _reports(self) -> Mapping[int, ReplicaProgress]:
-        """Return the progress that the replicas have reported; none if the registry does not answer."""
-        return self._registry.bulletin.progress if self._registry.refresh() else {}
-
     def _locate(self, members: Sequence[Member]) -> list[Donor]:
         """Return the address of the same rank in each member that is still registered."""
         known = self._registry.peers()
@@ -407,7 +417,7 @@ class Peers:
         Args:
             count: how many are enough.
         """
-        reports, known = self._reports(), self._registry.known.peers
+        reports, known = self.reports(), self._registry.known.peers
         slots = [
             slot
             for slot, entry in known.items()

@@ -156,7 +156,7 @@ class SyncPhases:
             weighting=self._config.weighting,
             bucket_bytes=self._config.bucket_mb << 20,
             at_point=self._hooks.at_point,
-            guard=lambda rows: self._guard.check(rows, self._interval.outer_step),
+            guard=self._check,
             on_quorum=self._on_quorum,
         )
 
@@ -375,6 +375,11 @@ class SyncPhases:
         self.stored_gradient.finish()
         self._publisher.retire_candidate_of(self._committed_state.fragments[mine.fragment])
         return self._runner.run(mine, self._feedback[mine.fragment])
+
+    def _check(self, rows: list[MemberReport]) -> None:
+        self._guard.check(rows, self._interval.outer_step)
+        if self._pacer is not None:
+            self._pacer.check_trained(rows, self._identity.slot)
 
     def _update_size(self, fragment: FlatFragment) -> tuple[float, float]:
         """Return the norm and the largest magnitude of the replica's pseudo-gradient, the same on all ranks."""

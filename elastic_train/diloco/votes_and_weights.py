@@ -138,7 +138,9 @@ def classify(rows: Sequence[MemberReport]) -> list[MemberStatus]:
     home = [row for row in rows if (row.config_digest, row.layout_digest) == kind]
     newest = max(row.outer_step for row in home)
     newest_rows = [row for row in home if row.outer_step == newest]
-    state = majority([row.state_hash for row in newest_rows], [row.slot for row in newest_rows])
+    # Another state of this outer step can only be from a replica that committed it alone, and died.
+    witnesses = [row for row in newest_rows if row.is_voter] or newest_rows
+    state = majority([row.state_hash for row in witnesses], [row.slot for row in witnesses])
 
     def status(row: MemberReport) -> MemberStatus:
         if (row.config_digest, row.layout_digest) != kind:

@@ -6,9 +6,21 @@ stale report can cost time but not split the run.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 
 from elastic_train.lighthouse.members import ReplicaProgress
+
+
+def newest_voters(reports: Collection[ReplicaProgress]) -> list[ReplicaProgress]:
+    """Return the reports of the last commit's members that may take part in the next one."""
+    newest = max((report.outer_step for report in reports), default=-1)
+    return [report for report in reports if report.outer_step == newest and report.voters and not report.left]
+
+
+def majority_has_arrived(reports: Collection[ReplicaProgress]) -> bool:
+    """Return whether a strict majority of the last commit's members has reached the sync."""
+    arrived = [report for report in newest_voters(reports) if report.at_sync]
+    return bool(arrived) and 2 * len(arrived) > arrived[0].voters
 
 
 class GraceWindow:
@@ -19,17 +31,27 @@ class GraceWindow:
         self._opened: tuple[int, float] | None = None
         """The outer step, and the time."""
 
+    def awaited(self, living: Iterable[int], reports: Mapping[int, ReplicaProgress], now: float) -> list[int]:
+        """Return those of the ``living`` slots that a quorum may wait for, or include.
+
+        A replica that is behind needs no window. It may be catching up with a request pending, and would stall the
+        quorum that includes it.
+        """
+        known = {slot: reports.get(slot) for slot in living}
+        reported = [report for report in known.values() if report is not None]
+        if self.is_over(reported, now):
+            return [slot for slot, report in known.items() if report is not None and report.at_sync]
+        newest = max((report.outer_step for report in reported), default=-1)
+        return [
+            slot for slot, report in known.items() if report is None or report.at_sync or report.outer_step == newest
+        ]
+
     def is_over(self, reports: Collection[ReplicaProgress], now: float) -> bool:
         """Return whether the majority has waited long enough, by the reports of the living replicas."""
-        newest = max((report.outer_step for report in reports), default=-1)
-        arrived = [
-            report
-            for report in reports
-            if report.outer_step == newest and report.at_sync and report.voters and not report.left
-        ]
-        if not arrived or 2 * len(arrived) <= arrived[0].voters:
+        if not majority_has_arrived(reports):
             self._opened = None
             return False
+        newest = max(report.outer_step for report in reports)
         if self._opened is None or self._opened[0] != newest:
             self._opened = (newest, now)
         return now - self._opened[1] >= self._seconds

@@ -87,7 +87,7 @@ class Registry:
                 self._heartbeats[slot] = (incarnation, replica_id, self._clock.monotonic() + valid_ms / 1000)
 
     def alive(self, window: GraceWindow | None = None) -> list[str]:
-        """Return torchft's ids of the replicas that count as alive; once ``window`` is over, without the late ones."""
+        """Return torchft's ids of the replicas that count as alive; with a ``window``, of those that it awaits."""
         with self._guard:
             now = self._clock.monotonic()
             living = {
@@ -95,11 +95,7 @@ class Registry:
                 for slot, (incarnation, replica_id, until) in self._heartbeats.items()
                 if now < until and not self.roll.is_dead(slot, incarnation)
             }
-        if window is not None:
-            reports = {slot: report for slot, report in self.bulletin.progress.items() if slot in living}
-            if window.is_over(reports.values(), now):
-                return [living[slot] for slot, report in reports.items() if report.at_sync]
-        return list(living.values())
+        return [living[slot] for slot in (window.awaited(living, self.bulletin.progress, now) if window else living)]
 
     def retired(self, slot: int) -> None:
         """Record that a replica is permanently retired."""

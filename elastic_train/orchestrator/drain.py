@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from elastic_train.events import Record
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.last_state import wait_for_cut_off, write_last_state
 from elastic_train.orchestrator.run_context import RunContext
@@ -26,6 +27,8 @@ class Drain:
         self._run = run
         self._slots = slots
         self._merge_all = merge_all
+        self._last_commit: Record | None = None
+        """The newest ``sync_committed`` since the drain began."""
 
     async def run(self, training: asyncio.Future[Any]) -> None:
         """Return when the last commit is written, or no replica is left that could write it.
@@ -69,15 +72,27 @@ class Drain:
             if run.is_interrupted
             else "the run cannot go on: the replicas leave, and one writes the last commit"
         )
+        if run.config.diloco.grace_s is not None:
+            run.log.subscribe(self._hear)
         await asyncio.gather(*(slot.drain(within_s) for slot in holders))
         deadline = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
-        while _draining(holders) and run.clock.monotonic() < deadline:
+        while self._awaited(holders) and run.clock.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
         if late := self._needed(holders):
             self._note(f"replica {late[0].slot} holds the last commit and has not left yet: the run waits for it")
         # A rank that hangs is killed by its watchdog, which ends this wait.
         while self._needed(holders):
             await asyncio.sleep(_POLL_S)
+
+    def _hear(self, event: Record) -> None:
+        last = self._last_commit
+        if event["event"] == "sync_committed" and (last is None or event["outer_step"] > last["outer_step"]):
+            self._last_commit = event
+
+    def _awaited(self, holders: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:
+        """Return the draining replicas that may commit again. One that a majority has left out never does so alone."""
+        last = self._last_commit
+        return [slot for slot in _draining(holders) if last is None or slot.slot in last["participants"]]
 
     def _needed(self, holders: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:
         """Return the draining replicas whose state is neither on storage nor with one that has left."""

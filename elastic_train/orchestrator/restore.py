@@ -117,6 +117,12 @@ class Restorer:
                 return run_attempt.restore_request
             if not run_attempt.holders and await self._is_lost(run_attempt) and (why := self._why_lost()) is not None:
                 return why
+            if run_attempt.is_outdated:
+                await self._merge_all()
+                # Late survivors would train a second model beside the stored one.
+                lost = f"outer step {run_attempt.stored_step}"
+                if run_attempt.is_outdated and (why := self._why_lost(lost)) is not None:
+                    run_attempt.ask_to_restore(why)
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:
         """Wait until the replicas that still hold the state have left, and one of them has written it."""
@@ -137,9 +143,9 @@ class Restorer:
         at_its_end = any(slot.finished for slot in self._slots) or all(slot.state.is_end for slot in self._slots)
         return at_its_end or self._run.draining
 
-    def _why_lost(self) -> RestoreRequest | None:
+    def _why_lost(self, what: str = "the state") -> RestoreRequest | None:
         """Return why the state was lost; None if that is not known yet."""
-        lost = "no replica holds the state any more"
+        lost = f"no replica holds {what} any more"
         last = max(
             (slot.last_failure for slot in self._slots if slot.last_failure is not None),
             key=lambda failure: failure.t,

@@ -337,6 +337,7 @@ class ElasticTrainer(Trainer):
             DrainNow: a drain request leaves no time for the sync.
         """
         began, steps = time.monotonic(), 0
+        self._check_deserted()
         while not self.engine.due:
             if self._evaluation is not None:
                 began += self._evaluation.make_up(self._lost_evaluation, trained=steps > 0)
@@ -351,15 +352,22 @@ class ElasticTrainer(Trainer):
             if drain_now:
                 raise DrainNow
         self._check_orphan()
+        self._check_deserted()
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
         return sync.carried > 0 or not self.control.broadcast([int(self.drain_request.given)]).wait()[0]
 
     def check_drain(self) -> None:
-        """Raise ``DrainNow`` in an orphan, or after the drain deadline. All ranks call this while they wait."""
+        """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks call this while they wait."""
         self._check_orphan()
+        self._check_deserted()
         if self.control.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:
+            raise DrainNow
+
+    def _check_deserted(self) -> None:
+        """End a drain that has no member to sync with: this replica would commit alone, or wait in vain."""
+        if self.control.broadcast([int(self.drain_request.given and self.engine.is_deserted)]).wait()[0]:
             raise DrainNow
 
     def _check_orphan(self) -> None:

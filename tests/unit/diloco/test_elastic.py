@@ -43,6 +43,7 @@ TOKEN = "0123456789abcdef"
 TIMEOUT_S = 30.0
 CPU = torch.device("cpu")
 CONFIG = DilocoConfig(sync_every=2, outer_lr=0.7, timeout_s=TIMEOUT_S, quorum_timeout_s=TIMEOUT_S, max_retries=1)
+GRACE = replace(CONFIG, grace_s=1.0)
 TOKENS = (10, 30, 20)
 SIZES = (5, 3)
 
@@ -95,6 +96,10 @@ class FakeRequest(QuorumRequest):
         self._slot, self._lighthouse, self._group = slot, lighthouse, group
         self._asking = False
         self.left = False
+
+    @property
+    def pending(self) -> bool:
+        return self._asking
 
     @property
     def fired(self) -> bool:
@@ -537,9 +542,10 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
 
 
+@pytest.mark.parametrize("config", [CONFIG, GRACE], ids=["plain", "grace"])
 @pytest.mark.parametrize("intervals_before", [0, 1])
-def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before: int) -> None:
-    with world(2, replace(CONFIG, max_retries=0)) as run:
+def test_a_peer_that_lives_on_is_waited_for_without_new_quorums(intervals_before: int, config: DilocoConfig) -> None:
+    with world(2, replace(config, max_retries=0)) as run:
         for _ in range(intervals_before):
             run.interval()
         one, two = run.replicas
@@ -953,10 +959,15 @@ def test_one_replica_says_that_all_have_spiked_and_no_sync_waits_for_the_disk(
         assert [replica.spared for replica in run.replicas] == [[(checkpoint, 3.0)] if checkpoint else [], []]
 
 
-def test_stopped_attempts_that_outlast_the_join_timeout_do_not_go_on_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("config", [CONFIG, GRACE], ids=["plain", "grace"])
+def test_stopped_attempts_that_outlast_the_join_timeout_do_not_go_on_for_ever(
+    config: DilocoConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     join_timeout_s, asked_at = 0.3, {}
-    with world(3) as run:
-        run.interval()
+    with world(3, config) as run:
+        # The first sync has no majority that could commit by itself.
+        if config.grace_s is None:
+            run.interval()
         lighthouse, ask, take = run.lighthouse, run.lighthouse.ask, run.lighthouse.take
 
         def ask_as_torchft(slot: int) -> None:
@@ -996,3 +1007,86 @@ def test_a_commit_that_left_a_member_out_asks_for_a_new_group(monkeypatch: pytes
         sick.train(math.nan)
         assert run.each(Replica.sync)[0].participants == (0,)
     assert rebuilds == [True]
+
+
+def commit_without_the_last(run: World) -> Replica:
+    """Let all three train, and two of them sync. Return the late one."""
+    run.interval()
+    for replica in run.replicas:
+        replica.train(1.0)
+    run.lighthouse.expect(0, 1)
+    assert all(sync.committed for sync in run.each(Replica.sync, run.replicas[:2]))
+    return run.replicas[2]
+
+
+def test_a_replica_is_not_at_the_sync_while_it_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    with world(3, GRACE) as run:
+        late, fetch, seen = commit_without_the_last(run), Peers.fetch, []
+
+        def fail_once(peers: Peers, *arguments: Any, **settings: Any) -> Any:
+            seen.append(peers.reports()[late.slot].at_sync)
+            if len(seen) == 1:
+                late.strike = lambda point: point == "quorum" and seen.append(peers.reports()[late.slot].at_sync)
+                raise OSError("the donor is gone")
+            return fetch(peers, *arguments, **settings)
+
+        monkeypatch.setattr(Peers, "fetch", fail_once)
+        assert late.sync().kind is SyncKind.CAUGHT_UP
+        # Its request is still pending.
+        assert [*seen, late.engine._peers.reports()[late.slot].at_sync] == [False, True, False, True]
+
+
+def test_the_wait_for_absent_members_ends_when_a_majority_has_arrived() -> None:
+    with world(3, GRACE) as run:
+        run.interval()
+        first, second, _ = run.replicas
+        first.train(1.0)
+        second.train(1.0)
+        first.sync_events.told.clear()
+        run.lighthouse.expect(0)
+        waiting = run._pool.submit(first.sync)
+        wait_until(lambda: first.sync_events.of("waits")[2:])
+        run.lighthouse.expect(0, 1)
+
+        assert second.sync().participants == waiting.result().participants == (0, 1)
+        assert first.sync_events.of("retried", "quorum") == [("quorum", 3, [0, 1])]
+
+
+def test_a_joiner_that_is_left_alone_trains_before_it_commits() -> None:
+    with world(1, GRACE) as run:
+        run.interval()
+        joiner = run.add()
+        joiner.engine.join()
+        joiner.engine.settled()
+        run.replicas[0].engine.leave()
+        run.lighthouse.expect(joiner.slot)
+
+        committed = joiner.until_committed()[-1]
+
+        assert (committed.outer_step, committed.tokens) == (2, GRACE.sync_every * joiner.tokens)
+        assert joiner.sync_events.of("retried") == []
+
+
+def test_the_last_fragments_sync_without_inner_steps_under_a_window() -> None:
+    with world(1, replace(GRACE, fragments=2), steps=1) as run:
+        assert [len(run.replicas[0].until_committed()) for _ in range(2)] == [1, 1]
+
+
+@pytest.mark.parametrize("has_caught_up", [False, True])
+def test_a_late_replica_is_deserted_once_all_members_of_the_last_commit_have_left(has_caught_up: bool) -> None:
+    with world(3, GRACE) as run:
+        late = commit_without_the_last(run)
+        if has_caught_up:
+            assert late.sync().carried
+        for member in run.replicas[:2]:
+            late.engine._peers.reports()
+            assert not late.engine.is_deserted
+            member.engine.leave()
+            member.engine._peers.reports()
+        wait_until(lambda: late.engine.is_deserted)
+
+
+def test_a_replica_that_made_the_last_commit_alone_is_not_deserted() -> None:
+    with world(1, GRACE) as run:
+        run.interval()
+        assert not run.replicas[0].engine.is_deserted

@@ -45,6 +45,23 @@ def test_joiners_and_replicas_that_are_behind_or_have_left_open_no_window(other:
     assert not GraceWindow(0.0).is_over([progress(True), progress(True), other, other, progress(False)], 0.0)
 
 
+def test_a_replica_that_is_behind_is_awaited_only_at_the_sync() -> None:
+    # Its request may be pending while it catches up, and the Lighthouse would put it into the next quorum.
+    reports = {0: progress(False), 1: progress(True), 2: progress(False, 4), 3: progress(True, 4)}
+    assert GraceWindow(2.0).awaited(range(5), reports, 0.0) == [0, 1, 3, 4]
+
+
+def test_after_the_window_only_replicas_at_the_sync_are_awaited() -> None:
+    reports = {0: progress(True), 1: progress(True), 2: progress(True), 3: progress(False)}
+    assert GraceWindow(0.0).awaited(range(5), reports, 0.0) == [0, 1, 2]
+
+
+def test_the_state_of_the_voters_wins_against_one_that_was_fetched_from_a_replica_that_died() -> None:
+    fetched = [row(slot, is_voter=False, state_hash=1) for slot in range(3)]
+    rows = [*fetched, row(3, state_hash=2), row(4, state_hash=2)]
+    assert classify(rows) == [MemberStatus.DIVERGED] * 3 + [MemberStatus.OK] * 2
+
+
 def test_only_participants_that_made_the_last_commit_are_its_majority() -> None:
     assert has_majority([row(0), row(1), row(2)], 4)
     assert not has_majority([row(0)], 2)

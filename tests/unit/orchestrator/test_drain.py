@@ -232,6 +232,31 @@ def test_a_slow_replica_is_waited_for_if_it_alone_has_the_last_commit(tmp_path: 
     assert scene.saves == saves
 
 
+@pytest.mark.parametrize(
+    ("grace_s", "participants", "waits"), [(1.0, [0, 1], False), (1.0, [0, 1, 2], True), (None, [0, 1], True)]
+)
+def test_the_write_does_not_wait_for_a_replica_that_the_majority_has_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grace_s, participants, waits
+) -> None:
+    config = dataclasses.replace(CONFIG, diloco=dataclasses.replace(CONFIG.diloco, grace_s=grace_s))
+    scene, pauses = Scene(tmp_path, 4, 4, 3, config=config), []
+    first, _, hung = scene.replicas
+    hung.is_slow, leave = True, first.drain
+
+    async def commit_and_leave(within_s: float) -> None:
+        scene.run.log.emit("sync_committed", replica=0, outer_step=4, inner_step=40, participants=participants)
+        await leave(within_s)
+
+    async def watchdog(seconds: float) -> None:
+        pauses.append(seconds)
+        hung.state = ReplicaState.STOPPED
+
+    monkeypatch.setattr(first, "drain", commit_and_leave)
+    monkeypatch.setattr(asyncio, "sleep", watchdog)
+    scene.drain()
+    assert (bool(pauses), scene.saves) == (waits, [1, 0, 0])
+
+
 def test_a_run_that_comes_to_its_end_meanwhile_ends_by_itself(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 4, 4)
     scene.replicas[1].finished = True

@@ -147,6 +147,44 @@ def test_all_begin_again_from_the_newest_snapshot(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+def test_a_late_survivor_does_not_go_on_from_before_the_newest_checkpoint(tmp_path: Path) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        path, keeping, late = scene.checkpoint(5), scene.keep(), scene.replicas[1]
+        first = await scene.begin()
+        first.outer_steps, first.saved_step = {0: 5, 1: 3}, 5
+        scene.replicas[0].last_failure = failure(0)
+        first.holders.discard(0)
+        await until(lambda: late.state is ReplicaState.DRAINING)
+        assert first.restore_request is not None
+        first.holders.clear()
+        await over(first)
+        assert scene.run.run_attempt.checkpoint is not None
+        assert scene.run.run_attempt.checkpoint.path == path
+        assert "no replica holds outer step 5 any more" in scene.events("note")[0]["text"]
+        keeping.cancel()
+
+    asyncio.run(play())
+
+
+def test_a_survivor_whose_commit_is_heard_of_late_goes_on(tmp_path: Path) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        keeping, survivor = scene.keep(), scene.replicas[1]
+        first = await scene.begin()
+        first.outer_steps, first.saved_step = {0: 5, 1: 4}, 5
+        scene.replicas[0].last_failure = failure(0)
+        scene.heard = lambda: first.outer_steps.update({1: 5})
+        first.holders.discard(0)
+        await until(lambda: first.outer_steps[1] == 5)
+        looks = survivor.looks
+        await until(lambda: survivor.looks > looks + 1)
+        assert (first.restore_request, survivor.state) == (None, ReplicaState.RUNNING)
+        keeping.cancel()
+
+    asyncio.run(play())
+
+
 def test_a_slot_that_was_given_up_is_not_waited_for(tmp_path: Path) -> None:
     async def play() -> None:
         scene = Scene(tmp_path)

@@ -13,14 +13,15 @@ from elastic_train.replica.trainer import ElasticTrainer
 from tests.support.replica_groups import Alone
 
 
-def trainer(sync: Sync, *, told: bool) -> Any:
+def trainer(sync: Sync, *, told: bool, is_deserted: bool = False) -> Any:
     """A trainer at the end of an interval."""
     drain_request = DrainRequest()
     if told:
         drain_request.give(60.0)
-    engine = SimpleNamespace(due=True, sync=lambda: sync)
+    engine = SimpleNamespace(due=True, sync=lambda: sync, is_deserted=is_deserted)
     made = SimpleNamespace(engine=engine, apply_sync=lambda sync: None, control=Alone(), drain_request=drain_request)
     made._check_orphan = partial(ElasticTrainer._check_orphan, made)
+    made._check_deserted = partial(ElasticTrainer._check_deserted, made)
     return made
 
 
@@ -34,6 +35,27 @@ def test_it_leaves_after_any_sync_that_leaves_it_nothing_to_bring(kind: SyncKind
 def test_what_it_carries_over_goes_into_one_more_sync() -> None:
     caught_up = Sync(kind=SyncKind.CAUGHT_UP, outer_step=3, carried=10)
     assert ElasticTrainer._train_interval(trainer(caught_up, told=True), iter(()), None)
+
+
+@pytest.mark.parametrize("where", ["before a step", "before the sync", "in the wait"])
+def test_it_neither_trains_nor_syncs_on_when_the_other_members_have_left(where: str) -> None:
+    late = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=True, is_deserted=True)
+    late.engine.due = where != "before a step"
+    with pytest.raises(DrainNow):
+        ElasticTrainer.check_drain(late) if where == "in the wait" else ElasticTrainer._train_interval(late, [], None)
+
+
+def test_it_does_not_sync_when_the_other_members_left_during_its_last_step() -> None:
+    late = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=True)
+    late.engine.due, late.engine.steps_to_sync, late.step_s, late._evaluation = False, 1, 0.0, None
+    late.inner_step = lambda batches: vars(late.engine).update(due=True, is_deserted=True)
+    with pytest.raises(DrainNow):
+        ElasticTrainer._train_interval(late, iter(()), SimpleNamespace(step=lambda: None))
+
+
+def test_a_deserted_replica_that_does_not_drain_goes_on() -> None:
+    survivor = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False, is_deserted=True)
+    assert ElasticTrainer._train_interval(survivor, iter(()), None)
 
 
 def test_an_orphan_begins_no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
