@@ -173,6 +173,19 @@ def test_a_slow_replica_trains_shorter_intervals_and_counts_in_every_fragment(ru
     assert counted[0]["steps"] < counted[-1]["steps"] < 100
 
 
+def test_a_late_replica_commits_nothing_after_the_others_have_left(run_dir: Path) -> None:
+    hang = Outage(hung=frozenset({3}), outer_steps=2)
+    stop = replace(hang, draining=frozenset(range(GRACE.replicas)), longest_s=2.0)
+    account = run(replace(GRACE, outages=(hang, stop)), run_dir)
+    assert len(told(account, "replica_left")) == GRACE.replicas
+
+
+def test_a_late_replica_goes_on_when_all_others_have_died(run_dir: Path) -> None:
+    outages = Outage(hung=frozenset({3}), outer_steps=2), Outage(killed=frozenset({0, 1, 2}))
+    account = run(replace(GRACE, steps=150, outages=outages), run_dir)
+    assert 3 in [e["donor"] for e in told(account, "heal_finished")]
+
+
 def test_a_replica_that_was_left_out_commits_nothing_while_its_peers_are_silent(run_dir: Path) -> None:
     account = run(replace(GRACE, steps=150, outages=partition(0, GRACE.replicas)), run_dir)
     assert told(account, "caught_up", slot=0)

@@ -12,8 +12,8 @@ from multiprocessing.context import BaseContext
 from typing import Any
 
 _PAUSE_S = 0.005
-_FIELDS = 4
-_STAGE, _BEAT, _OUTER_STEP, _PORT = range(_FIELDS)
+_FIELDS = 5
+_STAGE, _BEAT, _OUTER_STEP, _PORT, _DRAINS = range(_FIELDS)
 _RELEASED, _OVER, _OUTAGE, _GLOBAL = range(4)
 
 
@@ -24,6 +24,7 @@ class Stage(IntEnum):
     READY = 1
     TRAINING = 2
     FINISHED = 3
+    LEFT = 4
 
 
 class Board:
@@ -59,6 +60,9 @@ class Board:
             time.sleep(_PAUSE_S)
         return port
 
+    def drains(self, slot: int) -> bool:
+        return bool(self._get(slot, 0, _DRAINS))
+
     def wait_for_release(self) -> None:
         while not self._cells[_RELEASED]:
             time.sleep(_PAUSE_S)
@@ -74,6 +78,14 @@ class Board:
         self._set(slot, rank, _STAGE, Stage.BUILDING)
         self._set(slot, rank, _BEAT, math.inf)
         self._set(slot, rank, _PORT, 0)
+        self._set(slot, rank, _DRAINS, 0)
+
+    def drain(self, slot: int) -> None:
+        """Ask the slot's present incarnation to leave."""
+        self._set(slot, 0, _DRAINS, 1)
+
+    def outer_step_of(self, slot: int) -> int:
+        return int(self._get(slot, 0, _OUTER_STEP))
 
     def stage(self, slot: int, rank: int) -> Stage:
         return Stage(int(self._get(slot, rank, _STAGE)))

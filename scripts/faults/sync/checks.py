@@ -24,13 +24,15 @@ def faults_of(spec: WorldSpec, account: Account) -> list[str]:
     found += _no_other_deaths(account)
     found += _same_anchors(account.events)
     found += _nothing_lost(account.events)
+    found += _no_idle_commits(spec, account.events)
+    last_events = {"replica_finished", "replica_left"} if spec.stops else {"replica_finished"}
     finished = {
-        slot: record
-        for slot, records in account.events.items()
-        for record in records
-        if record["event"] == "replica_finished"
+        slot: record for slot, records in account.events.items() for record in records if record["event"] in last_events
     }
-    expected = set(range(spec.replicas)) - spec.foreign
+    expected = set(range(spec.replicas)).difference(spec.foreign, *(outage.retired for outage in spec.outages))
+    if spec.stops:
+        expected -= {end.slot for end in account.ends}
+        found += _no_commit_of_latecomers(account.events)
     found += [f"replica {slot} did not finish" for slot in sorted(expected - finished.keys())]
     if not found:
         found += _as_computed_again(spec, account, finished)
@@ -87,17 +89,42 @@ def _nothing_lost(events: dict[int, list[Record]]) -> Iterator[str]:
                 yield f"replica {slot}.{incarnation} trained {trained} tokens and gave {given}"
 
 
+def _no_idle_commits(spec: WorldSpec, events: dict[int, list[Record]]) -> Iterator[str]:
+    """Check that an outer step which stands for inner steps has tokens."""
+    for commit in _commits(events):
+        if not commit["all_tokens"] and spec.schedule.quota(commit["outer_step"] - 1):
+            yield f"{commit['participants']} committed outer step {commit['outer_step']} without a token"
+
+
+def _no_commit_of_latecomers(events: dict[int, list[Record]]) -> Iterator[str]:
+    """Check that no commit of a world that stops lacks all members of the one before."""
+    members = {commit["outer_step"]: set(commit["participants"]) for commit in _commits(events)}
+    for step, slots in members.items():
+        if slots.isdisjoint(members.get(step - 1, slots)):
+            yield f"{sorted(slots)} committed outer step {step} after all members of the last had left"
+
+
+def _commits(events: dict[int, list[Record]]) -> Iterator[Record]:
+    return (record for records in events.values() for record in records if record["event"] == "sync_committed")
+
+
 def _as_computed_again(spec: WorldSpec, account: Account, finished: dict[int, Record]) -> Iterator[str]:
     try:
         oracle = Oracle(spec, account.events)
     except Inconsistent as error:
         yield str(error)
         return
-    if len(oracle.anchors) - 1 != spec.schedule.outer_steps:
-        yield f"{len(oracle.anchors) - 1} outer steps were committed, not {spec.schedule.outer_steps}"
+    last = len(oracle.anchors) - 1
+    if not spec.stops and last != spec.schedule.outer_steps:
+        yield f"{last} outer steps were committed, not {spec.schedule.outer_steps}"
+    finished = {slot: record for slot, record in finished.items() if record["outer_step"] == last}
+    if not finished:
+        yield f"no replica has ended with outer step {last}"
     allowed = _COMPRESSED[spec.diloco.compression] * oracle.movement
     bits: dict[tuple[int, str], tuple[int, bytes]] = {}
     for (slot, rank), arrays in sorted(account.states.items()):
+        if slot not in finished:
+            continue
         expected = oracle.expected(rank)
         for name, array in arrays.items():
             other, same = bits.setdefault((rank, name), (slot, array.tobytes()))

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import dataclasses
 import random
 from collections.abc import Mapping
+from dataclasses import replace
 
 from elastic_train.config import FaultSpec
 from elastic_train.config.fault_spec import POINTS
 from scripts.faults.sync.spec import Outage, WorldSpec, brisk
 
 KINDS = ("kill", "stop", "comms")
+_FIRST_OUTER_STEP, _LAST_OUTER_STEP = 3, 8
 
 GRACE = WorldSpec(replicas=4, steps=300, tokens=(100, 200, 300, 400), step_s=(0.02,) * 4, diloco=brisk(grace_s=0.4))
-_STREAMING = dataclasses.replace(
-    GRACE, steps=200, diloco=brisk(grace_s=0.4, fragments=2, overlap_steps=2, merge_alpha=0.5)
-)
+_STREAMING = replace(GRACE, steps=200, diloco=brisk(grace_s=0.4, fragments=2, overlap_steps=2, merge_alpha=0.5))
 
 FAMILIES: Mapping[str, WorldSpec] = {
     "plain": WorldSpec(steps=300),
@@ -23,13 +22,20 @@ FAMILIES: Mapping[str, WorldSpec] = {
     "fragments": WorldSpec(steps=300, diloco=brisk(fragments=2, overlap_steps=2)),
     "joiner": WorldSpec(steps=300, diloco=brisk(fragments=2)),
     "slow": _STREAMING,
-    "hung": dataclasses.replace(GRACE, ranks=2, steps=200),
+    "hung": replace(GRACE, ranks=2, steps=200),
     "partition": GRACE,
+    "start": replace(GRACE, steps=150, outages_at=0),
+    "lighthouse": replace(GRACE, steps=200),
+    "deserted": replace(GRACE, steps=200),
+    "shrinking": replace(GRACE, replicas=5, tokens=(100, 200, 300, 400, 500), step_s=(0.02,) * 5),
+    "preempted": _STREAMING,
+    "stopped": replace(GRACE, outages_at=_LAST_OUTER_STEP + 2),
 }
 """Worlds by name; in a world of "joiner" another replica comes in when the fault strikes, in mid-cycle.
-The last three have a grace window, and beside the fault a replica that is slow, hung or cut off."""
+From "slow" on they have a grace window, and beside the fault a replica that is slow, hung or cut off. It is so in the
+first sync (as after a resume), or meanwhile the Lighthouse restarts, all others die, others retire one by one, some
+are drained, or all are."""
 
-_FIRST_OUTER_STEP, _LAST_OUTER_STEP = 3, 8
 _LONGEST_LAG_S = 0.004
 
 
@@ -49,22 +55,47 @@ def draw(family: str, seed: int) -> WorldSpec:
         late = {joiner: fault.step + chance.randint(-1, 1)}
     # Half of the kills strike within an exchange that follows the point.
     lag_s = chance.choice((0.0, chance.uniform(0.0, _LONGEST_LAG_S)))
-    spec = dataclasses.replace(spec, faults=(fault,), lag_s=lag_s, late=late)
+    spec = replace(spec, faults=(fault,), lag_s=lag_s, late=late)
     straggler = chance.randrange(spec.replicas)
+    if family in ("deserted", "shrinking", "preempted") and straggler == fault.replica:
+        # It may become the last holder of the state.
+        straggler = (straggler + 1) % spec.replicas
+    others = [slot for slot in range(spec.replicas) if slot != straggler]
+    chance.shuffle(others)
+    hang = Outage(hung=frozenset({straggler}), longest_s=5.0)
     match family:
         case "slow":
             return slowed(spec, straggler, chance.choice((2, 5, 12)))
         case "hung":
-            return dataclasses.replace(spec, outages=(Outage(hung=frozenset({straggler}), longest_s=5.0),))
+            return replace(spec, outages=(hang,))
         case "partition":
-            return dataclasses.replace(spec, outages=partition(straggler, spec.replicas))
+            return replace(spec, outages=partition(straggler, spec.replicas))
+        case "start":
+            return replace(spec, outages=chance.choice(((hang,), partition(straggler, spec.replicas))))
+        case "lighthouse":
+            outage = chance.choice((hang, partition(straggler, spec.replicas)[0]))
+            return replace(spec, outages=(outage, replace(outage, restarts_lighthouse=True)))
+        case "deserted":
+            return replace(spec, outages=(hang, Outage(killed=frozenset(others))))
+        case "shrinking":
+            # The fault's replica stays, so that the fault strikes.
+            gone = [slot for slot in others if slot != fault.replica]
+            outages = [replace(hang, retired=frozenset({slot}), outer_steps=2) for slot in gone]
+            return replace(spec, outages_at=_LAST_OUTER_STEP + 2, outages=tuple(outages))
+        case "preempted" | "stopped":
+            slots = range(spec.replicas)
+            draining = slots if family == "stopped" else chance.sample([s for s in slots if s != fault.replica], 2)
+            if chance.random() < 0.5:
+                spec, hang = slowed(spec, straggler, chance.choice((5, 12, 40))), Outage(outer_steps=2)
+            drain = replace(hang, draining=frozenset(draining), longest_s=2.0)
+            return replace(spec, outages=(hang, drain))
     return spec
 
 
 def slowed(spec: WorldSpec, slot: int, factor: float) -> WorldSpec:
     """Return the world with that slot's inner steps ``factor`` times as long."""
     step_s = tuple(seconds * (factor if other == slot else 1) for other, seconds in enumerate(spec.step_s))
-    return dataclasses.replace(spec, step_s=step_s)
+    return replace(spec, step_s=step_s)
 
 
 def partition(slot: int, replicas: int) -> tuple[Outage, ...]:

@@ -84,6 +84,8 @@ class WorldHooks:
         self.outer_step = 0
         self.participants: Sequence[int] = ()
         """Of the last quorum."""
+        self.check_drain: Callable[[], None] = lambda: None
+        """Raises ``DrainNow`` if the replica must leave at once."""
         self.included = False
         """Whether the last state that was followed had this replica's own contribution in it."""
         self.faults = LaggingPlan(
@@ -134,7 +136,7 @@ class WorldHooks:
     def at_point(self, point: str) -> None:
         self.faults.passing(point, self.outer_step)
         if point == "step" and self._is_hung():
-            self.waiting()
+            self._board.wait_for_peers(self._place.slot, self._place.rank)
             while self._is_hung():
                 time.sleep(_PAUSE_S)
         if point == "reduce" and any(map(self.is_cut_from, self.participants)):
@@ -147,6 +149,7 @@ class WorldHooks:
 
     def waiting(self) -> None:
         self._board.wait_for_peers(self._place.slot, self._place.rank)
+        self.check_drain()
 
     def progress(self) -> torch.Tensor:
         self._replica_log.tell("captured", outer_step=self.outer_step, steps=self.steps)

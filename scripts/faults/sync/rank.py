@@ -25,6 +25,7 @@ from elastic_train.exchange.group import Group
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
+from elastic_train.replica.drain_request import DrainNow
 from elastic_train.replica.torchft_manager import ManagerAddress, RegistryHeartbeat, ended_among
 from scripts.faults.sync.board import Board, Stage
 from scripts.faults.sync.hooks import ReplicaLog, WorldHooks, WorldListener
@@ -89,7 +90,7 @@ class WorldRank:
             world_size=spec.ranks,
             timeout=timedelta(seconds=_LOCAL_TIMEOUT_S),
         )
-        control = ReplicaGroup(_LOCAL_TIMEOUT_S)
+        self._control = control = ReplicaGroup(_LOCAL_TIMEOUT_S)
         model = build(spec.width, spec.ranks)
         self._group = Group(
             connect_s=spec.diloco.timeout_s,
@@ -101,6 +102,7 @@ class WorldRank:
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         if any(outage.apart for outage in spec.outages):
             cut_requests(hooks.is_cut_from)
+        hooks.check_drain = self._check_deserted
         hooks.faults.abort_groups = self._group.abort
         hooks.faults.poison, hooks.faults.corrupt = hooks.poison, hooks.corrupt
         hooks.faults.flip_bit = lambda: hooks.flip_bit_of(self._fragments[0])
@@ -128,7 +130,7 @@ class WorldRank:
         )
 
     def live(self, folder: Path) -> None:
-        """Train to the end of the run, and serve the others until they have."""
+        """Train to the end of the run or of a drain, and serve the others until the world ends."""
         spec, place, board, engine = self._spec, self._place, self._board, self._engine
         here = place.slot, place.rank
         if place.joining:
@@ -139,21 +141,38 @@ class WorldRank:
             board.wait_for_release()
             engine.enter()
         board.enter(*here, Stage.TRAINING)
-        while engine.outer_step < spec.schedule.outer_steps:
-            while not engine.due:
-                self._step()
-            self._take_in(engine.sync())
+        try:
+            while engine.outer_step < spec.schedule.outer_steps and self._train_interval():
+                continue
+        except DrainNow:
+            engine.rewind()
+        if has_left := engine.outer_step < spec.schedule.outer_steps:
+            engine.leave()
         board.wait_for_peers(*here)
         self._write_state(state_of(folder, *here))
         self._replica_log.tell(
-            "replica_finished",
+            "replica_left" if has_left else "replica_finished",
             outer_step=engine.outer_step,
             tokens=engine.tokens,
             positions=self._hooks.positions.committed.tolist(),
         )
-        board.enter(*here, Stage.FINISHED)
+        board.enter(*here, Stage.LEFT if has_left else Stage.FINISHED)
         board.wait_for_the_end()
         engine.close()
+
+    def _train_interval(self) -> bool:
+        """Run an interval and its sync, and return whether the replica stays: as the trainer, without a deadline."""
+        self._check_deserted()
+        while not self._engine.due:
+            self._step()
+        self._check_deserted()
+        sync = self._engine.sync()
+        self._take_in(sync)
+        return sync.carried > 0 or not self._control.any(self._board.drains(self._place.slot))
+
+    def _check_deserted(self) -> None:
+        if self._control.any(self._board.drains(self._place.slot) and self._engine.is_deserted):
+            raise DrainNow
 
     def _step(self) -> None:
         spec, slot = self._spec, self._place.slot
@@ -179,6 +198,7 @@ class WorldRank:
                 steps=hooks.steps,
                 participants=sync.participants,
                 tokens=sync.tokens,
+                all_tokens=sync.all_tokens,
                 anchor_hash=anchor_hash,
                 bytes=sync.bytes,
                 t=round(time.monotonic(), 4),

@@ -27,6 +27,14 @@ class Outage:
     """They are cut from the other replicas."""
     unheard: frozenset[int] = frozenset()
     """They are cut from Lighthouse and registry."""
+    draining: frozenset[int] = frozenset()
+    """They are asked to leave when it begins, and are restarted once they have. If all are, the world stops instead."""
+    killed: frozenset[int] = frozenset()
+    """They are killed when it begins. What only they have committed is lost."""
+    retired: frozenset[int] = frozenset()
+    """They are killed when it begins, and not started again."""
+    restarts_lighthouse: bool = False
+    """Whether the Lighthouse is killed when it begins."""
     outer_steps: int = 4
     """It ends after so many commits, or after ``longest_s``."""
     longest_s: float = 10.0
@@ -74,6 +82,11 @@ class WorldSpec:
     def outage(self, number: int) -> Outage:
         """Return the outage of that number, counted from 1; before the first and after the last, a harmless one."""
         return self.outages[number - 1] if 0 < number <= len(self.outages) else Outage()
+
+    @property
+    def stops(self) -> bool:
+        """Whether all replicas leave before the end of the run."""
+        return any(len(outage.draining) == self.replicas for outage in self.outages)
 
     @property
     def schedule(self) -> OuterSchedule:

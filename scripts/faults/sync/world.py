@@ -24,7 +24,7 @@ from scripts.faults.sync.lighthouse import Lighthouse
 from scripts.faults.sync.model import Arrays
 from scripts.faults.sync.outages import Cable
 from scripts.faults.sync.rank import DONE, REFUSED, events_of, run_rank, state_of
-from scripts.faults.sync.spec import HOST, Place, WorldSpec
+from scripts.faults.sync.spec import HOST, Outage, Place, WorldSpec
 
 _LOOK_S = 0.02
 _LEAVE_S = 10.0
@@ -74,7 +74,7 @@ class _Replica:
     processes: dict[int, Any]
     hung: bool = False
     gone: bool = False
-    """It was refused, and is not started again."""
+    """It was refused or retired, or died during the world's stop, and is not started again."""
 
 
 def context() -> Any:
@@ -100,6 +100,9 @@ class World:
         self._replicas = [_Replica(processes={}) for _ in range(spec.replicas)]
         self._ends: list[End] = []
         self._released = False
+        self._is_stopping = False
+        self._lost: dict[tuple[int, int], int] = {}
+        """By slot and incarnation that an outage has killed: the newest outer step of a survivor."""
         self._lighthouse_ended = spec.lighthouse_ends_at is None
         self._outage_ends = (spec.outages_at, math.inf)
         """At this outer step, or at this time."""
@@ -140,13 +143,21 @@ class World:
             self._directory.close()
             self._registry.close()
         return Account(
-            events={slot: read_all(events_of(self._folder, slot)) for slot in range(spec.replicas)},
+            events={slot: self._events(slot) for slot in range(spec.replicas)},
             states=self._states(),
             ends=tuple(self._ends),
             wall_s=time.monotonic() - began,
             unfinished=unfinished,
             left=left,
         )
+
+    def _events(self, slot: int) -> list[Record]:
+        """Return a slot's events, without those of the commits that died with all their holders."""
+        return [
+            record
+            for record in read_all(events_of(self._folder, slot))
+            if record.get("outer_step", 0) <= self._lost.get((slot, record["incarnation"]), math.inf)
+        ]
 
     def _way(self, slot: int, url: str, closing: contextlib.ExitStack) -> str:
         """Return the address at which a slot reaches a server."""
@@ -169,7 +180,7 @@ class World:
                 if board.silence_s(slot, rank) > spec.stall_s and process.is_alive():
                     replica.hung = True
                     process.kill()
-            if any(not process.is_alive() for process in replica.processes.values()):
+            if any(not process.is_alive() for process in replica.processes.values()) or self._may_end(slot):
                 self._handle_death(slot)
             elif not replica.processes and board.outer_step >= spec.late.get(slot, 0):
                 self._start(slot, joining=True)
@@ -182,11 +193,40 @@ class World:
             self._lighthouse_ended = True
             self._lighthouse.kill_and_start()
         if board.outer_step >= self._outage_ends[0] or time.monotonic() > self._outage_ends[1]:
+            outage = spec.outage(board.outage + 1)
+            # While the last outage still holds, so that no hung replica gets the state of one that is to die.
+            self._begin(outage)
             board.next_outage()
-            outage = spec.outage(board.outage)
             self._outage_ends = (board.outer_step + outage.outer_steps, time.monotonic() + outage.longest_s)
 
-    def _handle_death(self, slot: int) -> None:
+    def _begin(self, outage: Outage) -> None:
+        self._is_stopping |= len(outage.draining) == self._spec.replicas
+        for slot in outage.draining:
+            self._board.drain(slot)
+        for slot in outage.retired:
+            self._replicas[slot].gone = True
+            self._handle_death(slot)
+            self._directory.retired(slot)
+        kept = max(map(self._board.outer_step_of, set(range(self._spec.replicas)) - outage.killed))
+        for process in (process for slot in outage.killed for process in self._replicas[slot].processes.values()):
+            process.kill()
+        for slot in outage.killed:
+            self._lost[slot, self._replicas[slot].incarnation] = kept
+            self._handle_death(slot, is_planned=True)
+        if outage.restarts_lighthouse:
+            self._lighthouse.kill_and_start()
+
+    def _may_end(self, slot: int) -> bool:
+        """Return whether a replica has left, and one that stays has its last commit. A world has no storage."""
+        board = self._board
+        if self._is_stopping or any(board.stage(slot, rank) is not Stage.LEFT for rank in range(self._spec.ranks)):
+            return False
+        staying = (other for other in range(self._spec.replicas) if board.stage(other, 0) is Stage.TRAINING)
+        return any(
+            not board.drains(other) and board.outer_step_of(other) >= board.outer_step_of(slot) for other in staying
+        )
+
+    def _handle_death(self, slot: int, *, is_planned: bool = False) -> None:
         """Kill a replica's remaining ranks, report its end, and restart it."""
         replica = self._replicas[slot]
         # Only after all of them are killed is anything waited for.
@@ -197,14 +237,13 @@ class World:
             process.join()
         codes = {rank: process.exitcode for rank, process in replica.processes.items()}
         for rank, code in codes.items():
-            if first[rank] is not None:
+            if first[rank] is not None and not is_planned:
                 end = End(slot=slot, rank=rank, incarnation=replica.incarnation, exit_code=code, hung=replica.hung)
                 self._ends.append(end)
         self._directory.ended(slot, replica.incarnation)
         replica.processes, replica.hung = {}, False
-        if REFUSED in codes.values():
-            replica.gone = True
-        else:
+        replica.gone |= REFUSED in codes.values() or self._is_stopping
+        if not replica.gone:
             self._start(slot, joining=True)
 
     def _start(self, slot: int, *, joining: bool) -> None:
@@ -231,11 +270,12 @@ class World:
             replica.processes[rank] = process
 
     def _all_finished(self) -> bool:
+        ends = {Stage.FINISHED, Stage.LEFT} if self._is_stopping else {Stage.FINISHED}
         return all(
             replica.gone
             or (
                 bool(replica.processes)
-                and all(self._board.stage(slot, rank) is Stage.FINISHED for rank in range(self._spec.ranks))
+                and all(self._board.stage(slot, rank) in ends for rank in range(self._spec.ranks))
             )
             for slot, replica in enumerate(self._replicas)
         )

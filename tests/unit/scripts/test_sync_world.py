@@ -38,6 +38,7 @@ def life(slot: int, *, incarnation: int = 0) -> list[Record]:
                 "steps": steps,
                 "participants": [0, 1],
                 "tokens": 4 * tokens,
+                "all_tokens": 4 * sum(SPEC.tokens),
                 "anchor_hash": f"{outer_step}",
             },
         ]
@@ -93,6 +94,7 @@ def changed(slot: int, index: int, **fields: Any) -> dict[int, list[Record]]:
         (changed(1, 3, anchor_hash="else"), "different anchors at outer step 2"),
         (changed(1, 3, participants=[1]), r"says that \[1\] committed outer step 2"),
         (changed(1, 3, tokens=0), r"replica 1\.0 trained 2400 tokens and gave 1200"),
+        (changed(1, 3, all_tokens=0), "committed outer step 2 without a token"),
         (changed(1, 4, event="nothing"), "replica 1 did not finish"),
         (changed(1, 4, positions=[[0, 0, 0, 0]] * 4), "replica 1 has other data positions"),
     ],
@@ -134,7 +136,7 @@ def test_a_seed_decides_the_fault() -> None:
     assert drawn == [draw("joiner", seed) for seed in range(20)]
     assert len({str(spec.faults[0]) for spec in drawn}) > 10
     assert all(spec.faults[0].replica not in spec.late for spec in drawn)
-    assert set(FAMILIES) == {"plain", "fsdp", "fragments", "joiner", "slow", "hung", "partition"}
+    assert [family for family in FAMILIES if draw(family, 0).stops] == ["stopped"]
 
 
 def test_trials_are_gone_on_with(tmp_path: Path) -> None:
