@@ -129,7 +129,8 @@ class NameList(click.ParamType[tuple[str, ...]]):
     default=(),
     metavar="FAMILY,...",
     help="Test only the outer sync instead of runs: plain, fsdp (2 ranks a replica), fragments "
-    "(overlapped), joiner (another replica comes in beside the fault).",
+    "(overlapped), joiner (another replica comes in beside the fault). With a grace window and a late replica: slow, "
+    "hung, partition, start, lighthouse, deserted, shrinking, preempted, stopped.",
 )
 @click.option("--nccl_like", is_flag=True, help="With --worlds: over a group that fails as NCCL does, instead of gloo.")
 @click.option(
