@@ -68,7 +68,7 @@ def bench_memory(
     seconds     of a host, with heartbeats, pings and probes up to 300 times as often
     steps       inner steps of a replica, all logged, without a pause; a sync after 20
     syncs       of a replica, after each step
-    checkpoints with an evaluation, after each step
+    checkpoints with an evaluation, after every fourth step
     restarts    of a killed rank, in place
     new_hosts   in place of a killed one
 

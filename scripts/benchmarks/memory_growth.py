@@ -41,8 +41,8 @@ _LIGHT = (
 _SOON = ("--recovery.host_timeout_s", "4", "--recovery.isolation_timeout_s", "9")
 """A lost host is replaced only after its isolation timeout."""
 _SAVING = (
-    *("--checkpoint.enable", "true", "--checkpoint.interval", "1", "--checkpoint.keep_latest_k", "2"),
-    *("--validation.holdout", "0.01", "--validation.freq", "1", "--validation.steps", "1"),
+    *("--checkpoint.enable", "true", "--checkpoint.interval", "4", "--checkpoint.keep_latest_k", "2"),
+    *("--validation.holdout", "0.01", "--validation.freq", "4", "--validation.steps", "1"),
 )
 _WAIT_S = 300.0
 _SAMPLE_S = 0.5
@@ -125,7 +125,7 @@ LOADS = {
     "steps": Load(flags=_pace(20, 0, gc_freq=20), count=_steps, roles=_TRAINING),
     "syncs": Load(flags=_pace(1, 0, gc_freq=5), count=lambda run: _count(run, "sync_committed"), roles=_ALL),
     "checkpoints": Load(
-        flags=(*_pace(1, 0), *_SAVING), count=lambda run: _count(run, "checkpoint_saved"), roles=_ALL, is_of_run=True
+        flags=(*_pace(2, 0.1), *_SAVING), count=lambda run: _count(run, "checkpoint_saved"), roles=_ALL, is_of_run=True
     ),
     "restarts": Load(flags=_pace(2, 0.1), count=_failures, fault=_kill_rank, is_of_run=True),
     "new_hosts": Load(flags=(*_pace(2, 0.5), *_SOON), count=_failures, fault=_kill_host, is_of_run=True),

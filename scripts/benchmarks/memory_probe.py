@@ -27,8 +27,11 @@ ENVIRONMENT = {"PYTHONMALLOC": "malloc", "GLIBC_TUNABLES": "glibc.malloc.tcache_
 """malloc would count what a thread has freed to its own cache as in use."""
 
 _ANSWER_S = 60.0
-_SMALL = {"elastic_train.outer_steps": {"ROOM": 64, "RECENT": 16, "_CELLS": 8}}
-"""Bounded stores, shrunk so that they fill in the warm-up. At their real size they hold less than a megabyte."""
+_SMALL = {
+    "elastic_train.outer_steps": {"ROOM": 64, "RECENT": 16, "_CELLS": 8},
+    "elastic_train.replica.titan.garbage": {"_FULL_EVERY": 1},
+}
+"""Bounds of stores and of garbage, shrunk so that the warm-up reaches them. The real ones allow a few megabytes."""
 _PERIODIC = frozenset(
     {
         "Fence._watch",
@@ -95,6 +98,8 @@ def _serve(listener: socket.socket) -> None:
         with suppress(OSError), listener.accept()[0] as connection:
             speedup = float(connection.recv(64))
             if is_first:
+                # Otherwise each collection would hold up the process for a tenth of a second.
+                gc.freeze()
                 _set(_SMALL)
                 if speedup > 1:
                     _hasten(speedup)
@@ -103,14 +108,14 @@ def _serve(listener: socket.socket) -> None:
 
 
 def _without_garbage(allocated: Callable[[], int]) -> int:
-    """Measure after a garbage collection. A rank collects by itself, and what that leaves behind is a leak."""
+    """Measure after a full garbage collection. A rank does its own, always at the same point of a step."""
     if gc.isenabled():
         gc.collect()
         return allocated()
     found, collected = list[int](), threading.Event()
 
-    def after(phase: str, _: object) -> None:
-        if phase == "stop":
+    def after(phase: str, details: Mapping[str, int]) -> None:
+        if phase == "stop" and details["generation"] == 2:
             found.append(allocated())
             collected.set()
 
