@@ -1,10 +1,12 @@
-"""Helpers for asyncio tasks, and for Monarch's futures and endpoints."""
+"""Helpers for asyncio tasks, for threads, and for Monarch's futures and endpoints."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Collection
+import threading
+from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import Future
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 logger = logging.getLogger(__name__)
@@ -56,3 +58,23 @@ async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    """Start work that may wait for storage for ever. An executor's thread would keep the process from ending."""
+    outcome = Future[T]()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(work(*args, **kwargs))
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="storage", daemon=True).start()
+    return outcome
+
+
+async def from_storage(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """As ``asyncio.to_thread``, but work that is cancelled delays neither the loop's end nor that of the process."""
+    return await asyncio.wrap_future(in_daemon_thread(work, *args, **kwargs))

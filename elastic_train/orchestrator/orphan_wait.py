@@ -11,13 +11,10 @@ from elastic_train.clock import Clock
 from elastic_train.config import RunConfig
 from elastic_train.orchestrator.checkpoint_history import checkpoint_folder, resumed_run
 from elastic_train.replica.checkpoint.storage import checkpoints_in
-from elastic_train.replica.orphan_mark import POLL_S, watch_orphans
+from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
 from elastic_train.run_log import after_events
 from elastic_train.run_state import RunState
 from elastic_train.store_path import Location
-
-_NOTICE_S = 3.0
-"""From a replica's loss of the controller until its mark is in the checkpoint folder."""
 
 
 def await_orphans(
@@ -38,15 +35,20 @@ def await_orphans(
     if (run := resumed_run(resume)) is None:
         return
     folder = checkpoint_folder(run, config.checkpoint.folder)
-    watch, has_said = watch_orphans(folder, clock), False
+    watch, said = watch_orphans(folder, clock), set[str]()
     until = clock.monotonic() + _unnoticed_s(config, run, folder, is_requeue)
     while watch.is_alive() or clock.monotonic() < until:
         if watch.has_changed:
             # They have noticed, and the mark tells when they are done.
             until = 0.0
-        if not has_said:
-            say(f"the controller of {run} has not ended its run: waiting for its replicas to write their last commit")
-            has_said = True
+        reason = (
+            f"the disk of {folder} is full: free some room, so that the replicas can write their last commit"
+            if watch.lacks_room
+            else f"the controller of {run} has not ended its run: waiting for its replicas to write their last commit"
+        )
+        if reason not in said:
+            say(reason)
+            said.add(reason)
         sleep(POLL_S)
 
 
@@ -55,10 +57,10 @@ def _unnoticed_s(config: RunConfig, run: Location, folder: Location, is_requeue:
     # A host that loses its power closes no connection.
     lease_s = 0.0 if config.scheduler.kind in ("local", "process") else config.recovery.isolation_timeout_s
     if not isinstance(run, Path):
-        return _NOTICE_S + lease_s if is_requeue else 0.0
+        return NOTICE_S + lease_s if is_requeue else 0.0
     with contextlib.suppress(OSError):
         run_state = after_events(run, RunState)
         if run_state.status == "running" and run_state.committed_step:
             is_stored = any(step >= run_state.committed_step for step, _ in checkpoints_in(folder))
-            return _NOTICE_S + (0.0 if is_stored else lease_s)
+            return NOTICE_S + (0.0 if is_stored else lease_s)
     return 0.0

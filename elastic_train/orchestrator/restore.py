@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
-from elastic_train.futures import cancel_all
+from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.last_state import wait_for_cut_off
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
@@ -57,7 +57,7 @@ class Restorer:
             restore_request = await self._lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
             await self._save_last_commit(run_attempt)
-            checkpoint, without = await asyncio.to_thread(last_checkpoint, run.config, run.folder.path, self._first)
+            checkpoint, without = await from_storage(last_checkpoint, run.config, run.folder.path, self._first)
             failure = RunFailure(
                 cause=restore_request.cause,
                 reason=restore_request.reason,

@@ -1,4 +1,4 @@
-"""What a rank does when it has lost the controller: it stops training, sees its last commit written, and ends.
+"""What a rank does without the controller or its ReplicaActor: it stops, sees its last commit written, and ends.
 
 The replicas can no longer agree on a writer, as the Lighthouse is gone too, or the network. So each looks at the
 checkpoint folder, and writes unless its commit or a later one is there or being written. Higher slots look later.
@@ -12,18 +12,19 @@ import os
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NoReturn
 
 from elastic_train.clock import SystemClock
 from elastic_train.device import side_stream
+from elastic_train.futures import in_daemon_thread
 from elastic_train.replica import rank_parent
 from elastic_train.replica.checkpoint.manifest_file import CorruptCheckpoint, read_manifest
-from elastic_train.replica.checkpoint.storage import NotWritten, check, checkpoints_in
+from elastic_train.replica.checkpoint.storage import NotWritten, checkpoints_in
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts, hang_reason
 from elastic_train.replica.orphan_mark import POLL_S, PulseWatch, orphan_mark, watch_writes
-from elastic_train.store_path import Location, StoreRefused, location
+from elastic_train.store_path import StoreRefused, location
 
 if TYPE_CHECKING:
     from elastic_train.replica.trainer import ElasticTrainer
@@ -59,7 +60,7 @@ class OrphanGuard:
         trainer = self._trainer
         while not (rank_parent.is_orphan(POLL_S) or trainer.is_orphan):
             continue
-        logger.warning("the controller is gone: this rank stops training")
+        logger.warning("the controller or the ReplicaActor is gone: this rank stops training")
         threading.Thread(target=self._end_if_hung, name="orphan watchdog", daemon=True).start()
         try:
             trainer.isolate()
@@ -127,9 +128,8 @@ class OrphanGuard:
 
     def _looks(self, writes: PulseWatch, whole: bool) -> Iterator[int]:
         """Yield what the checkpoint folder asks of this replica. While it does not answer, that is to wait."""
-        thread = ThreadPoolExecutor(1, thread_name_prefix="orphan")
         while True:
-            look = thread.submit(self._look, writes, whole)
+            look = in_daemon_thread(self._look, writes, whole)
             while not wait([look], POLL_S).done:
                 yield _WAIT
             yield look.result()
@@ -138,20 +138,24 @@ class OrphanGuard:
         # In this order: a write that has just ended must be found by one of the two.
         is_being_written = writes.is_alive()
         try:
-            if any(self._makes_needless(path, step, whole) for step, path in checkpoints_in(self._folder)):
+            if self._is_needless(whole):
                 return _END
         except (OSError, StoreRefused):
             # The write tells what is wrong, and is retried.
             return _WRITE
         return _WAIT if is_being_written else _WRITE
 
-    def _makes_needless(self, checkpoint: Location, step: int, whole: bool) -> bool:
-        """Return whether a checkpoint of ``step`` has this replica's commit, or a later one."""
-        if step < self._trainer.step:
-            return False
-        try:
-            # A restore may have passed over a later checkpoint, as damaged.
-            facts = check(checkpoint).facts if self._trainer.incarnation.restores else read_manifest(checkpoint)[0]
-        except CorruptCheckpoint:
-            return False
-        return facts.whole or not whole or step > self._trainer.step
+    def _is_needless(self, whole: bool) -> bool:
+        """Return whether the folder has this replica's commit or a later one, or the run has gone on without it."""
+        own_step, restores = self._trainer.step, self._trainer.incarnation.restores
+        for step, path in checkpoints_in(self._folder):
+            try:
+                facts = read_manifest(path)[0]
+            except CorruptCheckpoint:
+                continue
+            if facts.restores > restores or step < own_step:
+                return facts.restores > restores
+            # One from before the last restore was passed over as damaged, or came too late.
+            if facts.restores == restores and (facts.whole or not whole or step > own_step):
+                return True
+        return False

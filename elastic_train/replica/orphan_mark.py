@@ -14,6 +14,8 @@ from elastic_train.replica.checkpoint.unfinished import PULSE_S, Pulse
 from elastic_train.store_path import Location, StoreRefused
 
 POLL_S = 0.5
+NOTICE_S = 3.0
+"""From the moment that a rank is an orphan until its mark is in the checkpoint folder."""
 
 _NAME = ".orphans.alive"
 _UNREADABLE = object()
@@ -38,6 +40,11 @@ class PulseWatch:
         self._has_read = False
         self.has_changed = False
         """Whether a change was seen. The first value may be one that dead processes have left."""
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the value is a pulse that its disk has refused, which leaves only zeros."""
+        return isinstance(self._value, bytes) and self._value.startswith(b"\0")
 
     def is_alive(self) -> bool:
         began = self._clock.monotonic()

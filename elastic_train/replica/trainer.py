@@ -265,6 +265,11 @@ class ElasticTrainer(Trainer):
         """
         save_checkpoint(self, self._writer, whole=whole, wait=wait)
 
+    def finish_write(self) -> None:
+        """Wait for a background write, unless its storage stalls. All ranks must call this."""
+        with self.heartbeat.during(Phase.SAVE):
+            self._writer.let_finish(lambda: self.heartbeat.record_progress(Phase.SAVE))
+
     def isolate(self) -> None:
         """Commit nothing more, and leave at once: peers may soon count this replica as dead. For any thread."""
         self.is_orphan = True

@@ -8,12 +8,12 @@ import math
 import re
 import stat
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
 import xxhash
 
+from elastic_train.futures import in_daemon_thread
 from elastic_train.store_path import Location, StorePath
 
 MANIFEST = "MANIFEST.json"
@@ -53,6 +53,8 @@ class CheckpointInfo:
     """Tokens in the model, from step 0 on; None if the checkpoint does not say."""
     losses: tuple[float, ...] = ()
     """The training losses of the last syncs, by which a resumed run notices a spike."""
+    restores: int = 0
+    """How often the run had gone back to a checkpoint. Each time begins another history."""
 
 
 class Digest:
@@ -94,6 +96,8 @@ def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
         intact = content.pop("checksum") == _checksum_of(content)
         if intact:
             _require_fields('"facts"', content["facts"], _FACTS)
+            content["facts"].setdefault("restores", 0)
+            _require_fields('"facts"', content["facts"], {"restores": int})
             if content["facts"].get("tokens") is not None:
                 _require_fields('"facts"', content["facts"], {"tokens": int})
             losses = content["facts"].get("losses", [])
@@ -109,7 +113,7 @@ def read_manifest(path: Location) -> tuple[CheckpointInfo, Files]:
         raise CorruptCheckpoint(f"{manifest} cannot be read: it is nested too deeply") from error
     if not intact:
         raise CorruptCheckpoint(f"{manifest} has a wrong checksum")
-    facts = {name: content["facts"].get(name) for name in (*_FACTS, "tokens")}
+    facts = {name: content["facts"].get(name) for name in (*_FACTS, "tokens", "restores")}
     return CheckpointInfo(**facts, losses=tuple(losses)), content["files"]
 
 
@@ -151,8 +155,10 @@ def measure(folder: Location, names: Iterable[str], advanced: Callable[[], None]
                 advanced()
         return name, digest.entry()
 
-    with ThreadPoolExecutor(_READERS) as pool:
-        return dict(pool.map(read, names))
+    # Taking from a list's iterator is atomic.
+    unread = iter(list(names))
+    readers = [in_daemon_thread(lambda: dict(map(read, unread))) for _ in range(_READERS)]
+    return {name: entry for reader in readers for name, entry in reader.result().items()}
 
 
 def _require_fields(what: str, content: object, fields: Mapping[str, type]) -> None:

@@ -57,6 +57,7 @@ __all__ = [
     "has_resumable",
     "is_resumable",
     "newest_valid",
+    "restores_of",
     "run_files",
     "spare",
     "staging_folder",
@@ -141,6 +142,8 @@ def finish(
 ) -> Checkpoint:
     """Write the manifest and put the checkpoint in its place. Keep an existing valid one of the same step instead.
 
+    A replica that was cut off may write after the run has gone back without it. Then the later history counts.
+
     Args:
         staging: the folder of the files; see ``unfinished.Staging``.
         keep: number of resumable checkpoints to keep, newest first; 0: all.
@@ -151,6 +154,7 @@ def finish(
     Raises:
         OSError: the disk is full, or fails.
         CorruptCheckpoint: a file is not as it was written.
+        NotWritten: the run has abandoned this history.
     """
     if written is None:
         written = measure(staging, [path.name for path in staging.iterdir()], advanced)
@@ -158,11 +162,12 @@ def finish(
     advanced()
     target = checkpoint_path(staging.parent, facts.step)
     if isinstance(staging, StorePath):
-        _commit_by_manifest(staging, manifest_bytes(facts, written), written, advanced)
+        _commit_by_manifest(staging, facts, written, advanced)
     else:
         assert isinstance(target, Path)
-        _commit_by_renaming(staging, target, manifest_bytes(facts, written), advanced)
+        _commit_by_renaming(staging, target, facts, written, advanced)
     advanced()
+    _remove_abandoned(target, facts)
     if keep:
         _prune(target.parent, earlier, keep)
     return Checkpoint(path=target, facts=facts)
@@ -246,6 +251,14 @@ def is_resumable(path: Location) -> bool:
         return False
 
 
+def restores_of(path: Location) -> int | None:
+    """Return a checkpoint's ``CheckpointInfo.restores``; None if its manifest is missing or damaged."""
+    try:
+        return read_manifest(path)[0].restores
+    except CorruptCheckpoint:
+        return None
+
+
 def step_folders(folder: Location) -> list[Location]:
     """Return the checkpoint folders in ``folder``, newest first."""
     return [path for _, path in checkpoints_in(folder)]
@@ -324,9 +337,11 @@ def _by_step(folder: Location) -> list[tuple[int, Location]]:
     return [(step, steps[step]) for step in sorted(steps, reverse=True)]
 
 
-def _commit_by_renaming(staging: Path, target: Path, manifest: bytes, advanced: Callable[[], None]) -> None:
+def _commit_by_renaming(
+    staging: Path, target: Path, facts: CheckpointInfo, files: Files, advanced: Callable[[], None]
+) -> None:
     with (staging / MANIFEST).open("wb") as file:
-        file.write(manifest)
+        file.write(manifest_bytes(facts, files))
         file.flush()
         os.fsync(file.fileno())
     advanced()
@@ -339,7 +354,7 @@ def _commit_by_renaming(staging: Path, target: Path, manifest: bytes, advanced: 
         except OSError:
             if not target.is_dir():
                 raise
-        if _is_valid(target, advanced):
+        if _stands_in_for(facts, target, advanced):
             shutil.rmtree(staging)
             break
         # Another writer of this step may be replacing it as well.
@@ -348,16 +363,37 @@ def _commit_by_renaming(staging: Path, target: Path, manifest: bytes, advanced: 
     flush(target.parent)
 
 
-def _commit_by_manifest(target: StorePath, manifest: bytes, files: Files, advanced: Callable[[], None]) -> None:
+def _commit_by_manifest(target: StorePath, facts: CheckpointInfo, files: Files, advanced: Callable[[], None]) -> None:
     """Of the writers of one step, the first to create the manifest wins. The others remove their files."""
+    manifest = manifest_bytes(facts, files)
     if not (target / MANIFEST).create(manifest):
-        if _is_valid(target, advanced):
+        if _stands_in_for(facts, target, advanced):
             for name in files.keys() - read_manifest(target)[1].keys():
                 (target / name).unlink(missing_ok=True)
             return
         (target / MANIFEST).write_bytes(manifest)
     # For torch's own tools, which know no manifest.
     (target / TORCH_INDEX).write_bytes((target / index_name(files)).read_bytes())
+
+
+def _remove_abandoned(target: Location, facts: CheckpointInfo) -> None:
+    """Let no checkpoint stand above one of a later history: pruning and resuming go by the step.
+
+    Both writers look after their commit, so at least one of them sees the other.
+    """
+    steps = _by_step(target.parent)
+    below = (restores_of(path) for step, path in steps if step < facts.step)
+    if next((restores for restores in below if restores is not None), 0) > facts.restores:
+        # Its own step may have been taken by the later history.
+        if restores_of(target) == facts.restores:
+            remove_folder(target)
+        raise NotWritten("the run has gone back to an earlier checkpoint, and has trained on from there")
+    for step, path in steps:
+        if step > facts.step and restores_of(path) in range(facts.restores):
+            logger.warning("%s is removed: the run has gone back to a checkpoint before it", path)
+            # The next checkpoint tries again.
+            with contextlib.suppress(StoreRefused):
+                remove_folder(path)
 
 
 def _prune(folder: Location, earlier: Sequence[Location], keep: int) -> None:
@@ -410,9 +446,9 @@ def _spared(folders: Sequence[Location]) -> dict[str, float]:
     return {}
 
 
-def _is_valid(path: Location, advanced: Callable[[], None]) -> bool:
+def _stands_in_for(facts: CheckpointInfo, path: Location, advanced: Callable[[], None]) -> bool:
+    """Return whether the checkpoint that is there is valid, and not of an earlier history."""
     try:
-        check(path, advanced)
+        return check(path, advanced).facts.restores >= facts.restores
     except CorruptCheckpoint:
         return False
-    return True

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 import secrets
 import shutil
@@ -30,6 +31,7 @@ PULSE_S = 2.0
 _STAGING = ".writing-replica_"
 _ALIVE = ".alive"
 _TAGGED = re.compile(r".+\.replica_([0-9]+)-[0-9]+-[0-9]+")
+_LONGEST_HOLE = 4096
 _MISSED_PULSES = 4
 """After so many, a writer is dead."""
 
@@ -86,12 +88,21 @@ class Pulse:
         with self._changed:
             self._changed.wait_for(lambda: self._holders or not self._has_thread)
 
+    def _change(self) -> None:
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            self.path.write_bytes(secrets.token_hex(8).encode())
+        except OSError:
+            if not isinstance(self.path, Path):
+                raise
+            # A full disk takes no content, but still a length.
+            os.truncate(self.path, 1 + secrets.randbelow(_LONGEST_HOLE))
+
     def _beat(self) -> None:
         while True:
             # The write itself reports storage that fails.
             with contextlib.suppress(OSError, StoreRefused):
-                self.path.parent.mkdir(parents=True, exist_ok=True)
-                self.path.write_bytes(secrets.token_hex(8).encode())
+                self._change()
             with self._changed:
                 if not self._changed.wait_for(lambda: not self._holders, self._pulse_s):
                     continue

@@ -169,6 +169,12 @@ class CheckpointWriter:
         if self._progress.error is not None:
             raise NotWritten(f"the checkpoint could not be written: {self._progress.error}")
 
+    def let_finish(self, is_well: Callable[[], None]) -> None:
+        """Wait for a running write for as long as any rank makes progress. ``is_well`` is called meanwhile."""
+        while self._thread is not None and (write := self._look()).is_alive and write.still_s < self._stall_s:
+            is_well()
+            time.sleep(_LOOK_S)
+
     def close(self) -> None:
         """Wait for a running write, unless it stands still. The other ranks need not call this."""
         while self._thread is not None and self._thread.is_alive() and self._progress.still_s < self._stall_s:
@@ -335,6 +341,7 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
             origin=training_identity(trainer.run_config),
             tokens=_committed_tokens(trainer),
             losses=tuple(trainer.engine.recent_losses()),
+            restores=trainer.incarnation.restores,
         )
         # Keep only one copy on the host at a time.
         writer.join(is_well)

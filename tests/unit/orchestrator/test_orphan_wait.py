@@ -2,6 +2,8 @@
 
 import dataclasses
 import math
+import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -74,3 +76,30 @@ def test_replicas_get_the_time_to_notice(tmp_path: Path, config: RunConfig, seco
 )
 def test_the_wait_lasts_as_long_as_their_mark_lives(tmp_path: Path, marked, removes, seconds) -> None:
     assert waited_s(tmp_path, REMOTE, marked=marked, removes=removes) == seconds
+
+
+@pytest.fixture
+def full_disk(tmp_path: Path) -> Iterator[Path]:
+    folder = tmp_path / "checkpoint"
+    folder.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "none", folder], check=False).returncode:
+        pytest.skip("no file system can be mounted here")
+    (folder / "filling").write_bytes(b"x" * 4096)
+    yield folder
+    subprocess.run(["umount", folder], check=True)
+
+
+def test_their_mark_lives_on_a_full_disk_and_the_user_is_told(tmp_path: Path, full_disk: Path) -> None:
+    clock, mark, said = ManualClock(), orphan_mark(full_disk), []
+    (tmp_path / "config.toml").touch()
+
+    def sleep(seconds: float) -> None:
+        clock.advance(seconds)
+        if clock.monotonic() < 60:
+            mark._change()
+
+    mark._change()
+    await_orphans(LOCAL, tmp_path, said.append, clock, sleep)
+
+    assert clock.monotonic() > 60
+    assert [f"the disk of {full_disk} is full" in text for text in said] == [True]

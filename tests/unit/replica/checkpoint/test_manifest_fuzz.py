@@ -64,9 +64,10 @@ def refusal(path: Path, manifest: bytes) -> str | None:
             dict,
             int,
             tuple,
+            int,
         ]
         assert all(type(loss) is float for loss in facts.losses)
-        assert min(facts.step, facts.outer_step, tokens) >= 0
+        assert min(facts.step, facts.outer_step, tokens, facts.restores) >= 0
         return None
     assert text.startswith(str(path.parent))
     assert text.isprintable()

@@ -1,6 +1,8 @@
 """Folders of checkpoints: what is whole is found, whatever is damaged is passed over by name."""
 
+import contextlib
 import json
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +13,7 @@ from elastic_train.replica.checkpoint.storage import (
     MANIFEST,
     CheckpointInfo,
     CorruptCheckpoint,
+    NotWritten,
     check,
     clear_stagings,
     finish,
@@ -26,14 +29,12 @@ def facts(step: int, *, whole: bool = True) -> CheckpointInfo:
     )
 
 
-def write(
-    folder: Path, step: int, *, slot: int = 0, text: str = "tensors", keep: int = 0, whole: bool = True, earlier=()
-) -> Path:
+def write(folder: Path, step: int, *, slot=0, text="tensors", keep=0, whole=True, earlier=(), restores=0) -> Path:
     staging = staging_folder(folder, slot, 0)
     staging.mkdir(parents=True)
     (staging / "__0_0.distcp").write_text(text)
     (staging / ".metadata").write_text("what they are")
-    return finish(staging, facts(step, whole=whole), keep=keep, earlier=earlier).path
+    return finish(staging, replace(facts(step, whole=whole), restores=restores), keep=keep, earlier=earlier).path
 
 
 def names(folder: Path) -> list[str]:
@@ -238,3 +239,26 @@ def test_only_what_the_own_slot_left_half_written_is_cleared_away(tmp_path: Path
     clear_stagings(tmp_path, 1)
 
     assert names(tmp_path) == [staging_folder(tmp_path, 11, 0).name]
+
+
+@pytest.mark.parametrize("keep", [0, 1, 2])
+@pytest.mark.parametrize("late_step", [60, 70, 100])
+@pytest.mark.parametrize("after", [0, 1, 2])
+def test_a_replica_that_was_cut_off_does_not_outrank_the_restored_run(tmp_path: Path, keep, late_step, after) -> None:
+    write(tmp_path, 50)
+    writes = [(60, 1), (70, 1)]
+    writes.insert(after, (late_step, 0))
+    for step, restores in writes:
+        with contextlib.suppress(NotWritten):
+            write(tmp_path, step, keep=keep, restores=restores)
+
+    found = {int(path.name[5:]): check(path).facts.restores for path in tmp_path.iterdir()}
+    assert max(found) == 70
+    assert all(restores == (step > 50) for step, restores in found.items())
+
+
+def test_the_readers_of_a_checkpoint_keep_no_process_from_ending(tmp_path: Path) -> None:
+    daemons: set[bool] = set()
+    check(write(tmp_path, 40), lambda: daemons.add(threading.current_thread().daemon))
+
+    assert daemons == {True}

@@ -426,6 +426,7 @@ class Saving(SimpleNamespace):
         super().__init__(
             step=7,
             outer_step=3,
+            incarnation=SimpleNamespace(restores=0),
             run_config=RunConfig(),
             dataloader=SimpleNamespace(committed=PositionTable.start(SHARDS)),
             heartbeat=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
@@ -489,3 +490,14 @@ def test_what_does_not_fit_is_refused_with_what_to_do(words: str, tmp_path: Path
         read(REFUSALS[words](), checkpoint)
 
     assert "\n" not in str(refused.value)
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+def test_a_write_may_finish_before_the_shutdown_unless_it_stalls(stalls, tmp_path, monkeypatch):
+    replica = make()
+    with held_up(monkeypatch, os, "fsync") as go_on:
+        told = Told(tmp_path, stall_s=0.2 if stalls else END_S)
+        told.writer.start(whole_state(replica), replica.facts)
+        told.writer.let_finish(lambda: stalls or go_on.set())
+        assert len(told.saved) == (not stalls)
+    told.writer.wait()
