@@ -9,10 +9,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from elastic_train.futures import first_of, from_storage
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import NotWritten
-from elastic_train.replica.orphan_mark import POLL_S, watch_orphans
+from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
+from elastic_train.replica.rank_proxy import OWNERLESS_S
 from elastic_train.store_path import location
 
 logger = logging.getLogger(__name__)
@@ -57,28 +59,38 @@ async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: Sta
             await run_attempt.unless_over(save())
 
 
-def spare_if_needed(run: RunContext, run_attempt: RunAttempt, outer_step: int, until: float) -> asyncio.Future[None]:
-    """Return a task that ends when a lost host may be told to end. If it is only cut off, it may alone hold a commit.
+def spare_if_needed(
+    run: RunContext, run_attempt: RunAttempt, holder: StateHolder, cause: str, isolated_at: float
+) -> asyncio.Future[None]:
+    """Return a task that ends when the ranks of a lost ReplicaActor may be killed. They may alone hold a commit.
 
     Args:
-        until: monotonic time by which its ranks are orphans.
+        cause: of the loss.
+        isolated_at: monotonic time by which the ranks are orphans if their host is cut off.
     """
+    is_cut_off, outer_step = cause == "host_lost", holder.outer_step
+    until = isolated_at if is_cut_off else run.clock.monotonic() + OWNERLESS_S + NOTICE_S
     run_attempt.cut_off_until = max(run_attempt.cut_off_until, until)
+    run_attempt.leaving.add(holder.slot)
+
+    async def safe() -> None:
+        while not run_attempt.is_safe(outer_step):
+            await asyncio.sleep(_POLL_S)
 
     async def spare() -> None:
-        await asyncio.sleep(_PEERS_S)
+        await asyncio.sleep(_PEERS_S if is_cut_off else 0.0)
         if not run_attempt.is_safe(outer_step):
-            await wait_for_cut_off(run, run_attempt)
+            await first_of(safe(), wait_for_cut_off(run, run_attempt))
 
     return asyncio.ensure_future(spare())
 
 
 async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:
-    """Wait while replicas that have lost the controller may write their last commit (``replica/orphan.py``)."""
+    """Wait while ranks that have lost the controller or their ReplicaActor may write their last commit."""
     if not run_attempt.cut_off_until:
         return
     watch = watch_orphans(location(run.config.checkpoint.folder, run.folder.path), run.clock)
-    while await asyncio.to_thread(watch.is_alive) or run.clock.monotonic() < run_attempt.cut_off_until:
+    while await from_storage(watch.is_alive) or run.clock.monotonic() < run_attempt.cut_off_until:
         await asyncio.sleep(POLL_S)
 
 

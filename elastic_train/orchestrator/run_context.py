@@ -16,9 +16,7 @@ from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.line_file import Lines
 from elastic_train.machine_limits import usable_cores
 from elastic_train.orchestrator.evaluations import Evaluations
-from elastic_train.orchestrator.restart_policy import (
-    Failure,
-)
+from elastic_train.orchestrator.restart_policy import Failure, is_deadly
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Scheduler
@@ -68,6 +66,14 @@ class RunContext:
     skipped: set[str] = field(default_factory=set)
     """Data records that incarnations which start from now on skip."""
     jitter: random.Random = field(default_factory=random.Random)
+
+    def record(self, failure: Failure) -> None:
+        """Add a failure. Future incarnations skip a data record at which two have died."""
+        self.failures.append(failure)
+        if (record := failure.suspect) not in self.skipped and is_deadly(record, self.failures):
+            self.skipped.add(record)
+            text = f"{record} is skipped from now on: two incarnations died while they read it ({failure.error})"
+            self.log.emit("note", text=text)
 
     @cached_property
     def evaluations(self) -> Evaluations:

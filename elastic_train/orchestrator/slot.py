@@ -26,7 +26,6 @@ from elastic_train.orchestrator.restart_policy import (
     Retire,
     Stop,
     decide,
-    is_deadly,
 )
 from elastic_train.orchestrator.run_attempt import RestoreRequest, RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
@@ -303,12 +302,13 @@ class ReplicaSlot:
             return self._logged(self._hosts.abandon_actor_group(lost, self._sparing(lost)))
 
     def _sparing(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
-        """Return what must be done before a lost host is told to end: its ranks may be alive, and write the state."""
-        if lost.end is None or lost.end.cause != "host_lost" or self.slot not in self._run_attempt.holders:
+        """Return what must be done before a lost actor's ranks are killed: they may be alive, and write the state."""
+        if lost.end is None or self.slot not in self._run_attempt.holders:
             return None
-        return spare_if_needed(self._run, self._run_attempt, self.outer_step, self._hosts.isolated_at)
+        return spare_if_needed(self._run, self._run_attempt, self, lost.end.cause, self._hosts.isolated_at)
 
     async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
+        await self._hosts.spared()
         async with self._run.local_starts if self._run.scheduler.is_local else contextlib.nullcontext():
             actor_group = self._hosts.ensure_actor_group(self._number, self._emit)
             if not self._hosts.has_data and (data := self._run.data) is not None:
@@ -421,8 +421,7 @@ class ReplicaSlot:
         self.apply(Trigger.FAILED)
         history = tuple(self._failures)
         self._failures.append(failure)
-        run.failures.append(failure)
-        self._skip_if_deadly(failure)
+        run.record(failure)
         self._run_attempt.holders.discard(self.slot)
         if self._is_draining():
             return self._interrupted(failure)
@@ -464,14 +463,6 @@ class ReplicaSlot:
                     return self._interrupted(failure)
                 self.apply(Trigger.RESTART if isinstance(decision, RestartInPlace) else Trigger.REALLOCATE)
                 return None
-
-    def _skip_if_deadly(self, failure: Failure) -> None:
-        """Make future incarnations skip a data record at which two have died."""
-        record, run = failure.suspect, self._run
-        if record not in run.skipped and is_deadly(record, run.failures):
-            run.skipped.add(record)
-            text = f"{record} is skipped from now on: two incarnations died while they read it ({failure.error})"
-            run.log.emit("note", text=text)
 
     async def _back_off(self, delay_s: float) -> None:
         """Wait for the backoff, then for a donor. Without a donor, the standby is kept for the restore."""

@@ -146,10 +146,14 @@ class SlotHosts:
             host=host,
         )
 
-    async def _stop_survivors(self, actor_group: ReplicaActorGroup) -> None:
-        """Stop the surviving actors of a group, and their ranks."""
+    async def spared(self) -> None:
+        """Wait until the ranks of a lost actor may be killed, as its successor does."""
         if self._sparing is not None:
             await asyncio.wait({self._sparing})
+
+    async def _stop_survivors(self, actor_group: ReplicaActorGroup) -> None:
+        """Stop the surviving actors of a group, and their ranks."""
+        await self.spared()
         await actor_group.end_others()
         self._silent_since = actor_group.heard_at
         # A process may have outlived its actor, and stopping a dead one can take long.

@@ -8,7 +8,6 @@ older incarnations are logged and ignored.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import signal
@@ -22,16 +21,17 @@ from monarch.actor import Actor, MeshFailure, Port
 
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.data.run_data import RunData
-from elastic_train.futures import T
+from elastic_train.futures import T, cancel_all, result
 from elastic_train.process_setup import redirect_output
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.health.process_watch import ProcessId
+from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.replica.incarnation_spec import (
     Incarnation,
     TrainEnd,
     supervisor_log_path,
 )
 from elastic_train.replica.lease import Fence, kill_host_processes
+from elastic_train.replica.procs import Procs
 from elastic_train.replica.rank_supervisor import RankSupervisor
 from elastic_train.replica.segments import Offsets, Segment, SegmentPart
 from elastic_train.replica.trainer_actor import concurrent_endpoint
@@ -148,14 +148,11 @@ class ReplicaActor(Actor):
 
     @concurrent_endpoint
     async def leave(self, within_s: float) -> bool:
-        """Send a drain request to rank 0, which must be on this host. Return False if it has not started.
+        """Send a drain request to rank 0, which must be on this host. Return False if it does not run.
 
         Training ends at the next commit, within ``within_s`` at the latest. The ranks keep the committed state.
         """
-        if self._ranks.procs is None:
-            return False
-        await self._ranks.procs.drain(within_s)
-        return True
+        return bool(await self._ask_rank(0, lambda procs: procs.drain(within_s)))
 
     @concurrent_endpoint
     async def save(self, whole: bool) -> ReplicaFailure | str | None:
@@ -172,10 +169,7 @@ class ReplicaActor(Actor):
     @concurrent_endpoint
     async def make_up(self, outer_step: int) -> None:
         """Ask rank 0, which must be on this host, for an evaluation that another replica has lost."""
-        if self._ranks.procs is not None:
-            # A dead rank shows in ``train``.
-            with contextlib.suppress(Exception):
-                await self._ranks.procs.drain_actor(0).make_up.call_one(outer_step)
+        await self._ask_rank(0, lambda procs: procs.drain_actor(0).make_up.call_one(outer_step))
 
     @concurrent_endpoint
     async def report_training_error(self, slot: int, rank: int, incarnation: int, cause: str, traceback: str) -> None:
@@ -197,7 +191,22 @@ class ReplicaActor(Actor):
             )
             os.kill(os.getpid(), signal.SIGKILL)
         place = spec.rank - self._ranks.incarnation.ranks.start
-        return await self._ranks.procs.process_actor(place).arm.call_one(spec)
+        return await self._ask_rank(place, lambda procs: procs.process_actor(place).arm.call_one(spec)) == [True]
+
+    async def _ask_rank(self, place: int, request: Callable[[Procs], Awaitable[T]]) -> list[T]:
+        """Return the answer of this host's rank ``place``, or none if it is dead. Monarch would wait for ever."""
+        if (procs := self._ranks.procs) is None:
+            return []
+        answer = asyncio.ensure_future(result(request(procs)))
+        try:
+            while not answer.done():
+                if procs is not self._ranks.procs or (procs.identities and not is_alive(procs.identities[place])):
+                    return []
+                await asyncio.wait({answer}, timeout=_POLL_S)
+        finally:
+            await cancel_all([answer])
+        # The failure of a rank shows in ``train``.
+        return [] if answer.exception() else [answer.result()]
 
     @concurrent_endpoint
     async def reply_at(

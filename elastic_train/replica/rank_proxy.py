@@ -33,8 +33,9 @@ NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
 OWNER_VARIABLE = "ELASTIC_TRAIN_OWNER"
 """Holds the pid of a rank's ReplicaActor."""
 
-_OWNERLESS_S = 90.0
-"""How long a proxy outlives its ReplicaActor. The successor kills the ranks long before, if it knows of them."""
+OWNERLESS_S = 5.0
+"""How long a proxy outlives its ReplicaActor. Its rank is then an orphan, unless the successor has killed it."""
+
 _IMPORT_S = 120.0
 """Timeout for the server's imports on a busy machine."""
 _ANSWER_S = 20.0
@@ -116,12 +117,12 @@ def _stand_in_for(rank: int, answers: BinaryIO) -> NoReturn:
 
 
 def _outlives_owner(rank: int) -> bool:
-    """Wait until the rank with this pidfd ends (False), or its ReplicaActor has been dead for long (True)."""
+    """Wait until the rank with this pidfd ends (False), or its ReplicaActor has been dead for a while (True)."""
     if OWNER_VARIABLE not in os.environ:
         return False
     with suppress(ProcessLookupError):
         readable([rank, pidfd_open(int(os.environ[OWNER_VARIABLE]))], None)
-    return not readable([rank], _OWNERLESS_S)
+    return not readable([rank], OWNERLESS_S)
 
 
 def readable(descriptors: Collection[int], timeout_s: float | None) -> list[int]:

@@ -81,3 +81,19 @@ def test_a_healthy_replica_writes_its_last_commit_before_all_go_back(launch: Lau
     assert [event["replica"] for event in named(run, "failure_detected")] == [1]
     assert all(found == [] for found in violations(run.events()).values())
     assert faults(read_run(run.run_dir)) == []
+
+
+def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch) -> None:
+    fault = f'["0.0@{KILLED_AT}:replica_actor"]'
+    run = launch(
+        "llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "1", "--training.steps", "100000", "--faults.at", fault
+    )
+    restored = run.wait_for_event("run_restored", END_S)
+    again = run.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == 1)
+    run.process.terminate()
+    assert run.wait(END_S) == 130, run.tail()
+
+    lost = max(event["outer_step"] for event in named(run, "sync_committed") if event["incarnation"] == 0)
+    assert (restored["outer_step"], again["outer_step"]) == (lost, lost + 1)
+    assert all(found == [] for found in violations(run.events()).values())
+    assert faults(read_run(run.run_dir)) == []

@@ -14,13 +14,14 @@ from elastic_train.data.sources import Source
 from elastic_train.events import Record, read_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator import last_state
+from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.replica.actor import SegmentPart
-from elastic_train.replica.health.failure import ReplicaFailure
+from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainResult
 from tests.support.contexts import context_in
 
@@ -33,6 +34,8 @@ class Actor:
     """The ReplicaActors of a replica. Its replica's training ends when the test says so, each time in its own way."""
 
     heard_at: float | None = None
+    lost_heard_at: float | None = None
+    lost_host = "here"
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -42,9 +45,9 @@ class Actor:
         self.deaf = False
         """Whether what the replica has written cannot be read."""
         self.writes: Callable[[], Awaitable[ReplicaFailure | str | None]] | None = None
-        self._endings: asyncio.Queue[TrainResult | ReplicaFailure] = asyncio.Queue()
+        self._endings: asyncio.Queue[TrainResult | ReplicaFailure | ReplicaActorLost] = asyncio.Queue()
 
-    def ends(self, ending: TrainResult | ReplicaFailure) -> None:
+    def ends(self, ending: TrainResult | ReplicaFailure | ReplicaActorLost) -> None:
         self._endings.put_nowait(ending)
 
     def says(self, name: str, incarnation: int = 0, **fields: Any) -> None:
@@ -60,7 +63,9 @@ class Actor:
 
     async def train(self) -> TrainResult | ReplicaFailure:
         self.asked.append("train")
-        return await self._endings.get()
+        if isinstance(ending := await self._endings.get(), ReplicaActorLost):
+            raise ending
+        return ending
 
     async def save(self, whole: bool) -> ReplicaFailure | str | None:
         self.asked.append("save")
@@ -76,6 +81,8 @@ class Actor:
 
     async def close(self, grace_s: float) -> None:
         self.asked.append("close")
+
+    async def end_others(self) -> None: ...
 
     async def stop(self) -> None: ...
 
@@ -452,5 +459,70 @@ def test_the_others_may_train_to_the_end_as_well_while_they_drain(tmp_path: Path
         going_on.set()
         end = await asyncio.wait_for(following, END_S)
         assert (end.status, two.finished, saved) == ("succeeded", True, [False])
+
+    asyncio.run(play())
+
+
+def lost_by(cause: str) -> ReplicaActorLost:
+    return ReplicaActorLost(ProcessEnd(cause=cause, error="is gone"), "it is gone")
+
+
+@pytest.fixture
+def orphans(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.Event]:
+    """Gets an event for each wait for orphans. The test sets it when they have ended."""
+    waits: list[asyncio.Event] = []
+
+    async def wait(*_: object) -> None:
+        waits.append(asyncio.Event())
+        await waits[-1].wait()
+
+    monkeypatch.setattr(last_state, "wait_for_cut_off", wait)
+    monkeypatch.setattr(last_state, "_PEERS_S", 0.0)
+    return waits
+
+
+@pytest.mark.parametrize("until", ["a peer has it", "a peer gets it", "they have written"])
+def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(tmp_path: Path, orphans, until) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        task = await scene.trains()
+        steps = scene.run.run_attempt.outer_steps
+        steps.update({0: 2, 1: 2 if until == "a peer has it" else 1})
+        scene.actor.ends(lost_by("signal"))
+        if until != "a peer has it":
+            await scene.until(lambda: bool(orphans) and "STARTING" in scene.states[1:])
+            # The successor's start kills them.
+            assert scene.actor.asked.count("start") == 1
+            if until == "a peer gets it":
+                steps[1] = 2
+            else:
+                orphans[0].set()
+        await scene.until(lambda: scene.actor.asked.count("start") == 2)
+        assert len(orphans) == (until != "a peer has it")
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("cause", ["host_lost", "signal"])
+def test_one_that_is_lost_while_it_writes_the_last_commit_gets_the_time_for_it(tmp_path: Path, orphans, cause) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        task = await scene.trains()
+        scene.run.run_attempt.holders.discard(1)
+
+        async def write() -> None:
+            raise lost_by(cause)
+
+        scene.actor.writes = write
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(TrainResult.LEFT)
+        await scene.until(lambda: bool(orphans) or "close" in scene.actor.asked)
+        assert "close" not in scene.actor.asked
+        orphans[0].set()
+        await scene.until(lambda: "close" in scene.actor.asked)
+        task.cancel()
+        await asyncio.wait({task})
 
     asyncio.run(play())
