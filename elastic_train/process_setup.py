@@ -51,9 +51,9 @@ def stderr_to(path: Path) -> Iterator[None]:
 
 
 def relayed_console() -> AbstractContextManager[None]:
-    """Pass stdout through a relay within the block if it is a file, as in a batch job."""
+    """Pass stdout through a relay within the block if it is a file, as in a batch job, or a pipe, as to ``tee``."""
     with suppress(OSError):
-        if stat.S_ISREG(os.fstat(1).st_mode):
+        if stat.S_IFMT(os.fstat(1).st_mode) in (stat.S_IFREG, stat.S_IFIFO):
             return _relayed(1, sys.stdout, 1)
     return nullcontext()
 

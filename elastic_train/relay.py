@@ -120,6 +120,11 @@ class RelayedLines:
         """After ``close``, return whether the writing has ended within the timeout."""
         return self._relay.wait(timeout_s)
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the writing has ended, and the file lacks records."""
+        return self._relay.has_failed
+
 
 def write_all(pipe: int, content: bytes) -> None:
     """Write to a pipe, also if a signal cuts the write short."""

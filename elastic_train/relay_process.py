@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterator
 
 _READ_BYTES = 1 << 16
+_RETRY_S = 1.0
 
 
 class Backlog:
@@ -41,6 +42,11 @@ class Backlog:
         with self._changed:
             self._has_ended = True
             self._changed.notify()
+
+    def ends_within(self, timeout_s: float) -> bool:
+        """Wait until the input has ended, and return whether it has."""
+        with self._changed:
+            return self._changed.wait_for(lambda: self._has_ended, timeout_s)
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
         """Yield each piece, after the number of bytes that were dropped before it."""
@@ -87,26 +93,35 @@ def _opened(path: str, mode: int) -> int:
 
 
 def _copy_lines(backlog: Backlog, path: str) -> bool:
-    """Keep what the disk refuses, as ``LineFile`` does."""
+    """What the disk refuses waits in the backlog, and gets a last try when the input has ended."""
     from pathlib import Path
 
     from elastic_train.line_file import LineFile, logger
 
-    file, unopened = None, 0
+    def opened() -> LineFile | None:
+        has_ended = has_said = False
+        while True:
+            try:
+                return LineFile(Path(path))
+            except OSError as error:
+                if not has_said:
+                    logger.error("%s: cannot be opened, records wait in memory: %s", path, error)
+                if has_ended:
+                    return None
+            has_ended, has_said = backlog.ends_within(_RETRY_S), True
+
+    file, is_whole = None, True
     for dropped, piece in backlog:
         if dropped:
-            logger.error("%s: %d bytes were dropped while the disk did not answer", path, dropped)
-        try:
-            file = file or LineFile(Path(path))
-        except OSError as error:
-            if not unopened:
-                logger.error("%s: records are dropped until it can be opened: %s", path, error)
-            unopened += 1
-            continue
+            logger.error("%s: %d bytes were dropped while the disk was full or did not answer", path, dropped)
+            is_whole = False
+        if (file := file or opened()) is None:
+            return False
         for line in piece.splitlines(keepends=True):
             file.append_line(line)
-    if file is None:
-        return not unopened
-    is_whole = file.flush()
-    file.close()
-    return is_whole and not unopened
+        while not (file.flush() or backlog.ends_within(_RETRY_S)):
+            pass
+    if file is not None:
+        is_whole &= file.flush()
+        file.close()
+    return is_whole

@@ -77,3 +77,6 @@ async def last_lines(files: Sequence[RelayedLines], say: Callable[[str], object]
             if hurried():
                 return
         await asyncio.sleep(_POLL_S / 50)
+    for file in files:
+        if file.has_failed:
+            say(f"{file.path} lacks some lines, which its disk did not take: status and report may miss the run's end")

@@ -1,6 +1,7 @@
 """A relay takes what is written whatever its disk does, and the file gets it in order."""
 
 import os
+import resource
 import signal
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_train.events import read_all
+from elastic_train.line_file import BACKLOG_BYTES
 from elastic_train.relay import Relay, RelayedLines
 from elastic_train.relay_process import Backlog
 from tests.support.disks import disk_or_skip
@@ -57,6 +59,41 @@ def test_a_killed_relay_is_replaced(tmp_path: Path) -> None:
     lines.close()
     assert lines.wait(LONG_S)
     assert read_all(lines.path) == [{"n": 1}]
+
+
+def test_more_than_a_line_file_keeps_waits_for_room_on_a_full_disk(tmp_path: Path) -> None:
+    lines, count = RelayedLines(tmp_path / "lines"), 2 * BACKLOG_BYTES // 100_000
+    resource.prlimit(lines._relay._pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+    for number in range(count):
+        lines.append({"n": number, "text": "x" * 100_000})
+    resource.prlimit(lines._relay._pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
+    lines.close()
+    assert lines.wait(LONG_S)
+    assert ([record["n"] for record in read_all(lines.path)], lines.has_failed) == (list(range(count)), False)
+
+
+def test_records_wait_until_their_file_can_be_opened(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "folder").touch()
+    lines = RelayedLines(tmp_path / "folder" / "lines")
+    lines.append({"n": 0})
+    wait_until(lambda: capfd.readouterr().err)
+    (tmp_path / "folder").unlink()
+    lines.close()
+    assert lines.wait(LONG_S)
+    assert (read_all(lines.path), lines.has_failed) == ([{"n": 0}], False)
+
+
+def test_a_console_that_is_a_pipe_takes_more_than_its_reader() -> None:
+    program = """
+import os
+from elastic_train.process_setup import relayed_console
+unread, console = os.pipe()
+os.dup2(console, 1)
+with relayed_console():
+    print("x" * 1_000_000, flush=True)
+    assert len(os.fdopen(unread).readline()) == 1_000_001
+"""
+    finished(program)
 
 
 def test_a_console_that_is_a_file_keeps_its_order(tmp_path: Path) -> None:

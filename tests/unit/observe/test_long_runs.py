@@ -181,6 +181,21 @@ def test_a_saved_state_that_does_not_fit_is_made_again(tmp_path: Path, damage: s
     assert log_cache.load(tmp_path, RunState) is not None
 
 
+def test_the_saved_messages_of_a_moved_run_name_its_present_folder(tmp_path: Path) -> None:
+    log = LongLog(replicas=4, intervals=100, start=START, fails=0)
+    log.interval(1)
+    log.events[0]["run_dir"] = "/old/run"
+    log.extend(tmp_path, range(2, 20))
+    spike = {"outer_step": 19, "inner_step": 380, "loss": 9.0, "usual_loss": 3.0, "checkpoint": "/old/run/step-100"}
+    with (tmp_path / "events.jsonl").open("a") as file:
+        print(json.dumps({"t": START + 19 * INTERVAL_S, "event": "loss_spiked", "replica": 0, **spike}), file=file)
+    log.extend(tmp_path, range(20, 100))
+
+    (text,) = [message.text for message in RunHistory.of(tmp_path).event_messages if message.event == "loss_spiked"]
+
+    assert f"{tmp_path}/step-100" in text
+
+
 def test_a_slow_read_says_why_and_a_short_run_saves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -40,3 +40,11 @@ def test_the_end_waits_for_the_last_lines_and_says_so(tmp_path: Path, monkeypatc
             assert read_all(lines.path) == [{"last": True}]
 
     asyncio.run(end())
+
+
+def test_lines_that_the_disk_never_took_are_named(tmp_path: Path) -> None:
+    refused, written, said = RelayedLines(Path("/dev/full")), RelayedLines(tmp_path / "lines"), list[str]()
+    for lines in (refused, written):
+        lines.append({"event": "run_finished"})
+    asyncio.run(last_lines([refused, written], said.append, lambda: False))
+    assert [text.partition(",")[0] for text in said] == ["/dev/full lacks some lines"]
