@@ -8,8 +8,8 @@ import logging
 import os
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
-from functools import partial
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import Protocol
 
@@ -128,28 +128,27 @@ def _check_and_run(
     if problems:
         raise EnvironmentProblem("\n".join(problems))
     await_lighthouse(config.lighthouse.address, view.progress, SystemClock(), is_job=job is not None)
-    if resume is None:
-        refuse_step_without_run(config)
-        checkpoint = None
-        config, passed = find_initial_weights(config)
-    else:
-        if job is None and not names_checkpoint(config, resume):
-            await_orphans(config, resume, view.progress, SystemClock())
-        pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
-        config, checkpoint, passed = resumption(config, resume, pruned)
-    config = without_load_step(config)
-    if checkpoint is None and config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
-        passed.append(
-            f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
-            f"{config.training.steps}: no checkpoint is written but the last state"
-        )
-    passed += address_notes
     bypass_proxy(own_hosts(addressed))
-    with ending_as_ctrl_c(), run_folder.reserved(config, name, run_dir) as folder, _fork_server(config, folder, view):
+    with ending_as_ctrl_c(), ExitStack() as resources:
+
+        @cache
+        def begin() -> run_folder.RunFolder:
+            folder = resources.enter_context(run_folder.reserved(config, name, run_dir))
+            resources.enter_context(_fork_server(config, folder, view))
+            return folder
+
+        def waits(reason: str) -> None:
+            view.progress(reason)
+            # The imports go on while the last run's replicas write. A full disk may have room again afterwards.
+            with suppress(EnvironmentProblem, OSError):
+                begin()
+
+        config, checkpoint, passed = _starting_point(config, resume, run_dir, job, waits)
+        folder = begin()
         data, data_notes = _ready_data(config, checkpoint, view.progress)
         config, folder_notes = with_own_checkpoints(config, folder.path, resume, job.id if job else "", checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
-        passed += data_notes + folder_notes
+        passed += [*address_notes, *data_notes, *folder_notes]
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))
         monarch_env.configure()
         view.start()
@@ -163,6 +162,32 @@ def _check_and_run(
                 return asyncio.run(_run(addressed, data, (*notes, *passed), folder, name, checkpoint, view))
         finally:
             view.stop()
+
+
+def _starting_point(
+    config: RunConfig,
+    resume: Location | None,
+    run_dir: Path | None,
+    job: JobRecord | None,
+    waits: Callable[[str], None],
+) -> tuple[RunConfig, Checkpoint | None, list[str]]:
+    """Return the config with all that it inherits, the checkpoint to go on from, and notes for the user."""
+    if resume is None:
+        refuse_step_without_run(config)
+        checkpoint = None
+        config, passed = find_initial_weights(config)
+    else:
+        if job is None and not names_checkpoint(config, resume):
+            await_orphans(config, resume, waits, SystemClock())
+        pruned = job.checkpoint_folders(run_dir.parent) if job is not None and run_dir is not None else []
+        config, checkpoint, passed = resumption(config, resume, pruned)
+    config = without_load_step(config)
+    if checkpoint is None and config.checkpoint.enable and config.checkpoint.interval >= config.training.steps:
+        passed.append(
+            f"checkpoint.interval = {config.checkpoint.interval} is not reached within training.steps = "
+            f"{config.training.steps}: no checkpoint is written but the last state"
+        )
+    return config, checkpoint, passed
 
 
 def _store_inputs(config: RunConfig, data: RunData, job: JobRecord | None, folder: run_folder.RunFolder) -> None:

@@ -2,12 +2,16 @@
 
 import json
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from elastic_train.config import RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.orchestrator import run
 from elastic_train.orchestrator.run import _with_seed
 from tests.support.programs import finished
 
@@ -95,3 +99,24 @@ def test_a_seed_that_was_given_stays() -> None:
     config = _with_seed(RunConfig())
 
     assert _with_seed(config) is config
+
+
+def test_the_imports_go_on_while_orphans_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    seen: list[str] = []
+
+    @contextmanager
+    def fork_server(*_: object) -> Iterator[None]:
+        seen.append("imports")
+        yield
+
+    def await_orphans(config: RunConfig, resume: Path, say: Callable[[str], None], clock: object) -> None:
+        say("waiting")
+        say("still waiting")
+
+    monkeypatch.setattr(run, "_fork_server", fork_server)
+    monkeypatch.setattr(run, "await_orphans", await_orphans)
+    view: Any = SimpleNamespace(progress=seen.append)
+    with pytest.raises(EnvironmentProblem, match="no such run folder"):
+        run._check_and_run(RunConfig(), (), "run", tmp_path / "run", tmp_path / "none", view, None)
+    assert seen == ["waiting", "imports", "still waiting"]
+    assert not (tmp_path / "run").exists()
