@@ -137,6 +137,10 @@ class ReplicaActorGroup:
         saved = await self._together([part.ask(part.actor.save, whole) for part in self._parts])
         return saved if isinstance(saved, ReplicaFailure) else saved[0]
 
+    async def finish_write(self) -> None:
+        """Wait for a background write, as ``ReplicaActor.finish_write`` does."""
+        await self._together([part.ask(part.actor.finish_write) for part in self._parts])
+
     async def evaluate(self) -> ReplicaFailure | None:
         """Evaluate the shared model, as ``ReplicaActor.evaluate`` does."""
         evaluated = await self._together([part.ask(part.actor.evaluate) for part in self._parts])

@@ -12,7 +12,7 @@ from typing import Any
 
 from elastic_train.config import ConfigError, EnvironmentProblem
 from elastic_train.config.fault_spec import FaultSpec
-from elastic_train.futures import cancel_all
+from elastic_train.futures import cancel_all, first_of
 from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator.control_socket import ControlServer, Reply, Request
 from elastic_train.orchestrator.drain import Drain
@@ -71,6 +71,7 @@ class OrchestrationManager:
             await self._control.start()
             self._run.folder.announce_controller(self._control.socket)
             end = await self._until(signals)
+            await first_of(asyncio.gather(*(slot.finish_write() for slot in self._slots)), signals.hurried())
         except EnvironmentProblem as problem:
             end = RunResult(status="failed", cause="config_error", reason=str(problem))
             raise

@@ -137,6 +137,8 @@ class ReplicaSlot:
             if not isinstance(outcome, ReplicaFailure):
                 self.has_left = True
                 await save_unless_safe(self._run, self._run_attempt, self)
+                if not self._is_draining():
+                    await self.finish_write()
                 if self._is_draining():
                     self.apply(Trigger.DRAINED if self.state is ReplicaState.DRAINING else Trigger.STOP)
                     return SlotEnd(state=self.state)
@@ -216,6 +218,14 @@ class ReplicaSlot:
         if isinstance(failure, str):
             raise NotWritten(failure)
         return failure is None
+
+    async def finish_write(self) -> None:
+        """After training, wait for a periodic checkpoint under way, unless the storage has a later one."""
+        is_wanted = (self.has_left or self.finished) and self.outer_step > self._run_attempt.stored_step
+        if is_wanted and self._run.config.checkpoint.enable and self._hosts.actor_group is not None:
+            with contextlib.suppress(ReplicaActorLost):
+                await self._hosts.actor_group.finish_write()
+            await self.merge_events()
 
     async def evaluate(self) -> ReplicaFailure | None:
         """Evaluate the shared model before or after training. Raise ``ReplicaActorLost`` if the actor is gone."""

@@ -161,6 +161,14 @@ class ReplicaActor(Actor):
         return answers if isinstance(answers, ReplicaFailure) else answers[0]
 
     @concurrent_endpoint
+    async def finish_write(self) -> ReplicaFailure | None:
+        """After training, wait for a background write that makes progress."""
+        if self._ranks.procs is None:
+            return None
+        answers = await self._ranks.on_all_ranks(lambda trainer: trainer.finish_write.call_one())
+        return answers if isinstance(answers, ReplicaFailure) else None
+
+    @concurrent_endpoint
     async def evaluate(self) -> ReplicaFailure | None:
         """Evaluate the shared model, before or after training."""
         answers = await self._ranks.on_all_ranks(lambda trainer: trainer.evaluate.call_one())

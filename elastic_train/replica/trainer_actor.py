@@ -114,6 +114,13 @@ class TrainerActor(Actor):
             return None
 
     @endpoint
+    def finish_write(self) -> None:
+        """Wait for a checkpoint that is being written in the background."""
+        with self._reporting():
+            assert self._trainer is not None, "build comes first"
+            self._trainer.finish_write()
+
+    @endpoint
     def evaluate(self) -> None:
         """Evaluate the shared model, before or after training."""
         with self._reporting():

@@ -16,6 +16,7 @@ from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator import last_state
 from elastic_train.orchestrator.actor_handle import ReplicaActorLost
 from elastic_train.orchestrator.manager import OrchestrationManager
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.orchestrator.run_folder import RunFolder
 from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
@@ -27,6 +28,7 @@ from tests.support.contexts import context_in
 
 END_S = 60
 CONFIG = RunConfig()
+PERIODIC = dataclasses.replace(CONFIG, checkpoint=dataclasses.replace(CONFIG.checkpoint, enable=True))
 KILLED = ReplicaFailure(cause="signal", rank=0, step=9, error="killed by SIGKILL", signal="SIGKILL")
 
 
@@ -45,6 +47,7 @@ class Actor:
         self.deaf = False
         """Whether what the replica has written cannot be read."""
         self.writes: Callable[[], Awaitable[ReplicaFailure | str | None]] | None = None
+        self.background_write: asyncio.Event | None = None
         self._endings: asyncio.Queue[TrainResult | ReplicaFailure | ReplicaActorLost] = asyncio.Queue()
 
     def ends(self, ending: TrainResult | ReplicaFailure | ReplicaActorLost) -> None:
@@ -70,6 +73,11 @@ class Actor:
     async def save(self, whole: bool) -> ReplicaFailure | str | None:
         self.asked.append("save")
         return None if self.writes is None else await self.writes()
+
+    async def finish_write(self) -> None:
+        if self.background_write is not None:
+            self.asked.append("finish_write")
+            await self.background_write.wait()
 
     async def leave(self, within_s: float) -> None:
         self.asked.append("leave")
@@ -524,5 +532,50 @@ def test_one_that_is_lost_while_it_writes_the_last_commit_gets_the_time_for_it(t
         await scene.until(lambda: "close" in scene.actor.asked)
         task.cancel()
         await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(("stored", "asked"), [(1, ["finish_write", "close"]), (2, ["close"])])
+def test_one_that_leaves_finishes_its_periodic_checkpoint_unless_a_later_one_is_there(tmp_path, stored, asked) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path, PERIODIC)
+        task = await scene.trains()
+        scene.run.run_attempt.outer_steps[1] = 2
+        scene.actor.background_write = asyncio.Event()
+        scene.actor.says("checkpoint_saved", outer_step=stored, resumable=True)
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(TrainResult.LEFT)
+        await scene.until(lambda: len(scene.actor.asked) > 2)
+        scene.actor.background_write.set()
+        await scene.until(lambda: "close" in scene.actor.asked)
+        assert scene.actor.asked[2 : 2 + len(asked)] == asked
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("is_hurried", [False, True])
+def test_the_end_of_a_run_waits_for_a_periodic_checkpoint_until_the_second_signal(tmp_path: Path, is_hurried) -> None:
+    async def play() -> None:
+        scene, signals = Scene(tmp_path, PERIODIC), ShutdownSignals()
+        manager: Any = OrchestrationManager(scene.run, "run")
+        manager._slots = [scene.slot]
+        scene.actor.background_write = asyncio.Event()
+
+        async def train(_: ShutdownSignals) -> RunResult:
+            task = await scene.trains()
+            scene.actor.says("sync_committed", outer_step=2)
+            scene.actor.ends(TrainResult.FINISHED)
+            await ended(task)
+            return RunResult(status="succeeded")
+
+        manager._until = train
+        running = asyncio.ensure_future(manager.run(signals))
+        await scene.until(lambda: len(scene.actor.asked) > 2 or running.done())
+        assert scene.actor.asked[2:] == ["finish_write"]
+        (signals._hurried if is_hurried else scene.actor.background_write).set()
+        assert (await asyncio.wait_for(running, END_S)).status == "succeeded"
 
     asyncio.run(play())

@@ -201,7 +201,7 @@ def test_whichever_process_is_killed_none_is_left(start: Start, killed: str) -> 
 
 
 def test_it_does_not_outlive_its_replica_actor_for_long(start: Start) -> None:
-    impatient = "from elastic_train.replica import rank_proxy; rank_proxy._OWNERLESS_S = 0.0; "
+    impatient = "from elastic_train.replica import rank_proxy; rank_proxy.OWNERLESS_S = 0.0; "
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
         process = start(WAIT, impatient, env={OWNER_VARIABLE: str(owner.pid)})
         ended = exits(begun(process))
