@@ -210,7 +210,7 @@ class ElasticEngine(OuterSync):
         interval, phases = self._interval, self._phases
         interval.add(trained)
         if self._pacer is not None and not phases.in_background:
-            self._ahead = self._pacer.step_ended(phases.overlap_of(self.outer_step))
+            self._ahead = self._pacer.step_ended(phases.overlap_of(self.outer_step), has_quorum=phases.request.fired)
             if self._ahead is not None:
                 return
         if self._early and not phases.in_background:
@@ -350,7 +350,8 @@ class ElasticEngine(OuterSync):
 
     def _wait_for_quorum(self, began: float, *, is_retry: bool) -> Sync | None:
         """Return None once the quorum is ready, or a ``Sync`` after catching up with a peer that got ahead."""
-        self._waiter.start(FAST_POLL_S if is_retry else SLOW_POLL_S)
+        # No quorum waits for a joiner, which may have just missed one.
+        self._waiter.start(FAST_POLL_S if is_retry or self._interval.is_hurried else SLOW_POLL_S)
         end = began + self._config.quorum_timeout_s
         try:
             while True:

@@ -454,9 +454,11 @@ class Interval:
         if trained.labels is not None:
             self._unsummed.append(step)
         self.lr_sums = [lr_sum + trained.lr for lr_sum in self.lr_sums]
-        self._seconds += trained.seconds
-        self._timed += 1
-        self.pace_s = self.step_s
+        # An incarnation's first step compiles, allocates and opens the data, so it predicts no other.
+        if self.tokens > trained.tokens:
+            self._seconds += trained.seconds
+            self._timed += 1
+            self.pace_s = self.step_s
         if trained.loss is not None:
             self._losses.append((trained.loss, step))
         if trained.grad_norm is not None:

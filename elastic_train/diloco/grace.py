@@ -5,6 +5,7 @@ The registry ends the wait (``lighthouse/grace_window.py``). ``docs/diloco.md`` 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 
 from elastic_train.diloco.engine import Interval
@@ -12,6 +13,9 @@ from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import NO_PEER, Peers, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import MemberReport, MemberStatus, classify
+
+_MARGIN = 0.25
+"""Of an inner step: how much earlier than its peers a joiner plans to arrive."""
 
 
 class EmptyInterval(RuntimeError):
@@ -70,10 +74,12 @@ class Pacer:
         self._peer_endpoint = peer_endpoint
         self._has_rejoined = False
         """Whether it has loaded a peer's state since its last commit."""
+        self._peers_sync: tuple[float, float] | None = None
+        """From then on, on rank 0: when the peers reach their sync (monotonic clock), and their seconds per step."""
 
     def committed(self, step_s: Sequence[float], quotas: Sequence[int], mine: int, overlap: int) -> None:
         """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
-        interval, self._has_rejoined = self._interval, False
+        interval, self._has_rejoined, self._peers_sync = self._interval, False, None
         steps = steps_in_time(step_s, quotas, mine, overlap=overlap, grace_s=self._grace_s)
         if steps is not None:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
@@ -87,28 +93,41 @@ class Pacer:
         if interval.is_hurried and interval.schedule.quota(interval.outer_step) and is_idle(rows, slot):
             raise EmptyInterval("no participant has trained since the last commit")
 
-    def step_ended(self, overlap: int) -> PeerState | None:
-        """Return a peer that has gone on without this replica, if one has reported so."""
+    def step_ended(self, overlap: int, *, has_quorum: bool) -> PeerState | None:
+        """Return a peer that has gone on without this replica, if one has reported so.
+
+        The interval after a peer's state ends here if no further step fits, or if its request has got a quorum.
+        """
         self._show(overlap)
         at_least, found = self._interval.outer_step + 1, None
         if self._control.rank == 0 and self._peers.is_reported(at_least):
             found = self._peers.newest(at_least)
-        ahead = PeerState.from_ints(self._control.broadcast((found or NO_PEER).to_ints()).wait())
+        is_timed = self._interval.is_hurried and self._peers_sync is not None
+        is_over = is_timed and (has_quorum or not self._steps_that_fit())
+        ends, *row = self._control.broadcast([int(is_over), *(found or NO_PEER).to_ints()]).wait()
+        if ends:
+            self._interval.end_after(0)
+        ahead = PeerState.from_ints(row)
         return ahead if ahead != NO_PEER else None
 
     def rejoined(self, *, has_requested: bool) -> None:
         """After loading a peer's state, end the interval before the peers end theirs: they will not wait.
 
-        It gets no inner step if a quorum may come at any time, or if the last such estimate has failed.
+        It gets no inner step if the last such estimate has failed, unless a pending request keeps its place.
         """
-        interval, steps = self._interval, 0
-        if self._control.rank == 0 and not (has_requested or self._has_rejoined):
-            left_s, step_s = self._peers.time_to_sync(interval.outer_step)
-            # One step less, for jitter.
-            steps = max(0, int(left_s / max(step_s, interval.pace_s)) - 1) if step_s else 0
-        interval.hurry(self._control.broadcast([steps]).wait()[0])
+        self._peers_sync = None
+        if self._control.rank == 0 and (has_requested or not self._has_rejoined):
+            left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
+            self._peers_sync = (time.monotonic() + left_s, step_s) if step_s else None
+        self._interval.hurry(self._control.broadcast([self._steps_that_fit()]).wait()[0])
         self._has_rejoined = True
         self._peer_endpoint.set_at_sync(has_requested)
+
+    def _steps_that_fit(self) -> int:
+        if self._peers_sync is None:
+            return 0
+        at, step_s = self._peers_sync
+        return max(0, int((at - time.monotonic()) / max(step_s, self._interval.pace_s) - _MARGIN))
 
     def _show(self, overlap: int) -> None:
         interval = self._interval

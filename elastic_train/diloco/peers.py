@@ -233,7 +233,7 @@ class Peers:
         for slot in _some([slot for slot in voters if slot in known], _ASKED):
             status = self._client.replica_status(known[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")
-            if status.get("outer_step") == outer_step and type(left_us) is int and type(step_us) is int:
+            if status.get("outer_step") == outer_step and type(left_us) is type(step_us) is int and step_us:
                 return left_us / 1e6, step_us / 1e6
         return 0.0, 0.0
 

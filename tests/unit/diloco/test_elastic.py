@@ -1055,6 +1055,8 @@ def test_the_wait_for_absent_members_ends_when_a_majority_has_arrived() -> None:
 def test_a_joiner_that_is_left_alone_trains_before_it_commits() -> None:
     with world(1, GRACE) as run:
         run.interval()
+        # No inner step fits before this replica's sync.
+        run.replicas[0].train(1.0, steps=1)
         joiner = run.add()
         joiner.engine.join()
         joiner.engine.settled()

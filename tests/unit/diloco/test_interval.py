@@ -110,7 +110,8 @@ def test_means_are_those_since_the_last_outer_step(interval: Interval) -> None:
     interval.add(Trained(tokens=10, seconds=4.0, loss=torch.tensor(6.0)))
     interval.add(Trained(tokens=5, seconds=4.0))
 
-    assert means(interval) == (3.0, (30 * 2.0 + 10 * 6.0) / 40, 0.5)
+    # The incarnation's first step is not timed.
+    assert means(interval) == (4.0, (30 * 2.0 + 10 * 6.0) / 40, 0.5)
 
     interval.begin(1)
 
