@@ -117,11 +117,11 @@ class Restorer:
                 return run_attempt.restore_request
             if not run_attempt.holders and await self._is_lost(run_attempt) and (why := self._why_lost()) is not None:
                 return why
-            if run_attempt.is_outdated:
+            if run_attempt.is_outdated():
                 await self._merge_all()
                 # Late survivors would train a second model beside the stored one.
                 lost = f"outer step {run_attempt.stored_step}"
-                if run_attempt.is_outdated and (why := self._why_lost(lost)) is not None:
+                if run_attempt.is_outdated() and (why := self._why_lost(lost)) is not None:
                     run_attempt.ask_to_restore(why)
 
     async def _save_last_commit(self, run_attempt: RunAttempt) -> None:

@@ -149,9 +149,8 @@ class RunAttempt:
         """The newest outer step that a run could resume from."""
         return max(self.began_at, self.saved_step)
 
-    @property
     def is_outdated(self) -> bool:
-        """Whether replicas hold a state, but all an older one than the storage."""
+        """Return whether replicas hold a state, but all an older one than the storage."""
         steps = [self.outer_steps.get(slot, self.began_at) for slot in self.holders]
         return bool(steps) and max(steps) < self.stored_step
 
