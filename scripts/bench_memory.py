@@ -40,13 +40,13 @@ class Month:
         if LOADS[load].is_of_run:
             return _DAYS * float(getattr(self, load)) / (self.hosts if role.startswith(STRUCK) else 1)
         step_s = self.step_s if role == "rank" else self.step_s * self.log_freq
-        period_s = {"seconds": 1.0, "steps": step_s, "syncs": self.sync_s}[load]
+        period_s = {"steps": step_s, "syncs": self.sync_s}.get(load, 1.0)
         return _DAYS * 24 * 3600 / period_s * (self.hosts if role in SHARED else 1)
 
 
 @click.command(context_settings=CONTEXT)
 @click.option("--load", "loads", multiple=True, type=click.Choice(list(LOADS)), help="Repeat it for several; else all.")
-@click.option("--seconds", default=170.0, show_default=True, type=_POSITIVE, help="For each load.")
+@click.option("--seconds", default=150.0, show_default=True, type=_POSITIVE, help="For each load.")
 @click.option("--hosts", default=32, show_default=True, type=click.IntRange(min=1), help="In the month.")
 @click.option("--step_s", default=1.0, show_default=True, type=_POSITIVE, help="In the month.")
 @click.option("--log_freq", default=10, show_default=True, type=click.IntRange(min=1), help="In the month.")
@@ -65,12 +65,13 @@ def bench_memory(
 
     \b
     The loads, and what they count:
-    seconds     of a host, with heartbeats, pings and probes up to 300 times as often
-    steps       inner steps of a replica, all logged, without a pause; a sync after 20
-    syncs       of a replica, after each step
-    checkpoints with an evaluation, after every fourth step
-    restarts    of a killed rank, in place
-    new_hosts   in place of a killed one
+    host_seconds  of a host, with the controller's heartbeats and reads as often as the processors allow
+    rank_seconds  likewise, with the heartbeats to the Lighthouse; other timers run 12 times as fast in both
+    steps         inner steps of a replica, all logged, without a pause; a sync after 20
+    syncs         of a replica, after each step
+    checkpoints   with an evaluation, after every fourth step
+    restarts      of a killed rank, in place
+    new_hosts     in place of a killed one
 
     \b
     What the worst process of a role gains with each repetition, each with its error at 95 %:

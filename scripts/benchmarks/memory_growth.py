@@ -11,10 +11,10 @@ import statistics
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -46,7 +46,7 @@ _SAVING = (
 )
 _WAIT_S = 300.0
 _SAMPLE_S = 0.5
-_WARM_UP = 0.25
+_WARM_UP = 1 / 3
 """The share of the time that is not measured: caches fill in it."""
 _STUDENT = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)
 """Student's t for 95 %, from one degree of freedom on."""
@@ -75,8 +75,8 @@ class Load:
     """Lets it happen once more to replica 1, and waits for the recovery."""
     is_of_run: bool = False
     """Whether each repetition concerns every process, on whichever host it happens."""
-    speedup: float = 1.0
-    """Of the timers. Then each process counts by its slowest loop."""
+    loops: Mapping[str, int] = field(default_factory=dict)
+    """Those to hasten most, with the hosts that one of them serves. Then time is counted, by the slowest loop."""
     roles: tuple[str, ...] = ()
     """Those that take part in it; empty: all."""
 
@@ -121,7 +121,18 @@ def _failures(run: LaunchedRun) -> int:
 _TRAINING = ("controller", "replica_actor", "rank")
 _ALL = (*_TRAINING, "lighthouse")
 LOADS = {
-    "seconds": Load(flags=_pace(10, 0.3), count=lambda _: 0, speedup=300, roles=_ALL),
+    "host_seconds": Load(
+        flags=_pace(10, 0.5),
+        count=lambda _: 0,
+        loops=dict.fromkeys(("HostMonitor._silent", "OrchestrationManager._keep_merging", "WorkerLink._beat"), 1),
+        roles=("controller", "replica_actor"),
+    ),
+    "rank_seconds": Load(
+        flags=_pace(10, 0.5),
+        count=lambda _: 0,
+        loops={"RegistryHeartbeat._run": 1, "HeartbeatRelay._send": HOSTS},
+        roles=("lighthouse", "replica_actor", "rank"),
+    ),
     "steps": Load(flags=_pace(20, 0, gc_freq=20), count=_steps, roles=_TRAINING),
     "syncs": Load(flags=_pace(1, 0, gc_freq=5), count=lambda run: _count(run, "sync_committed"), roles=_ALL),
     "checkpoints": Load(
@@ -154,7 +165,7 @@ def measure(load: Load, seconds: float, run_dir: Path, flags: Sequence[str] = ()
                 if run.process.poll() is not None:
                     raise TimeoutError(f"the run ended:\n{run.tail()}")
                 count = load.count(run)
-                answers = {process: pool.submit(take_sample, process, Path(probes), load.speedup) for process in roles}
+                answers = {process: pool.submit(take_sample, process, Path(probes), load.loops) for process in roles}
                 for process, answer in answers.items():
                     if (sample := answer.result()) and is_warm:
                         samples[roles[process], process.pid].append(sample | {"count": count})
@@ -180,7 +191,7 @@ def growth(samples: Mapping[tuple[str, int], Sequence[Sample]], load: Load) -> d
     found: dict[str, dict[str, Any]] = {}
     for (role, _), rows in samples.items():
         sharing = 1 if load.is_of_run or role in SHARED else HOSTS
-        counts = _seconds(rows, role) if load.speedup > 1 else [row["count"] / sharing for row in rows]
+        counts = _seconds(rows, role, load) if load.loops else [row["count"] / sharing for row in rows]
         if len(set(counts)) < _FEWEST:
             continue
         of_role = found.setdefault(role, {"count": round(counts[-1] - counts[0])})
@@ -202,20 +213,18 @@ def fit(counts: Sequence[float], sizes: Sequence[float]) -> Slope:
     return Slope(round(slope, 4), round(error, 4))
 
 
-def _seconds(rows: Sequence[Sample], role: str) -> list[float]:
+def _seconds(rows: Sequence[Sample], role: str, load: Load) -> list[float]:
     """Return the seconds by the slowest of a process's steady loops; for a shared one, those of all hosts together."""
-    weights = dict.fromkeys(rows[-1]["slept"], 1)
-    if role in SHARED:
-        weights = dict.fromkeys(memory_probe.OF_HOSTS, 1) | {memory_probe.RELAY: HOSTS}
+    weights = load.loops if role in SHARED else dict.fromkeys(rows[-1]["slept"], 1)
     loops = ([weight * row["slept"].get(name, 0.0) for row in rows] for name, weight in weights.items())
     steady = (loop for loop in loops if sum(a < b for a, b in pairwise(loop)) > len(loop) / 2)
     return min(steady, key=lambda loop: loop[-1] - loop[0], default=[])
 
 
-def take_sample(process: psutil.Process, probes: Path, speedup: float) -> Sample:
+def take_sample(process: psutil.Process, probes: Path, loops: Collection[str] = ()) -> Sample:
     """Return what a process holds now; nothing if it has ended."""
     with suppress(psutil.NoSuchProcess, OSError):
-        if (probed := memory_probe.ask(probes, process.pid, speedup)) is not None:
+        if (probed := memory_probe.ask(probes, process.pid, loops)) is not None:
             memory = process.memory_info()
             return probed | {
                 # Without mapped files. A fork's copy of a page changes nothing in it.

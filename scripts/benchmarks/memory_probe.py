@@ -16,7 +16,7 @@ import socket
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -43,14 +43,10 @@ _PERIODIC = frozenset(
 )
 """The threads whose ``Event.wait`` is a period. Elsewhere it is a timeout."""
 
-OF_HOSTS = frozenset(
-    {"HostMonitor._silent", "OrchestrationManager._keep_merging", "WorkerLink._beat", "RegistryHeartbeat._run"}
-)
-"""The loops by which each host keeps a shared process busy."""
-RELAY = "HeartbeatRelay._send"
-"""The Lighthouse's loop, which serves all hosts at once."""
-_OTHERS_SHARE = 0.1
-"""Of the speedup, for all other loops. Their number in a process does not grow with the hosts."""
+_FAST = 300
+"""The speedup of the loops that a load names. The processors limit them first."""
+_BRISK = 12
+"""That of all other loops. Their number in a process does not grow with the hosts."""
 
 _slept: dict[str, float] = defaultdict(float)
 """The seconds that each hastened loop believes to have slept."""
@@ -60,16 +56,16 @@ class _Mallinfo(ctypes.Structure):
     _fields_ = [(name, ctypes.c_size_t) for name in "a b c d mapped f g in_use i j".split()]  # noqa: SIM905
 
 
-def ask(folder: Path, pid: int, speedup: float = 1.0) -> dict[str, Any] | None:
+def ask(folder: Path, pid: int, loops: Collection[str] = ()) -> dict[str, Any] | None:
     """Return a process's ``allocated`` bytes and what its loops have ``slept``; None if it has no probe, or has ended.
 
     Args:
-        speedup: of its timers, from the first question on. Timeouts stay as they are, so nothing fails of the haste.
+        loops: those to hasten most, from the first question on; empty: hasten none. Timeouts stay as they are.
     """
     with suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(_ANSWER_S)
         connection.connect(str(folder / str(pid)))
-        connection.sendall(str(speedup).encode())
+        connection.sendall(json.dumps(list(loops)).encode())
         with connection.makefile("rb") as answer:
             return dict(json.load(answer))
     return None
@@ -96,13 +92,13 @@ def _serve(listener: socket.socket) -> None:
     is_first = True
     while True:
         with suppress(OSError), listener.accept()[0] as connection:
-            speedup = float(connection.recv(64))
+            loops = json.loads(connection.recv(1024))
             if is_first:
                 # Otherwise each collection would hold up the process for a tenth of a second.
                 gc.freeze()
                 _set(_SMALL)
-                if speedup > 1:
-                    _hasten(speedup)
+                if loops:
+                    _hasten(loops)
                 is_first = False
             connection.sendall(json.dumps({"allocated": _without_garbage(allocated), "slept": dict(_slept)}).encode())
 
@@ -130,14 +126,14 @@ def _set(constants: Mapping[str, Mapping[str, float]]) -> None:
         vars(sys.modules[module]).update(constants[module])
 
 
-def _hasten(speedup: float) -> None:
+def _hasten(loops: Collection[str]) -> None:
     import asyncio
 
     sleep, wait = asyncio.sleep, threading.Event.wait
 
     def shortened(loop: str, seconds: float) -> float:
         _slept[loop] += seconds
-        return seconds / speedup / (1 if loop in OF_HOSTS or loop == RELAY else _OTHERS_SHARE)
+        return seconds / (_FAST if loop in loops else _BRISK)
 
     def short_sleep(delay: float, result: object = None) -> Any:
         return sleep(shortened(sys._getframe(1).f_code.co_qualname, delay), result)

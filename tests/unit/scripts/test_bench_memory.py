@@ -19,7 +19,7 @@ sitecustomize.start()
 kept = None
 print(flush=True)
 for line in sys.stdin:
-    for _ in range(100):
+    for _ in range(1000):
         garbage = [bytearray(5000)]
         garbage.append(garbage)
         if sys.argv[1] == "leaks":
@@ -34,10 +34,10 @@ def test_one_small_object_is_seen_in_a_real_process_beside_a_hundred_times_more_
         command = [*probed(Path(name)), sys.executable, "-c", _WORKER, kind]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as worker:
             rows = []
-            for count in range(0, 3000, 100):
+            for count in range(0, 30_000, 1000):
                 worker.stdin.write(b"\n" if count else b"")
                 worker.stdout.readline()
-                rows.append(take_sample(psutil.Process(worker.pid), Path(name), 1) | {"count": count})
+                rows.append(take_sample(psutil.Process(worker.pid), Path(name)) | {"count": count})
 
     found = growth({("controller", worker.pid): rows[5:]}, LOADS["syncs"])["controller"]
 
@@ -69,14 +69,14 @@ def test_a_slope_is_of_the_worst_process_and_for_each_repetition_that_concerns_i
 def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
     rows = [{"allocated": 60 * n, "slept": {"fast": 30 * n, "slow": 20 * n, "once": min(n, 1)}} for n in range(10)]
 
-    assert growth({("rank", 1): rows}, LOADS["seconds"]) == {"rank": {"count": 180, "allocated": (3, 0)}}
+    assert growth({("rank", 1): rows}, LOADS["rank_seconds"]) == {"rank": {"count": 180, "allocated": (3, 0)}}
 
 
 def test_the_controller_counts_the_seconds_of_its_hosts() -> None:
     slept = {"HostMonitor._silent": 20, "WorkerLink._beat": 30, "HostChanges.keep": 2}
     rows = [{"allocated": 60 * n, "slept": {loop: n * each for loop, each in slept.items()}} for n in range(10)]
 
-    assert growth({("controller", 1): rows}, LOADS["seconds"])["controller"]["allocated"] == (3, 0)
+    assert growth({("controller", 1): rows}, LOADS["host_seconds"])["controller"]["allocated"] == (3, 0)
 
 
 def _slopes(**roles: tuple[float, float]) -> dict[str, dict[str, Slope]]:
