@@ -102,7 +102,7 @@ class World:
         self._released = False
         self._is_stopping = False
         self._lost: dict[tuple[int, int], int] = {}
-        """By slot and incarnation that an outage has killed: the newest outer step of a survivor."""
+        """By slot and incarnation that has not outlived an outage: the newest outer step of a survivor."""
         self._lighthouse_ended = spec.lighthouse_ends_at is None
         self._outage_ends = (spec.outages_at, math.inf)
         """At this outer step, or at this time."""
@@ -211,7 +211,7 @@ class World:
         for process in (process for slot in outage.killed for process in self._replicas[slot].processes.values()):
             process.kill()
         for slot in outage.killed:
-            self._lost[slot, self._replicas[slot].incarnation] = kept
+            self._lost |= {(slot, number): kept for number in range(self._replicas[slot].incarnation + 1)}
             self._handle_death(slot, is_planned=True)
         if outage.restarts_lighthouse:
             self._lighthouse.kill_and_start()
