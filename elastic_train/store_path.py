@@ -244,8 +244,8 @@ class StorePath:
             return None
 
     def _ask(self, request: Callable[[Any], T]) -> T:
-        """Make a request, again and again while the store is away."""
-        has_warned = False
+        """Make a request, again and again while the store is away. After a refusal, once more with a new client."""
+        has_warned = is_renewed = False
         while True:
             try:
                 return request(_client(self.scheme))
@@ -256,7 +256,15 @@ class StorePath:
                         raise self._missing() from None
                     if isinstance(error, FileExistsError) or status == 412:
                         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self)) from None
-                    raise self._refusal(error) from None
+                    if is_renewed:
+                        raise self._refusal(error) from None
+                    # A client reads files of credentials only once, and they may have been replaced since.
+                    with _CLIENTS_LOCK:
+                        _client_of.cache_clear()
+                    is_renewed = True
+                    continue
+                # Credentials may also expire during an outage.
+                is_renewed = False
                 if not has_warned:
                     has_warned = True
                     logger.warning("waiting for the store of %s: %s", self, _described(error))

@@ -1,9 +1,13 @@
 """URLs of object stores, and what needs no server. tests/clusters/test_object_store.py has a real one."""
 
 import errno
+import os
 import pickle
+import re
 import subprocess
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import aiohttp
@@ -110,7 +114,7 @@ def answer(status, code):
     ],
 )
 def test_only_a_missing_object_is_missing(error, outcome, monkeypatch, caplog):
-    errors = [error]
+    errors = [error, error]
 
     class Client:
         def cat_file(self, key, start, end):
@@ -126,3 +130,47 @@ def test_only_a_missing_object_is_missing(error, outcome, monkeypatch, caplog):
         found = type(raised)
 
     assert (found, "hunter2" in caplog.text) == (outcome, False)
+
+
+class OneKey(BaseHTTPRequestHandler):
+    """An S3 server that accepts what is signed with its current key."""
+
+    def do_PUT(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        is_valid = re.search(r"Credential=(\w+)", self.headers["Authorization"])[1] == self.server.key
+        body = b"" if is_valid else b"<Error><Code>ExpiredToken</Code><Message>expired</Message></Error>"
+        self.send_response(200 if is_valid else 400)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    protocol_version = "HTTP/1.1"
+
+
+def test_renewed_credentials_are_read(tmp_path, monkeypatch):
+    server, file = ThreadingHTTPServer(("127.0.0.1", 0), OneKey), tmp_path / "credentials"
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+        monkeypatch.delenv(name)
+    for name, value in {
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}",
+        "AWS_SHARED_CREDENTIALS_FILE": str(file),
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_CONFIG_FILE": os.devnull,
+        "BOTO_CONFIG": os.devnull,
+        "no_proxy": "127.0.0.1",
+    }.items():
+        monkeypatch.setenv(name, value)
+    store_path._client_of.cache_clear()
+    try:
+        for server.key in ("FIRST", "SECOND"):
+            file.write_text(f"[default]\naws_access_key_id={server.key}\naws_secret_access_key=x\n")
+            StorePath("s3", "bucket/key").write_bytes(b"x")
+        server.key = "THIRD"
+        with pytest.raises(StoreRefused, match="ExpiredToken"):
+            StorePath("s3", "bucket/key").write_bytes(b"x")
+    finally:
+        store_path._client_of.cache_clear()
+        server.shutdown()
+        server.server_close()
