@@ -34,6 +34,8 @@ _TAGGED = re.compile(r".+\.replica_([0-9]+)-[0-9]+-[0-9]+")
 _LONGEST_HOLE = 4096
 _MISSED_PULSES = 4
 """After so many, a writer is dead."""
+_EXCUSED_READS = 8
+"""How many slow reads count as a pulse. On storage that is always slow, a dead writer must not hold up the next."""
 
 
 @dataclass(frozen=True)
@@ -138,10 +140,21 @@ def pulses(folder: Location, slot: int | None = None) -> dict[str, bytes]:
 
 def await_writers(folder: Location, slot: int, *, but: Location, pulse_s: float) -> None:
     """Return once no write of a slot is alive, ``but`` the one with this pulse file."""
-    before = None
-    while (now := {name: beat for name, beat in pulses(folder, slot).items() if name != but.name}) and now != before:
-        before = now
-        time.sleep(_MISSED_PULSES * pulse_s)
+    before, missed, excused = None, 0, 0
+    while True:
+        began = time.monotonic()
+        now = {name: beat for name, beat in pulses(folder, slot).items() if name != but.name}
+        if now != before:
+            before, missed, excused = now, 0, 0
+        elif time.monotonic() - began > pulse_s and excused < _EXCUSED_READS:
+            # A stall that held this read up has held up the writer too.
+            missed, excused = 0, excused + 1
+        else:
+            missed += 1
+        if not now or missed == _MISSED_PULSES:
+            return
+        # Read at every pulse, so that no stall passes unseen.
+        time.sleep(pulse_s)
 
 
 def clear_stagings(folder: Location, slot: int | None = None, *, but: Location | None = None) -> None:
