@@ -12,6 +12,7 @@ from elastic_train import lineage
 from elastic_train.config import RunConfig, digest
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.data.run_data import RunData
+from elastic_train.futures import from_storage
 from elastic_train.learning import Earlier, Subject
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.replica.checkpoint.storage import Checkpoint
@@ -40,7 +41,7 @@ async def log_start(run: RunContext, name: str) -> None:
     def say(text: str) -> None:
         loop.call_soon_threadsafe(lambda: run.log.emit("note", text=text))
 
-    begins = await asyncio.to_thread(beginning, config, checkpoint, say)
+    begins = await from_storage(beginning, config, checkpoint, say)
     subject = replace(begins.subject, held_out_key=_held_out_key(config, run.data))
     run.log.emit(
         "run_started",

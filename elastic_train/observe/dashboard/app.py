@@ -23,6 +23,7 @@ from prometheus_client.exposition import choose_encoder
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.config.fault_spec import KINDS, POINTS
+from elastic_train.futures import from_storage
 from elastic_train.observe import palette, vocabulary
 from elastic_train.observe.dashboard.access import Access
 from elastic_train.observe.dashboard.page_state import Message, PageState
@@ -239,7 +240,7 @@ class Dashboard:
         except (ValueError, LookupError, RecursionError) as error:
             return _refused(400, f"invalid request: {error}")
         try:
-            reply = await asyncio.to_thread(self._ask, self._run_dir, body)
+            reply = await from_storage(self._ask, self._run_dir, body)
         except EnvironmentProblem as problem:
             return _refused(503, str(problem))
         return web.json_response(reply, status=200 if reply["ok"] else 409)

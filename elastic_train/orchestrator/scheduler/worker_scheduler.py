@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.config import RunConfig
+from elastic_train.futures import from_storage
 from elastic_train.orchestrator.certificates import Authority, authority_of
 from elastic_train.orchestrator.scheduler.interface import (
     Allocation,
@@ -149,9 +150,9 @@ class RemoteWorker:
 
     async def _last_log_line(self, relay: Relay) -> str:
         # The relay's end shows that the disk answers.
-        if not await asyncio.to_thread(relay.wait, _LOG_WAIT_S) or relay.has_failed:
+        if not await from_storage(relay.wait, _LOG_WAIT_S) or relay.has_failed:
             return ""
-        tail = await asyncio.to_thread(_tail, self._log)
+        tail = await from_storage(_tail, self._log)
         lines = tail.decode(errors="replace").strip().splitlines()
         return f": {lines[-1]}" if lines else ""
 

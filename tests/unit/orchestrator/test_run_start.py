@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import threading
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path
@@ -223,3 +224,12 @@ def test_the_logs_of_the_second_release_are_followed_from_folder_to_folder(tmp_p
     assert last.tokens_in_model == last.tokens_planned == 40 * 2 + 30 + 80 * 3
     assert headline.held_out(last) == "held-out loss fell from 10.0000 at the start to 4.0000 at step 150"
     assert last.learning.subject.weights == "random"
+
+
+def test_the_earlier_log_is_read_in_a_thread_that_nothing_else_waits_for(tmp_path: Path, monkeypatch) -> None:
+    threads = []
+    monkeypatch.setattr("elastic_train.lineage.state_beside", lambda *_: threads.append(threading.current_thread()))
+
+    train(tmp_path / "b", config_of(20), resume=(tmp_path / "a", 10))
+
+    assert threads[0].daemon
