@@ -48,6 +48,10 @@ class FolderOwner(NamedTuple):
     began_from: str = ""
     """The checkpoint that it resumed; empty: none."""
     began_step: int = 0
+    ancestors: tuple[str, ...] = ()
+    """The folders below ``base`` of all runs that led to it; "" is ``base``. The user may delete any of them."""
+    job_dir: str = ""
+    """The first run folder of its job."""
 
 
 def take_folder(folder: Location, owner: FolderOwner) -> bool:

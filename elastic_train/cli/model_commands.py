@@ -107,12 +107,15 @@ def _run_and_step(named: Location, step: int | None) -> tuple[Location, int | No
 
         return find_run(named), step
 
-    from elastic_train.orchestrator.store_runs import continuations
+    from elastic_train.orchestrator.store_runs import continuations, refuse_ambiguous
     from elastic_train.replica.checkpoint.storage import RUN_FILES, checkpoint_path, step_folders, step_in_name
 
     named.require()
     if (its_step := step_in_name(named)) is not None:
         return named.parent / RUN_FILES, its_step if step is None else step
+    if named.name == RUN_FILES:
+        return named, step
+    refuse_ambiguous(named)
 
     def has_it(folder: StorePath) -> bool:
         found = step_folders(folder)

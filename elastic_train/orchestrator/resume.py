@@ -16,7 +16,8 @@ from elastic_train.data.run_data import DATA_FILE
 from elastic_train.lineage import FolderOwner, owner_of, take_folder
 from elastic_train.orchestrator.checkpoint_history import history, is_checkpoint, listed, resumed_run, stored_settings
 from elastic_train.orchestrator.resume_notes import resume_notes
-from elastic_train.orchestrator.store_runs import take_store_folder
+from elastic_train.orchestrator.store_runs import refuse_ambiguous, take_store_folder
+from elastic_train.replica.checkpoint.job_record import JobRecord
 from elastic_train.replica.checkpoint.storage import (
     Checkpoint,
     CorruptCheckpoint,
@@ -57,12 +58,14 @@ def find_checkpoint(config: RunConfig, resume: Location) -> tuple[Checkpoint, li
 
     Raises:
         ConfigError: the checkpoint does not match this config.
-        EnvironmentProblem: there is none, or the named one is damaged or holds only weights.
+        EnvironmentProblem: there is none, the named one is damaged or holds only weights, or a URL is ambiguous.
     """
     if not resume.is_dir() and not (is_checkpoint(resume) and resume.parent.is_dir()):
         raise EnvironmentProblem(f"{resume}: there is no such run folder or checkpoint to resume from")
     if config.diloco.engine != "elastic":
         raise ConfigError(f'--resume needs diloco.engine = "elastic", not "{config.diloco.engine}"')
+    if isinstance(resume, StorePath) and not is_checkpoint(resume):
+        refuse_ambiguous(resume)
     if not names_checkpoint(config, resume):
         return newest_checkpoint(config, resume, (path for _, path in history(resume, config.checkpoint.folder)))
     checkpoint = _named_checkpoint(config, resume)
@@ -171,17 +174,21 @@ def toml_without(config: RunConfig, keys: Collection[str]) -> str:
 
 
 def with_own_checkpoints(
-    config: RunConfig, run_dir: Path, resume: Location | None, job: str = "", checkpoint: Checkpoint | None = None
+    config: RunConfig,
+    run_dir: Path,
+    resume: Location | None,
+    job: JobRecord | None = None,
+    checkpoint: Checkpoint | None = None,
 ) -> tuple[RunConfig, list[str]]:
     """Take a ``checkpoint.folder`` that no other run has. Return the config with it, and a note if that is another one.
 
     Runs share a folder if its path is absolute, or a URL. One would prune the other's checkpoints, and restore them.
 
     Args:
-        job: the id of the run's job.
         checkpoint: the one that the run resumes.
     """
-    wanted, owner = location(config.checkpoint.folder), FolderOwner(run_dir=str(run_dir.resolve()), job=job)
+    wanted = location(config.checkpoint.folder)
+    owner = FolderOwner(run_dir=str(run_dir.resolve()), job=job.id if job else "", job_dir=job.first if job else "")
     if isinstance(wanted, StorePath):
         return take_store_folder(config, wanted, owner, checkpoint, SystemClock())
 

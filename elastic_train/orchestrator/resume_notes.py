@@ -71,9 +71,10 @@ def _schedule_notes(config: RunConfig, checkpoint: Checkpoint) -> Iterator[str]:
 def _staying_notes(folders: list[Location]) -> Iterator[str]:
     for folder in folders[:_NAMED]:
         steps = listed(step for step, _ in checkpoints_in(folder))
+        # The folder itself may also hold those of later runs.
         yield (
             f"{folder} keeps its checkpoints (step {steps}; {megabytes(_size(folder))}): "
-            "checkpoint.keep_latest_k does not count them, so delete them once you no longer need them"
+            f"checkpoint.keep_latest_k does not count them, so delete {folder / 'step-*'} once you no longer need them"
         )
     if others := folders[_NAMED:]:
         yield f"{len(others)} more of the earlier runs keep {megabytes(sum(map(_size, others)))} of checkpoints"

@@ -146,7 +146,7 @@ def _check_and_run(
         config, checkpoint, passed = _starting_point(config, resume, run_dir, job, waits)
         folder = begin()
         data, data_notes = _ready_data(config, checkpoint, view.progress)
-        config, folder_notes = with_own_checkpoints(config, folder.path, resume, job.id if job else "", checkpoint)
+        config, folder_notes = with_own_checkpoints(config, folder.path, resume, job, checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)
         passed += [*address_notes, *data_notes, *folder_notes]
         run_folder.create(config, name, folder.path, partial(_store_inputs, config, data, job))

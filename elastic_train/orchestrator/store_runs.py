@@ -10,11 +10,11 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import replace
-from itertools import count
+from itertools import count, takewhile
 from pathlib import Path
 
 from elastic_train.clock import Clock
-from elastic_train.config import RunConfig
+from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.config.path_keys import store_schemes
 from elastic_train.data.run_data import DATA_FILE
 from elastic_train.data.tokenizer import FOLDER as TOKENIZER
@@ -28,9 +28,10 @@ from elastic_train.replica.checkpoint.storage import (
     step_folders,
     step_in_name,
 )
-from elastic_train.store_path import CLIENT_VARIABLES, StorePath, location
+from elastic_train.store_path import CLIENT_VARIABLES, Location, StorePath, location
 
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]")
+_LIKE_A_STEP = re.compile(r"^(?=step(-|$))")
 
 
 def require_store(config: RunConfig, *, writes: bool) -> None:
@@ -71,10 +72,11 @@ def take_store_folder(
         t=max(clock.now(), *(other.t + 1 for other in runs.values()), 0.0),
         began_from="" if checkpoint is None else str(checkpoint.path),
         began_step=0 if checkpoint is None else checkpoint.facts.step,
+        ancestors=() if checkpoint is None else _line_to(checkpoint.path.parent, base, runs),
     )
     if not step_folders(wanted) and take_folder(wanted, owner):
         return config, []
-    name = _NOT_IN_A_NAME.sub("_", Path(owner.run_dir).name)
+    name = _LIKE_A_STEP.sub("_", _NOT_IN_A_NAME.sub("_", Path(owner.run_dir).name))
     folders = (base / (name if number == 1 else f"{name}-{number}") for number in count(1))
     own = next(each for each in folders if _may_hold_run(each) and not each.exists() and take_folder(each, owner))
     note = f"{wanted} is the checkpoint folder of another run: this run writes its own to {own}"
@@ -92,12 +94,31 @@ def publish_run_files(config: RunConfig, run_dir: Path) -> None:
 
 
 def continuations(folder: StorePath) -> list[StorePath]:
-    """Return the folders of the runs that went on from a folder, or from one of those, newest first; then itself."""
-    found = [folder]
-    for other, owner in reversed(_runs_at(folder).items()):
-        if owner.began_from and location(owner.began_from).parent in found:
-            found.insert(0, other)
-    return found
+    """Return the folders of the run that a folder names and of those that went on from it, newest first.
+
+    The URL that the runs were given names the first of them that led to a checkpoint, or else the newest.
+    """
+    runs = _runs_at(folder)
+    line = _line_from(folder, runs)
+    if folder == _base_of(folder):
+        later = (each for each in reversed(runs) if each != folder)
+        while not any(map(step_folders, line)) and (first := next(later, None)) is not None:
+            line = _line_from(first, runs)
+    return line
+
+
+def refuse_ambiguous(url: StorePath) -> None:
+    """Raise EnvironmentProblem if a run with checkpoints is newer than all that a URL names."""
+    if url != _base_of(url):
+        return
+    line = continuations(url)
+    newer = next(filter(step_folders, takewhile(lambda each: each not in line, _runs_at(url))), None)
+    if newer is not None:
+        older = next(filter(step_folders, line), line[0])
+        raise EnvironmentProblem(
+            f"{url} holds runs that did not go on from one another: name {newer} for the newer one, or "
+            f"{older / RUN_FILES} for the older"
+        )
 
 
 def job_on_store(folder_name: str, run_dir: Path) -> tuple[str, list[StorePath]] | None:
@@ -105,10 +126,27 @@ def job_on_store(folder_name: str, run_dir: Path) -> tuple[str, list[StorePath]]
     folder = location(folder_name)
     if not isinstance(folder, StorePath):
         return None
-    numbered = re.compile(rf"{re.escape(str(run_dir.resolve()))}(-[0-9]+)?")
-    jobs = {each: owner.job for each, owner in _runs_at(folder).items() if numbered.fullmatch(owner.run_dir)}
+    first = str(run_dir.resolve())
+    jobs = {each: owner.job for each, owner in _runs_at(folder).items() if owner.job_dir == first}
     job = next(filter(None, jobs.values()), None)
     return None if job is None else (job, [each for each, its_job in jobs.items() if its_job == job])
+
+
+def _line_to(folder: Location, base: StorePath, runs: Mapping[StorePath, FolderOwner]) -> tuple[str, ...]:
+    """Return the ``ancestors`` of a run that goes on from a checkpoint in ``folder``."""
+    if not isinstance(folder, StorePath) or base not in (folder, folder.parent):
+        return ()
+    return (*(runs[folder].ancestors if folder in runs else ()), "" if folder == base else folder.name)
+
+
+def _line_from(folder: StorePath, runs: Mapping[StorePath, FolderOwner]) -> list[StorePath]:
+    """Return those of the runs that descend from a folder's, and then the folder."""
+    # An older run descends from a deleted one that had this name.
+    newer = takewhile(lambda each: each != folder, runs)
+    return [
+        *(each for each in newer if ("" if str(folder) == runs[each].base else folder.name) in runs[each].ancestors),
+        folder,
+    ]
 
 
 def _base_of(folder: StorePath) -> StorePath:

@@ -33,10 +33,10 @@ from elastic_train.orchestrator.scheduler import check_scheduler, slurm_commands
 from elastic_train.orchestrator.scheduler.queue import JobRefused, QueueUnreachable
 from elastic_train.orchestrator.scheduler.slurm import TIME_IS_UP, controller_script
 from elastic_train.orchestrator.scheduler.slurm_site import job_environment, without_gpus
-from elastic_train.orchestrator.store_runs import job_on_store, require_store
+from elastic_train.orchestrator.store_runs import job_on_store, refuse_ambiguous, require_store
 from elastic_train.replica.checkpoint.job_record import JobRecord, job_of
 from elastic_train.replica.checkpoint.storage import RUN_FILES, has_resumable
-from elastic_train.store_path import Location
+from elastic_train.store_path import Location, StorePath
 
 logger = logging.getLogger(__name__)
 
@@ -107,6 +107,8 @@ def _settled(config: RunConfig, resume: Location | None) -> tuple[RunConfig, Loc
         refuse_step_without_run(config)
     elif names_checkpoint(config, resume):
         resume = resumption(config, resume)[1].path
+    elif isinstance(resume, StorePath):
+        refuse_ambiguous(resume)
     return without_load_step(config), resume
 
 
@@ -193,7 +195,7 @@ def next_job_run(run_dir: Path, resume: Location | None, folder_name: str) -> Jo
         run_dir=upcoming,
         resume=own or resume,
         resumes_own=own is not None,
-        job=JobRecord(id=job_id, earlier=to_prune),
+        job=JobRecord(id=job_id, earlier=to_prune, first=str(run_dir.resolve())),
         previous=runs[0] if runs else next(iter(folders), None),
     )
 

@@ -25,6 +25,8 @@ class JobRecord:
     id: str
     earlier: Mapping[str, str]
     """The job's earlier runs that have checkpoints, newest first: the folder's name, and its ``checkpoint.folder``."""
+    first: str = ""
+    """The absolute path of the job's first run folder, by which it finds its runs on a store."""
 
     def write(self, run_dir: Path) -> None:
         """Store it in a run's folder."""
@@ -48,7 +50,8 @@ def job_of(run_dir: Location) -> JobRecord | None:
     """Return the record in a run's folder; None if there is no valid one."""
     try:
         content = json.loads((run_dir / JOB_FILE).read_bytes())
-        return JobRecord(id=str(content["id"]), earlier={name: str(path) for name, path in content["earlier"].items()})
+        earlier = {name: str(path) for name, path in content["earlier"].items()}
+        return JobRecord(id=str(content["id"]), earlier=earlier, first=str(content.get("first", "")))
     except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
 

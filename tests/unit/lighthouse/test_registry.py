@@ -69,10 +69,10 @@ def test_replicas_find_each_other(server: RegistryServer, directory: RegistryCli
 
 def test_an_end_reaches_every_client(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
-    assert not directory.is_dead(0, 2)
-    assert directory.is_dead(0, 1)
+    assert not directory.roll().is_dead(0, 2)
+    assert directory.roll().is_dead(0, 1)
     assert RegistryClient(server.url, TOKEN).ended(0, 2)
-    assert directory.is_dead(0, 2)
+    assert directory.roll().is_dead(0, 2)
     assert directory.peers() == {}
 
 
@@ -86,12 +86,12 @@ def test_the_retired_stay_in_the_order_in_which_they_were_told() -> None:
 def test_a_newer_incarnation_proves_that_the_older_is_gone(server: RegistryServer, directory: RegistryClient) -> None:
     directory.register(0, 2, RANKS)
     RegistryClient(server.url, TOKEN).register(0, 3, RANKS)
-    assert directory.is_dead(0, 2)
-    assert not directory.is_dead(0, 3)
+    assert directory.roll().is_dead(0, 2)
+    assert not directory.roll().is_dead(0, 3)
 
 
 def test_an_unknown_replica_is_not_dead(directory: RegistryClient) -> None:
-    assert not directory.is_dead(5, 0)
+    assert not directory.roll().is_dead(5, 0)
 
 
 def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer, directory: RegistryClient) -> None:
@@ -100,8 +100,8 @@ def test_what_was_known_holds_while_the_registry_is_away(server: RegistryServer,
     directory.ended(1, 0)
     server.close()
     assert directory.peers() == {0: entry(1)}
-    assert directory.is_dead(1, 0)
-    assert not directory.is_dead(0, 1)
+    assert directory.roll().is_dead(1, 0)
+    assert not directory.roll().is_dead(0, 1)
     assert not directory.ended(0, 1)
     directory.register(0, 1, RANKS)
 
@@ -126,7 +126,7 @@ def test_one_that_was_given_what_is_known_says_it_from_the_beginning() -> None:
     try:
         newcomer = RegistryClient(server.url, TOKEN)
         assert newcomer.roll() == roll
-        assert newcomer.is_dead(2, 5)
+        assert newcomer.roll().is_dead(2, 5)
         with pytest.raises(RegistrationRefused):
             newcomer.register(2, 5, RANKS)
     finally:
@@ -153,8 +153,8 @@ def test_one_that_starts_anew_is_told_again_by_its_clients(server: RegistryServe
 def test_an_end_is_kept_locally_if_its_report_fails(server: RegistryServer, directory: RegistryClient) -> None:
     server.close()
     assert not directory.ended(1, 0)
-    assert directory.is_dead(1, 0)
-    assert not directory.is_dead(1, 1)
+    assert directory.roll().is_dead(1, 0)
+    assert not directory.roll().is_dead(1, 1)
 
 
 def test_a_replica_that_cannot_register_learns_why(server: RegistryServer) -> None:

@@ -109,7 +109,7 @@ def begun_in(shared: Path, first: Path) -> tuple[Path, Path]:
     """Begin a job's next run with an absolute checkpoint.folder. Return its folder and that of its checkpoints."""
     job_run = next_job_run(first, None, str(shared))
     config = RunConfig(checkpoint=CheckpointConfig(folder=str(shared)))
-    config, _ = with_own_checkpoints(config, lived(job_run.run_dir), job_run.resume, job_run.job.id)
+    config, _ = with_own_checkpoints(config, lived(job_run.run_dir), job_run.resume, job_run.job)
     job_run.job.write(job_run.run_dir)
     (job_run.run_dir / "config.toml").write_text(to_toml(config))
     return job_run.run_dir, Path(config.checkpoint.folder)

@@ -1,0 +1,136 @@
+"""Which of the runs at one URL is meant. tests/clusters/test_object_store.py has a real server."""
+
+import re
+
+import pytest
+from fsspec.implementations.memory import MemoryFileSystem
+
+from elastic_train import store_path
+from elastic_train.cli.model_commands import _run_and_step
+from elastic_train.config import CheckpointConfig, EnvironmentProblem, RunConfig, TrainingConfig, to_toml
+from elastic_train.orchestrator import resume
+from elastic_train.orchestrator.checkpoint_history import resumed_run
+from elastic_train.orchestrator.submit import _settled, next_job_run
+from elastic_train.replica.checkpoint.storage import RUN_FILES, CheckpointInfo, finish
+from elastic_train.store_path import StorePath, location
+
+URL = StorePath("s3", "bucket/llama")
+CONFIG = RunConfig(checkpoint=CheckpointConfig(folder=str(URL)), training=TrainingConfig(steps=10_000))
+
+
+class Bucket(MemoryFileSystem):
+    """Names objects without a leading slash, as the stores' clients do."""
+
+    cachable = False
+    root_marker = ""
+
+    def __init__(self):
+        super().__init__()
+        self.store, self.pseudo_dirs = {}, [""]
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return path.strip("/")
+
+    def mkdir(self, path, **_):
+        pass
+
+    def call_s3(self, *_, **__):
+        return {}
+
+
+@pytest.fixture(autouse=True)
+def bucket(monkeypatch):
+    made = Bucket()
+    monkeypatch.setattr(store_path, "_client", lambda scheme: made)
+    monkeypatch.setattr(resume, "_check_fit", lambda checkpoint, config: None)
+    monkeypatch.setattr(StorePath, "require", lambda self: None)
+
+
+@pytest.fixture
+def run(tmp_path):
+    def ran(name, *steps, after=None, job=None):
+        """Return the folder of a run that resumed ``after`` and wrote these steps."""
+        checkpoint = after and resume.find_checkpoint(CONFIG, after)[0]
+        config, _ = resume.with_own_checkpoints(CONFIG, tmp_path / name, after, job, checkpoint)
+        folder = location(config.checkpoint.folder)
+        (folder / RUN_FILES / "config.toml").write_bytes(to_toml(config).encode())
+        for step in steps:
+            (folder / f"step-{step}" / ".metadata.tag").write_bytes(b"1")
+            facts = CheckpointInfo(step=step, outer_step=step, state_hash="", whole=True, origin={})
+            finish(folder / f"step-{step}", facts, keep=0)
+        return folder
+
+    return ran
+
+
+def meant(url):
+    """Return the checkpoint that --resume takes, whose run export must take too."""
+    path = resume.find_checkpoint(CONFIG, url)[0].path
+    assert _run_and_step(url, None)[0] == path.parent / RUN_FILES
+    return path
+
+
+def delete(folder):
+    for file in folder.sizes():
+        file.unlink(missing_ok=True)
+
+
+def test_a_job_adopts_no_job_whose_folder_has_its_name_and_a_number(run, tmp_path):
+    def upcoming(name):
+        return next_job_run(tmp_path / name, None, str(URL))
+
+    first = run("exp", 100, job=upcoming("exp").job)
+    other = run("exp-2", 500, job=upcoming("exp-2").job)
+    requeued = run("exp-2", 200, after=first / RUN_FILES, job=upcoming("exp").job)
+
+    assert upcoming("exp").job.checkpoint_folders(tmp_path) == [requeued, first]
+    assert upcoming("exp-2").job.checkpoint_folders(tmp_path) == [other]
+
+
+def test_runs_that_led_to_no_checkpoint_are_passed_over(run):
+    run("crashed")
+    second = run("second")
+    assert resumed_run(URL) == second / RUN_FILES, "its orphans may still write one"
+    real = run("real", 1000)
+    run("crashed")
+    assert meant(URL) == real / "step-1000"
+    last = run("last", 2000, after=URL)
+    assert meant(URL) == last / "step-2000"
+    assert _run_and_step(URL, 1000) == (real / RUN_FILES, 1000)
+
+
+def test_a_url_with_a_newer_unrelated_run_is_refused_until_the_user_chooses(run):
+    run("trial", 10)
+    real = run("real", 1000)
+    run("crashed")
+
+    for command in (
+        lambda: resume.find_checkpoint(CONFIG, URL),
+        lambda: _settled(CONFIG, URL),
+        lambda: _run_and_step(URL, None),
+    ):
+        with pytest.raises(EnvironmentProblem) as refused:
+            command()
+        _, newer, older = map(location, re.findall(r"s3://\S+", str(refused.value)))
+        assert (meant(newer), meant(older)) == (real / "step-1000", URL / "step-10")
+    chosen = run("chosen", 20, after=older)
+    assert (meant(URL), meant(real)) == (chosen / "step-20", real / "step-1000")
+
+
+def test_a_deleted_run_breaks_no_line(run):
+    run("a", 100)
+    b, c, d = (run(name, step, after=URL) for name, step in (("b", 200), ("c", 300), ("d", 9000)))
+
+    delete(c)
+    assert meant(URL) == meant(b) == d / "step-9000"
+    assert run("c", 5) == c
+    assert meant(c) == c / "step-5", "d went on from another run of that name"
+
+
+def test_the_advice_to_delete_spares_later_runs(run):
+    run("a", 100)
+    later = run("step", 200, after=URL)
+
+    assert f"delete {URL}/step-* " in resume.resume_notes(CONFIG, URL, resume.find_checkpoint(CONFIG, URL)[0], ())[-1]
+    assert not any(each.name.startswith("step-") for each in (later, run("step"), run("step-size")))
