@@ -172,7 +172,7 @@ def last_commit_is_stored(events: Sequence[Record], stored: int) -> Iterator[str
 
 
 class _Holders:
-    """Who has which commit, since the last restore or resume."""
+    """The commit that each incarnation has, since the last restore or resume."""
 
     def __init__(self) -> None:
         self._steps: dict[IncarnationKey, int] = {}
@@ -206,7 +206,7 @@ class _Holders:
                 self._end(_key(event), in_order=event.get("cause") == "preempted" and not event.get("signal"))
 
     def above(self, outer_step: int) -> str:
-        """Say who had a later commit and could have kept it; empty if nobody did."""
+        """Name a later commit that could have been kept, with its holder; empty if there is none."""
         step, (replica, incarnation) = max(self._able(), key=lambda each: each[0], default=(0, (0, 0)))
         if step > max(outer_step, self._stored):
             return f"replica {replica} incarnation {incarnation} held outer step {step} and was not killed"
