@@ -210,7 +210,7 @@ def test_a_job_goes_on_and_prunes_although_each_run_folder_is_lost(folder, tmp_p
     def run(name, *steps, resume=None, job=None):
         (tmp_path / name).mkdir(exist_ok=True)
         checkpoint = resume and check(next(history(resume, str(folder)))[1])
-        own, _ = with_own_checkpoints(config, tmp_path / name, resume, job.id if job else "", checkpoint)
+        own, _ = with_own_checkpoints(config, tmp_path / name, resume, job, checkpoint)
         (tmp_path / name / "config.toml").write_text("")
         if job:
             job.write(tmp_path / name)
