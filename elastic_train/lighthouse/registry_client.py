@@ -228,10 +228,6 @@ class RegistryClient:
         """Fetch the registered replicas by slot, including this one."""
         return self.roll().peers
 
-    def is_dead(self, slot: int, incarnation: int) -> bool:
-        """Whether certainly no process of that incarnation is left."""
-        return self.known.is_dead(slot, incarnation) or self.roll().is_dead(slot, incarnation)
-
     def _request(self, target: str, body: Mapping[str, Any] | None = None, *, timeout_s: float) -> Any:
         try:
             answer = self.send(target, body).result(timeout_s)

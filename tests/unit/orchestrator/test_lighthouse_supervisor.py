@@ -179,8 +179,8 @@ def test_what_the_registry_knew_is_what_its_successor_knows(world: Callable[...,
             assert known.retired == (3, 1)
             newcomer = RegistryClient(world.run.registry, world.run.token)
             assert newcomer.roll() == known
-            assert newcomer.is_dead(1, 2)
-            assert not newcomer.is_dead(0, 4)
+            assert newcomer.known.is_dead(1, 2)
+            assert not newcomer.known.is_dead(0, 4)
 
     asyncio.run(scene(world()))
 
