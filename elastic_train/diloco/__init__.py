@@ -2,6 +2,7 @@
 
 - ``schedule``: which inner steps belong to which outer step
 - ``engine``: the contract between the trainer and an engine
+- ``interval``: the steps, tokens and labels between two outer steps
 - ``elastic``: the default engine: when to sync, retry, catch up or heal
 - ``sync_phases``: one sync of that engine: capture, quorum request, attempt, vote, commit
 - ``replica_group``: collectives between the ranks of one replica

@@ -22,21 +22,12 @@ from elastic_train.diloco.commit import (
     MemberGuard,
     failure_reason,
 )
-from elastic_train.diloco.engine import (
-    Interval,
-    NoPeerState,
-    OuterSync,
-    Sync,
-    SyncFailed,
-    SyncKind,
-    SyncListener,
-    Trained,
-    TrainerHooks,
-)
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.fences import Fences
 from elastic_train.diloco.grace import EmptyInterval, Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
+from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState

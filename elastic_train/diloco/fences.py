@@ -7,7 +7,8 @@ from typing import NoReturn
 
 from elastic_train.diloco.attempt import AttemptResult, NonFiniteMean
 from elastic_train.diloco.commit import CommitResult, CommittedState
-from elastic_train.diloco.engine import Diverged, Interval, NonFinite, Outlier, Sync, SyncListener
+from elastic_train.diloco.engine import Diverged, NonFinite, Outlier, Sync, SyncListener
+from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.sync_phases import SyncPhases
 from elastic_train.diloco.votes_and_weights import Excess, MemberStatus

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from elastic_train.diloco.engine import Interval
+from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import NO_PEER, Peers, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 
 from elastic_train.diloco.attempt import Contribution
 from elastic_train.diloco.commit import CommittedState
-from elastic_train.diloco.engine import Interval, NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
+from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind, SyncListener, TrainerHooks
+from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.peers import NO_OFFER, DonorOffer, Peers, by_slot
 from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher, whole_hash
 from elastic_train.diloco.replica_group import ReplicaGroup

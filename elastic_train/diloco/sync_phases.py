@@ -26,15 +26,10 @@ from elastic_train.diloco.attempt import (
 )
 from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, CommittedState, MemberGuard
 from elastic_train.diloco.compress import make_codec
-from elastic_train.diloco.engine import (
-    Interval,
-    Sync,
-    SyncKind,
-    SyncListener,
-    TrainerHooks,
-)
+from elastic_train.diloco.engine import Sync, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.in_doubt import AttemptLog
+from elastic_train.diloco.interval import Interval
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint

@@ -22,17 +22,8 @@ from torchft.local_sgd import DiLoCo
 from torchft.manager import Manager
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.engine import (
-    COLD_START_STEP,
-    FaultHook,
-    Interval,
-    NoPeerState,
-    OuterSync,
-    Sync,
-    SyncFailed,
-    SyncKind,
-    Trained,
-)
+from elastic_train.diloco.engine import COLD_START_STEP, FaultHook, NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
 from elastic_train.diloco.schedule import OuterSchedule

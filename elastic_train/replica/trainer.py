@@ -24,7 +24,8 @@ from torchtitan.trainer import Trainer
 from elastic_train.config import ConfigError
 from elastic_train.data.loader import DataError
 from elastic_train.data.sample_log import SampleLog
-from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, Trained
+from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.events import EventWriter

@@ -212,7 +212,8 @@ class _Stage:
 
 def _alone(schedule: OuterSchedule) -> OuterSync:
     """Return an engine that has the same intervals but never syncs."""
-    from elastic_train.diloco.engine import Interval, OuterSync, Sync, SyncKind, Trained
+    from elastic_train.diloco.engine import OuterSync, Sync, SyncKind
+    from elastic_train.diloco.interval import Interval, Trained
 
     class Alone(OuterSync):
         interval = Interval(schedule)

@@ -17,7 +17,7 @@ from torch import nn
 
 from elastic_train.clock import SystemClock
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import Trained
+from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.peers import EngineSettings
 from elastic_train.diloco.replica_group import ReplicaGroup

@@ -16,7 +16,8 @@ from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, Manager
 
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind, Trained
+from elastic_train.diloco.engine import IncompatibleReplica, Sync, SyncKind
+from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.diloco.peers import EngineSettings, Transfers
 from elastic_train.diloco.quorum import QuorumRequest, await_members

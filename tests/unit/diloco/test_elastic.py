@@ -24,7 +24,8 @@ from torch import nn
 from elastic_train.config import DilocoConfig
 from elastic_train.diloco import fences
 from elastic_train.diloco.elastic import ElasticEngine
-from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, SyncKind, Trained
+from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, SyncKind
+from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, Transfers
 from elastic_train.diloco.publisher import INNER

@@ -10,8 +10,9 @@ from torch import nn
 
 from elastic_train.diloco.attempt import Contribution
 from elastic_train.diloco.commit import CommittedState
-from elastic_train.diloco.engine import Interval, NoPeerState, StateSource, Sync, SyncKind, Trained
+from elastic_train.diloco.engine import NoPeerState, StateSource, Sync, SyncKind
 from elastic_train.diloco.healing import Healer
+from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.peers import DonorOffer
 from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher

@@ -3,7 +3,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_train.diloco.engine import Interval, Trained
+from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.schedule import OuterSchedule
 from tests.support.replica_groups import each, together
 

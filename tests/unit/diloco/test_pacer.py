@@ -7,8 +7,8 @@ import pytest
 
 from elastic_train.clock import ManualClock
 from elastic_train.diloco import grace
-from elastic_train.diloco.engine import Interval, Trained
 from elastic_train.diloco.grace import Pacer
+from elastic_train.diloco.interval import Interval, Trained
 from elastic_train.diloco.schedule import OuterSchedule
 from tests.support.replica_groups import Alone
 

@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from elastic_train.diloco.engine import NoPeerState, SyncFailed, SyncKind, Trained
+from elastic_train.diloco.engine import NoPeerState, SyncFailed, SyncKind
+from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.torchft_engine import SyncHooks
 from tests.support.outer import NOTHING_READ, OUTER, Member, lighthouse, member
 
