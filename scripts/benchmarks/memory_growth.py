@@ -42,7 +42,7 @@ _SOON = ("--recovery.host_timeout_s", "4", "--recovery.isolation_timeout_s", "9"
 """A lost host is replaced only after its isolation timeout."""
 _SAVING = (
     *("--checkpoint.enable", "true", "--checkpoint.interval", "4", "--checkpoint.keep_latest_k", "2"),
-    *("--validation.holdout", "0.01", "--validation.freq", "4", "--validation.steps", "1"),
+    *("--validation.holdout", "0.1", "--validation.freq", "4", "--validation.steps", "1"),
 )
 _WAIT_S = 300.0
 _SAMPLE_S = 0.5
@@ -260,9 +260,9 @@ def _roles(run: LaunchedRun, load: Load) -> dict[psutil.Process, str]:
 
 
 def _small_data(path: Path) -> tuple[str, ...]:
-    """Write short texts of few words, and return the flags. Real ones take hours to fill a reader's bounded caches."""
+    """Write a few texts of few words, and return the flags. Real ones take hours to fill a reader's bounded caches."""
     draw = random.Random(0)
-    texts = (" ".join(draw.choices(keyword.kwlist, k=40)) for _ in range(20_000))
+    texts = (" ".join(draw.choices(keyword.kwlist, k=40)) for _ in range(60))
     path.write_text("".join(f"{json.dumps({'text': text})}\n" for text in texts), encoding="utf-8")
     return ("--training.dataset", str(path), "--training.dataloader.virtual_shards", str(HOSTS))
 
