@@ -20,7 +20,7 @@ from elastic_train.config import ConfigError
 from elastic_train.events import Record
 from elastic_train.observe.report.figures import spread
 from elastic_train.run_state import RunState
-from scripts.benchmarks.goodput import Goodput, goodput
+from scripts.benchmarks.goodput import Goodput, goodput, goodput_of_whole_intervals
 from scripts.check_samples import differences, read_run
 from scripts.check_samples import faults as sample_faults
 from scripts.faults.faulted_run import Target, make_target
@@ -47,7 +47,7 @@ _FORGIVING = (
 """Cluster defaults assume a fault every few hours. At this rate the restart budgets would run out, and hang timeouts
 would dominate the lost time.
 """
-_GRACE = ("--diloco.grace_s", "0.5")
+_GRACE = ("--diloco.grace_s", "0.3")
 """The cluster configs have a grace window too. Theirs is 5 s, in far longer intervals."""
 _OUTAGE_SHARE = 0.01
 """The controller has one host among dozens, and a file system fails over far less often than an accelerator fails."""
@@ -195,7 +195,7 @@ def _calm(target: Target, storage: RunStorage, span_s: float) -> Goodput:
         if not _sleep_until(time.monotonic() + span_s, lives):
             raise ConfigError(f"the run without faults ended by itself: {run.tail(1)}")
         _terminate(run, _END_S)
-    return goodput(lives.logs()[0], span_s)
+    return goodput_of_whole_intervals(lives.logs()[0], span_s)
 
 
 def _struck(

@@ -39,3 +39,13 @@ def goodput(events: Sequence[Record], seconds: float) -> Goodput:
             step = event["outer_step"]
             told[step] = told.get(step, 0) + event.get("tokens", 0)
     return Goodput(tokens=sum(told.values()), seconds=seconds)
+
+
+def goodput_of_whole_intervals(events: Sequence[Record], seconds: float) -> Goodput:
+    """As ``goodput``, but end with the last outer step in that time. A cut interval would slow a short run's rate."""
+    began = next((event["t"] for event in events if event["event"] == "first_step"), 0.0)
+    commits = [event for event in events if event["event"] == "sync_committed"]
+    last = max((event["outer_step"] for event in commits if event["t"] <= began + seconds), default=None)
+    whole = [event for event in commits if last is not None and event["outer_step"] <= last]
+    ended = max((event["t"] for event in whole), default=began)
+    return Goodput(tokens=sum(event["tokens"] for event in whole), seconds=ended - began)

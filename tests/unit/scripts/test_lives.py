@@ -7,7 +7,7 @@ import pytest
 from elastic_train.events import Record
 from elastic_train.line_file import encoded
 from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
-from scripts.benchmarks.goodput import goodput
+from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
 from scripts.faults.lives import full_restarts, missing_from_storage, whole_log
 from scripts.faults.run_storage import run_storage, why_no_stalls
 from tests.support.walkthrough import START, event, sync
@@ -90,3 +90,12 @@ def test_runs_on_a_disk_that_stalls_are_in_their_folder_afterwards(tmp_path: Pat
         assert whole_log(storage.behind / "run", None) == COMMITS
     assert len(storage.stalls) == 1
     assert whole_log(tmp_path / "run", None) == whole_log(storage.path / "run", None) == COMMITS
+
+
+def test_the_healthy_rate_does_not_depend_on_where_its_time_cuts_an_interval() -> None:
+    commits = [
+        {"event": "sync_committed", "t": 5.0 + 10 * step, "outer_step": step, "tokens": 100} for step in (1, 2, 3)
+    ]
+    events = [{"event": "first_step", "t": 5.0}, *commits]
+
+    assert [goodput_of_whole_intervals(events, seconds).per_minute for seconds in (9, 20, 29)] == [0, 600, 600]
