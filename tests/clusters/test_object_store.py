@@ -87,6 +87,13 @@ def value_in(path, size=1 << 20, reader=tensor_files.tensor_reader):
     return value
 
 
+def norm_in(path):
+    reader = tensor_files.tensor_reader(path)
+    state = {"norm.weight": torch.zeros(reader.read_metadata().state_dict_metadata["norm.weight"].size)}
+    fill(state, reader)
+    return state["norm.weight"]
+
+
 def steps_in(folder):
     return [storage.step_in_name(path) for path in step_folders(folder)]
 
@@ -319,3 +326,8 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
     config = load_config(config_path("llama3_tiny.toml"), flags, {}).config
     found = run_checks([check for check in checks_of(config) if check.name in ("weights", "store")])
     assert [each.finding.level for each in found] == ["ok", "ok"], found
+    flags |= {"orchestrator.replicas": 1, "training.steps": 4, "diloco.sync_every": 4, "recovery.standby": "false"}
+    flags |= {"checkpoint.folder": "checkpoint", "optimizer.lr": 0.0}
+    with LaunchedRun("llama3_tiny.toml", runs / "third", [f"--{key}={value}" for key, value in flags.items()]) as third:
+        assert third.wait(END_S) == 0, third.tail()
+    assert torch.equal(norm_in(location(one)), norm_in(runs / "third" / "checkpoint" / "step-4"))
