@@ -72,6 +72,8 @@ class Pacer:
         self._control = control
         self._peers = peers
         self._peer_endpoint = peer_endpoint
+        self._is_joiner = True
+        """Whether this incarnation has not committed yet."""
         self._has_rejoined = False
         """Whether it has loaded a peer's state since its last commit."""
         self._peers_sync: tuple[float, float] | None = None
@@ -79,7 +81,8 @@ class Pacer:
 
     def committed(self, step_s: Sequence[float], quotas: Sequence[int], mine: int, overlap: int) -> None:
         """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
-        interval, self._has_rejoined, self._peers_sync = self._interval, False, None
+        interval, self._peers_sync = self._interval, None
+        self._is_joiner = self._has_rejoined = False
         steps = steps_in_time(step_s, quotas, mine, overlap=overlap, grace_s=self._grace_s)
         if steps is not None:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
@@ -113,10 +116,11 @@ class Pacer:
     def rejoined(self, *, has_requested: bool) -> None:
         """After loading a peer's state, end the interval before the peers end theirs: they will not wait.
 
-        It gets no inner step if the last such estimate has failed, unless a pending request keeps its place.
+        It gets no inner step if the last such estimate has failed, or if a quorum would wait for that step because a
+        request is pending. Only a joiner trains on with one: it is not known to be slow, and would idle an interval.
         """
         self._peers_sync = None
-        if self._control.rank == 0 and (has_requested or not self._has_rejoined):
+        if self._control.rank == 0 and (self._is_joiner if has_requested else not self._has_rejoined):
             left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
             self._peers_sync = (time.monotonic() + left_s, step_s) if step_s else None
         self._interval.hurry(self._control.broadcast([self._steps_that_fit()]).wait()[0])

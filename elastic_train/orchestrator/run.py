@@ -132,19 +132,22 @@ def _check_and_run(
     with ending_as_ctrl_c(), ExitStack() as resources:
 
         @cache
-        def begin() -> run_folder.RunFolder:
-            folder = resources.enter_context(run_folder.reserved(config, name, run_dir))
-            resources.enter_context(_fork_server(config, folder, view))
-            return folder
+        def reserve() -> run_folder.RunFolder:
+            return resources.enter_context(run_folder.reserved(config, name, run_dir))
+
+        @cache
+        def start_imports() -> None:
+            resources.enter_context(_fork_server(config, reserve(), view))
 
         def waits(reason: str) -> None:
             view.progress(reason)
             # The imports go on while the last run's replicas write. A full disk may have room again afterwards.
             with suppress(EnvironmentProblem, OSError):
-                begin()
+                start_imports()
 
         config, checkpoint, passed = _starting_point(config, resume, run_dir, job, waits)
-        folder = begin()
+        folder = reserve()
+        start_imports()
         data, data_notes = _ready_data(config, checkpoint, view.progress)
         config, folder_notes = with_own_checkpoints(config, folder.path, resume, job, checkpoint)
         addressed = dataclasses.replace(config, orchestrator=addressed.orchestrator, lighthouse=addressed.lighthouse)

@@ -61,6 +61,12 @@ def test_after_a_missed_sync_it_trains_only_if_a_request_keeps_its_place(
     assert joiner.steps(has_requested=has_requested) == steps
 
 
+@pytest.mark.parametrize(("has_requested", "steps"), [(True, 0), (False, 10)])
+def test_no_quorum_waits_for_a_step_of_a_member_that_was_late(joiner: Joiner, has_requested: bool, steps: int) -> None:
+    joiner.pacer.committed([1.0] * 3, [20] * 3, 2, 0)
+    assert joiner.steps(has_requested=has_requested) == steps
+
+
 def test_a_quorum_that_comes_early_waits_for_one_step_at_most(joiner: Joiner) -> None:
     assert joiner.steps(has_requested=True, quorum_after=3) == 3
 
