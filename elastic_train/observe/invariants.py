@@ -183,23 +183,35 @@ class _Holders:
         self._ended: set[IncarnationKey] = set()
         self._struck: set[IncarnationKey] = set()
         """By an injected fault that the controller may not live to detect."""
+        self._alone: dict[IncarnationKey, int] = {}
+        """The commits of failed incarnations that no other one has had since."""
+        self._orphans: set[IncarnationKey] = set()
+        """Whose ReplicaActor was killed. Its successor reports that, so after the failure."""
+        self._orphans_write = False
 
     def apply(self, event: Record) -> None:
         match event["event"]:
             case "run_restored":
                 self._steps, self._unwritten, self._stored = {}, [], event["outer_step"]
+                self._alone = {}
             case "run_started":
                 # A resumed run numbers its incarnations anew.
                 self._steps, self._unwritten = {}, self._able()
                 self._left, self._ended, self._struck = set(), set(), set()
+                self._alone, self._orphans = {}, set()
+                # The releases without this field killed the ranks of a dead ReplicaActor.
+                self._orphans_write = "step_tokens" in event
             case "checkpoint_saved" if event.get("resumable", True):
                 self._stored = max(self._stored, event["outer_step"])
             case "sync_committed" | "caught_up" | "heal_finished" if _key(event) not in self._ended:
                 self._steps[_key(event)] = event["outer_step"]
+                self._alone = {key: step for key, step in self._alone.items() if step > event["outer_step"]}
             case "fenced":
                 self._steps.pop(_key(event), None)
             case "replica_left":
                 self._left.add(_key(event))
+            case "fault_injected" if event.get("kind") == "replica_actor" and self._orphans_write:
+                self._orphans.add(_key(event))
             case "fault_injected" if event.get("kind") not in _SURVIVED:
                 self._struck.add(_key(event))
             case "failure_detected":
@@ -213,14 +225,17 @@ class _Holders:
         return f"outer step {self._stored} was written" if self._stored > outer_step else ""
 
     def _able(self) -> list[tuple[int, IncarnationKey]]:
-        return [*self._unwritten, *((step, key) for key, step in self._steps.items() if key not in self._struck)]
+        living = self._steps | {key: step for key, step in self._alone.items() if key in self._orphans}
+        return [*self._unwritten, *((step, key) for key, step in living.items() if key not in self._struck)]
 
     def _end(self, key: IncarnationKey, *, in_order: bool) -> None:
-        """A replica that has left in order stays answerable for its commit, unless one that goes on has it too."""
+        """One that has left in order, or is an orphan, answers for its commit, unless one that goes on has it too."""
         self._ended.add(key)
         step = self._steps.pop(key, 0)
-        if in_order and key in self._left and all(other < step for other in self._steps.values()):
-            self._unwritten.append((step, key))
+        if all(other < step for other in self._steps.values()):
+            self._alone[key] = step
+            if in_order and key in self._left:
+                self._unwritten.append((step, key))
 
 
 _CHECKS = {

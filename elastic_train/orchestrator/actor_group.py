@@ -134,15 +134,18 @@ class ReplicaActorGroup:
 
     async def save(self, whole: bool) -> ReplicaFailure | str | None:
         """Write a checkpoint, as ``ReplicaActor.save`` does. Ranks fail together, and rank 0 has the reason."""
+        await self._require_all()
         saved = await self._together([part.ask(part.actor.save, whole) for part in self._parts])
         return saved if isinstance(saved, ReplicaFailure) else saved[0]
 
     async def finish_write(self) -> None:
         """Wait for a background write, as ``ReplicaActor.finish_write`` does."""
+        await self._require_all()
         await self._together([part.ask(part.actor.finish_write) for part in self._parts])
 
     async def evaluate(self) -> ReplicaFailure | None:
         """Evaluate the shared model, as ``ReplicaActor.evaluate`` does."""
+        await self._require_all()
         evaluated = await self._together([part.ask(part.actor.evaluate) for part in self._parts])
         return evaluated if isinstance(evaluated, ReplicaFailure) else None
 
@@ -182,6 +185,13 @@ class ReplicaActorGroup:
         done = await first_of(*(part.ask(part.actor.standby_gone, number) for part in self._parts))
         return all(gone.result() for gone in done)
 
+    def orphan_others(self) -> bool:
+        """Kill the surviving actors after one was lost, as only all ranks together can write. False: there are none."""
+        if self._is_several:
+            for part in self._parts:
+                part.kill()
+        return self._is_several
+
     async def end_others(self) -> None:
         """End the ranks of the surviving actors after one actor was lost."""
         if self._is_several:
@@ -201,6 +211,11 @@ class ReplicaActorGroup:
     @property
     def _is_several(self) -> bool:
         return len(self._parts) > 1
+
+    async def _require_all(self) -> None:
+        """Raise if an actor is lost, before idle ranks begin collectives that would not match those of its orphans."""
+        if self._is_several:
+            await self._unless_lost([part.ask(part.actor.identity) for part in self._parts])
 
     async def _drain_on_warning(self) -> None:
         """Drain the replica after a preemption warning on any host. With one host, the actor does that itself."""

@@ -185,6 +185,11 @@ class ReplicaActorHandle:
         ending = self.ask(self.actor.shut_down, grace_s)
         return await within(grace_s + _ANSWER_S, ending, "a replica does not shut down")
 
+    def kill(self) -> None:
+        """Tell the actor to end without its ranks, unless it is gone."""
+        if not self._receiving.done():
+            self.actor.die.broadcast()
+
     async def stop(self) -> None:
         """End the actor's process."""
         self._receiving.cancel()

@@ -29,6 +29,8 @@ class Drain:
         self._merge_all = merge_all
         self._last_commit: Record | None = None
         """The newest ``sync_committed`` since the drain began."""
+        self._to_write = 0
+        """The outer step that the drain has tried to write."""
 
     async def run(self, training: asyncio.Future[Any]) -> None:
         """Return when the last commit is written, or no replica is left that could write it.
@@ -41,6 +43,8 @@ class Drain:
         run_attempt = self._run.run_attempt
         if max(run_attempt.outer_steps.values(), default=0) > run_attempt.stored_step:
             await wait_for_cut_off(self._run, run_attempt)
+        if run_attempt.stored_step < self._to_write:
+            self._note("the last committed state could not be written; logs/ says why")
 
     async def _drain(self, training: asyncio.Future[Any]) -> None:
         run = self._run
@@ -113,8 +117,7 @@ class Drain:
             for outer_step, holders in itertools.groupby(newest, key=lambda slot: slot.outer_step):
                 if run_attempt.stored_step >= outer_step or await write_last_state(self._run, holders, whole=True):
                     break
-        if not newest or run_attempt.stored_step < newest[0].outer_step:
-            self._note("the last committed state could not be written; logs/ says why")
+        self._to_write = newest[0].outer_step if newest else max(run_attempt.outer_steps.values(), default=0)
 
     def _note(self, text: str) -> None:
         self._run.log.emit("note", text=text)

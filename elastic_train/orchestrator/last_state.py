@@ -12,10 +12,11 @@ from typing import Protocol
 from elastic_train.futures import first_of, from_storage
 from elastic_train.orchestrator.run_attempt import RunAttempt, RunAttemptEnded
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.replica.checkpoint.storage import NotWritten
+from elastic_train.replica.checkpoint.manifest_file import read_manifest
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, CorruptCheckpoint, NotWritten, step_folders
 from elastic_train.replica.orphan_mark import NOTICE_S, POLL_S, watch_orphans
 from elastic_train.replica.rank_proxy import OWNERLESS_S
-from elastic_train.store_path import location
+from elastic_train.store_path import Location, StoreRefused, location
 
 logger = logging.getLogger(__name__)
 
@@ -60,17 +61,27 @@ async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: Sta
 
 
 def spare_if_needed(
-    run: RunContext, run_attempt: RunAttempt, holder: StateHolder, cause: str, isolated_at: float
+    run: RunContext,
+    run_attempt: RunAttempt,
+    holder: StateHolder,
+    cause: str,
+    isolated_at: float,
+    orphan_others: Callable[[], bool],
 ) -> asyncio.Future[None]:
     """Return a task that ends when the ranks of a lost ReplicaActor may be killed. They may alone hold a commit.
 
     Args:
         cause: of the loss.
         isolated_at: monotonic time by which the ranks are orphans if their host is cut off.
+        orphan_others: ``ReplicaActorGroup.orphan_others``.
     """
     is_cut_off, outer_step = cause == "host_lost", holder.outer_step
-    until = isolated_at if is_cut_off else run.clock.monotonic() + OWNERLESS_S + NOTICE_S
-    run_attempt.cut_off_until = max(run_attempt.cut_off_until, until)
+
+    def expect_orphans(at: float | None = None) -> None:
+        until = run.clock.monotonic() + OWNERLESS_S + NOTICE_S if at is None else at
+        run_attempt.cut_off_until = max(run_attempt.cut_off_until, until)
+
+    expect_orphans(isolated_at if is_cut_off else None)
     run_attempt.leaving.add(holder.slot)
 
     async def safe() -> None:
@@ -80,18 +91,35 @@ def spare_if_needed(
     async def spare() -> None:
         await asyncio.sleep(_PEERS_S if is_cut_off else 0.0)
         if not run_attempt.is_safe(outer_step):
+            if orphan_others():
+                expect_orphans()
             await first_of(safe(), wait_for_cut_off(run, run_attempt))
 
     return asyncio.ensure_future(spare())
 
 
 async def wait_for_cut_off(run: RunContext, run_attempt: RunAttempt) -> None:
-    """Wait while ranks that have lost the controller or their ReplicaActor may write their last commit."""
+    """Wait while ranks that have lost the controller or their ReplicaActor may write, and learn what they wrote."""
     if not run_attempt.cut_off_until:
         return
-    watch = watch_orphans(location(run.config.checkpoint.folder, run.folder.path), run.clock)
+    folder = location(run.config.checkpoint.folder, run.folder.path)
+    watch = watch_orphans(folder, run.clock)
     while await from_storage(watch.is_alive) or run.clock.monotonic() < run_attempt.cut_off_until:
         await asyncio.sleep(POLL_S)
+    facts = await from_storage(_newest_in, folder)
+    if facts is not None and facts.restores == run_attempt.number:
+        run_attempt.found = facts
+        if facts.whole and run.config.diloco.engine == "elastic":
+            run_attempt.saved_step = max(run_attempt.saved_step, facts.outer_step)
+
+
+def _newest_in(folder: Location) -> CheckpointInfo | None:
+    """Return the facts of the newest checkpoint; None if there is none, or it cannot be read."""
+    try:
+        return next((read_manifest(path)[0] for path in step_folders(folder)), None)
+    except (CorruptCheckpoint, OSError, StoreRefused) as error:
+        logger.warning("cannot tell whether orphans have written their last commit: %s", error)
+        return None
 
 
 async def write_last_state(

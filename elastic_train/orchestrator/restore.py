@@ -46,7 +46,7 @@ class Restorer:
         self._history: list[RunFailure] = []
 
     async def keep(self) -> RunResult:
-        """Release each run attempt, and begin the next when it fails. Return when no restore can help."""
+        """Release each run attempt, and begin the next when it fails. Return when no restore can help, or is needed."""
         run = self._run
         while True:
             run_attempt = run.run_attempt
@@ -57,6 +57,10 @@ class Restorer:
             restore_request = await self._lost(run_attempt)
             healthy_s = run.clock.monotonic() - began
             await self._save_last_commit(run_attempt)
+            if (found := run_attempt.found) is not None and found.step >= run.config.training.steps:
+                text = f"ranks without a ReplicaActor have trained to the end, and have written step {found.step}"
+                run.log.emit("note", text=text)
+                return RunResult(status="succeeded")
             checkpoint, without = await from_storage(last_checkpoint, run.config, run.folder.path, self._first)
             failure = RunFailure(
                 cause=restore_request.cause,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from elastic_train.replica.checkpoint.storage import Checkpoint
+from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo
 
 _Result = TypeVar("_Result")
 
@@ -134,6 +134,8 @@ class RunAttempt:
     """Held while a replica that has left writes its state. The others wait, and write only if that fails."""
     cut_off_until: float = 0.0
     """Monotonic time until which a holder on a lost host may begin to write its last commit."""
+    found: CheckpointInfo | None = None
+    """This attempt's newest checkpoint after the last wait for orphans. No event tells of theirs."""
     restore_request: RestoreRequest | None = None
     """The first request to restore."""
     _asked: asyncio.Event = field(default_factory=asyncio.Event)
@@ -158,6 +160,10 @@ class RunAttempt:
         """Return whether that commit, or a later one, is on storage or with a replica that trains on."""
         staying = (self.outer_steps.get(slot, self.began_at) for slot in self.holders - self.leaving)
         return max([self.stored_step, *staying]) >= outer_step
+
+    def orphans_wrote(self, outer_step: int, *, whole: bool) -> bool:
+        """Return whether that commit was found on storage: the ``whole`` state, or at least the parameters."""
+        return self.found is not None and self.found.outer_step == outer_step and (self.found.whole or not whole)
 
     def ask_to_restore(self, restore_request: RestoreRequest) -> None:
         """Request the next run attempt. ``over`` returns if it is granted."""

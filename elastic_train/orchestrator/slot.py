@@ -201,7 +201,7 @@ class ReplicaSlot:
     async def save(self, *, whole: bool) -> bool:
         """Write a checkpoint after training has ended: the ``whole`` resumable state, or the parameters only.
 
-        Return False if the replica was lost.
+        Return False if the replica was lost, and its orphans have not written it either.
 
         Raises:
             NotWritten: the write failed, and the replica still holds the state.
@@ -213,7 +213,7 @@ class ReplicaSlot:
             logger.warning("replica %d could not write its state: %s", self.slot, error)
             if (sparing := self._sparing(error)) is not None:
                 await sparing
-            return False
+            return self._run_attempt.orphans_wrote(self.outer_step, whole=whole)
         await self.merge_events()
         if isinstance(failure, str):
             raise NotWritten(failure)
@@ -313,9 +313,11 @@ class ReplicaSlot:
 
     def _sparing(self, lost: ReplicaActorLost) -> asyncio.Future[None] | None:
         """Return what must be done before a lost actor's ranks are killed: they may be alive, and write the state."""
-        if lost.end is None or self.slot not in self._run_attempt.holders:
+        run_attempt, group = self._run_attempt, self._hosts.actor_group
+        if lost.end is None or group is None or self.slot not in run_attempt.holders:
             return None
-        return spare_if_needed(self._run, self._run_attempt, self, lost.end.cause, self._hosts.isolated_at)
+        cause, isolated_at = lost.end.cause, self._hosts.isolated_at
+        return spare_if_needed(self._run, run_attempt, self, cause, isolated_at, group.orphan_others)
 
     async def _train_to_end(self, incarnation: Incarnation, run_attempt: RunAttempt) -> TrainEnd | ReplicaFailure:
         await self._hosts.spared()

@@ -75,6 +75,11 @@ class ReplicaActor(Actor):
         return os.getpid(), psutil.Process().create_time()
 
     @concurrent_endpoint
+    async def die(self) -> None:
+        """End this process at once, and leave the ranks as orphans. An orderly stop would end them too."""
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    @concurrent_endpoint
     async def answer_at(self, answers: Port[int]) -> None:
         """Set the reply port of ``hold``. Each ordinary call with a result leaks memory in the caller."""
         self._answers = answers

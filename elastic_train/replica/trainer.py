@@ -356,6 +356,7 @@ class ElasticTrainer(Trainer):
             profiler.step()
             drain_now, self._lost_evaluation = requests.wait()
             if drain_now:
+                self._check_orphan()
                 raise DrainNow
         self._check_orphan()
         self._check_deserted()

@@ -86,6 +86,7 @@ class CheckpointWriter:
         on_note: Callable[[str], None],
         enclosed: Sequence[Location] = (),
         earlier: Callable[[], Sequence[Location]] = tuple,
+        is_orphan: Callable[[], bool] = lambda: False,
         stall_s: float = _STALL_S,
         pulse_s: float = PULSE_S,
     ) -> None:
@@ -98,6 +99,7 @@ class CheckpointWriter:
             on_note: called on rank 0, from any thread, with the message about a failure or a stall.
             enclosed: files to copy into each checkpoint, if they exist.
             earlier: returns the checkpoint folders of the job's earlier runs, over which ``keep`` counts as well.
+            is_orphan: an orphan prunes nothing, as the run may be loading an older checkpoint without it.
             stall_s: storage that answers no rank for so long is said to stall.
             pulse_s: how often a write shows in ``folder`` that it is alive.
         """
@@ -112,6 +114,7 @@ class CheckpointWriter:
         self._on_note = on_note if self._leads else lambda text: None
         self._enclosed = enclosed
         self._earlier = earlier
+        self._is_orphan = is_orphan
         self._stall_s = stall_s
         self._pulse = Pulse(pulse_file(folder, slot, incarnation), pulse_s)
         self._group = _new_group()
@@ -256,7 +259,7 @@ class CheckpointWriter:
         return finish(
             staging.folder,
             facts,
-            keep=self._keep,
+            keep=0 if self._is_orphan() else self._keep,
             earlier=self._earlier(),
             written=files.written,
             advanced=progress.advanced,
@@ -289,6 +292,7 @@ def make_writer(trainer: RankTrainer) -> CheckpointWriter:
         on_note=trainer.sync_events.note,
         enclosed=[files / name for name in (CONFIG_FILE, DATA_FILE, WANDB_FILE)],
         earlier=partial(earlier_checkpoint_folders, incarnation.run_dir, files),
+        is_orphan=lambda: trainer.is_orphan,
         stall_s=min(_STALL_S, trainer.run_config.recovery.save_hang_timeout_s),
     )
 

@@ -281,6 +281,31 @@ def test_the_last_commit_is_lost_only_with_all_its_holders(then: list[Record], a
         ]
 
 
+ACTOR_DIES = [killed(1), struck(1, "replica_actor")]
+
+
+@pytest.mark.parametrize(
+    ("started", "then", "is_lost"),
+    [
+        pytest.param({"step_tokens": 8}, [killed(0), *ACTOR_DIES], True, id="the last holder"),
+        pytest.param({"step_tokens": 8}, [killed(0), *reversed(ACTOR_DIES)], True, id="the fault is logged first"),
+        pytest.param({"step_tokens": 8}, [killed(0), *ACTOR_DIES, RESUMED], True, id="before a resume"),
+        pytest.param({"step_tokens": 8}, [*ACTOR_DIES, killed(0)], False, id="a peer had it"),
+        pytest.param({"step_tokens": 8}, [killed(0), *ACTOR_DIES, struck(1, "kill")], False, id="its rank is killed"),
+        pytest.param(
+            {"step_tokens": 8},
+            [killed(0), *ACTOR_DIES, sync(2.0, 2, 2, [0, 1, 2], 0.0), killed(2)],
+            False,
+            id="a peer's commit is logged late",
+        ),
+        pytest.param({}, [killed(0), *ACTOR_DIES], False, id="an earlier release"),
+    ],
+)
+def test_the_ranks_of_a_dead_replica_actor_answer_for_their_commit(started, then: list[Record], is_lost: bool) -> None:
+    log = [event(0.0, "run_started", **started), *TWO_COMMITS, *then, event(9.0, "run_restored", outer_step=1)]
+    assert bool(invariants.violations(log)["last_commit"]) == is_lost
+
+
 def test_a_resumed_run_answers_for_its_own_commits() -> None:
     first = [*TWO_COMMITS, killed(0), killed(1), RESUMED, event(7.0, "run_restored", outer_step=1)]
     assert list(invariants.last_commit_is_stored(first, 1)) == []

@@ -69,6 +69,9 @@ class Actor:
         self._told.append(f"{self.name} close")
         return self.closes
 
+    def kill(self) -> None:
+        self._told.append(f"{self.name} kill")
+
     async def stop(self) -> None:
         self._told.append(f"{self.name} stop")
 
@@ -340,3 +343,24 @@ def test_on_a_single_host_the_actor_says_everything_itself() -> None:
         assert scene.said == []
 
     play(scenario)
+
+
+@pytest.mark.parametrize("request_", ["save", "finish_write", "evaluate"])
+def test_idle_ranks_begin_no_collective_without_the_actor_of_another_host(request_: str) -> None:
+    async def scenario() -> None:
+        scene = Scene()
+        first, second = scene.actors
+        first.answers("identity", (1, 0.0))
+        for endpoint in ("identity", request_):
+            second.answers(endpoint, LOST)
+        with pytest.raises(ReplicaActorLost):
+            await getattr(scene.actor_group, request_)(*[True] * (request_ == "save"))
+        assert first.was_asked(request_) == []
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("hosts", "told"), [(1, []), (2, ["a kill", "b kill"])])
+def test_the_ranks_of_all_hosts_become_orphans_together(hosts: int, told: list[str]) -> None:
+    scene = Scene(hosts)
+    assert (scene.actor_group.orphan_others(), scene.told) == (bool(told), told)

@@ -3,20 +3,84 @@
 import asyncio
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from elastic_train.events import read_all
 from elastic_train.futures import cancel_all
-from elastic_train.orchestrator import drain, restore
+from elastic_train.orchestrator import drain, last_state, restore
 from elastic_train.orchestrator.last_state import wait_for_cut_off
 from elastic_train.orchestrator.run_attempt import RestoreRequest
+from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
 from tests.support.contexts import context_in
 
 END_S = 20
 
 
 async def nothing() -> None: ...
+
+
+def orphans_write(run: RunContext, step: int, *, whole: bool = True, restores: int = 0) -> None:
+    """Leave a checkpoint of outer step 2, of which no event tells."""
+    staging = run.folder.path / run.config.checkpoint.folder / "staging"
+    staging.mkdir(parents=True)
+    finish(
+        staging,
+        CheckpointInfo(step=step, outer_step=2, state_hash="", whole=whole, origin={}, restores=restores),
+        keep=0,
+    )
+    run.run_attempt.cut_off_until = run.clock.monotonic()
+
+
+@pytest.mark.parametrize(("whole", "restores", "stored"), [(True, 1, 2), (False, 1, 0), (True, 0, 0)])
+def test_late_holders_are_outdated_by_what_orphans_of_this_attempt_wrote(
+    tmp_path: Path, whole, restores, stored
+) -> None:
+    run = context_in(tmp_path)
+    run_attempt = run.run_attempt
+    run_attempt.number, run_attempt.holders, run_attempt.outer_steps = 1, {1}, {1: 1}
+    orphans_write(run, 20, whole=whole, restores=restores)
+    asyncio.run(wait_for_cut_off(run, run_attempt))
+    assert (run_attempt.stored_step, run_attempt.is_outdated()) == (stored, bool(stored))
+
+
+def test_the_ranks_of_the_other_hosts_get_their_time_from_the_end_of_their_actors(tmp_path: Path, monkeypatch) -> None:
+    run = context_in(tmp_path)
+    monkeypatch.setattr(last_state, "_PEERS_S", 0.0)
+    monkeypatch.setattr(last_state, "wait_for_cut_off", lambda *_: nothing())
+    holder: Any = SimpleNamespace(slot=0, outer_step=2)
+    lost_at = run.clock.monotonic()
+
+    async def play() -> None:
+        await last_state.spare_if_needed(run, run.run_attempt, holder, "host_lost", lost_at, lambda: True)
+
+    asyncio.run(play())
+    assert run.run_attempt.cut_off_until > lost_at + last_state.OWNERLESS_S
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_drain_calls_the_last_commit_unwritten_only_if_no_orphan_wrote_it(tmp_path: Path, is_written: bool) -> None:
+    run = context_in(tmp_path)
+    run.run_attempt.outer_steps[0] = 2
+    if is_written:
+        orphans_write(run, 20)
+    draining: Any = drain.Drain(run, [], nothing)
+    draining._drain = lambda _: draining._save([])
+    asyncio.run(draining.run(None))
+    notes = [event["text"] for event in read_all(run.folder.events)]
+    assert any("could not be written" in text for text in notes) != is_written
+
+
+def test_a_run_whose_orphans_have_trained_to_the_end_has_succeeded(tmp_path: Path) -> None:
+    run = context_in(tmp_path)
+    orphans_write(run, run.config.training.steps, whole=False)
+    restorer: Any = restore.Restorer(run, [], nothing)
+    restorer._release, restorer._is_ending = lambda _: nothing(), lambda: False
+    run.run_attempt.ask_to_restore(RestoreRequest(cause="signal", reason="its ReplicaActor is dead"))
+    assert asyncio.run(restorer.keep()).status == "succeeded"
 
 
 @pytest.mark.parametrize(("stored", "waits"), [(1, True), (2, False)])

@@ -22,6 +22,7 @@ from elastic_train.orchestrator.scheduler import Allocation, Host
 from elastic_train.orchestrator.scheduler.local import LocalScheduler
 from elastic_train.orchestrator.slot import ReplicaSlot, SlotEnd
 from elastic_train.replica.actor import SegmentPart
+from elastic_train.replica.checkpoint.storage import CheckpointInfo
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure
 from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainResult
 from tests.support.contexts import context_in
@@ -89,6 +90,10 @@ class Actor:
 
     async def close(self, grace_s: float) -> None:
         self.asked.append("close")
+
+    def orphan_others(self) -> bool:
+        self.asked.append("orphan_others")
+        return True
 
     async def end_others(self) -> None: ...
 
@@ -506,7 +511,7 @@ def test_the_ranks_of_a_dead_replica_actor_live_while_they_alone_have_a_commit(t
             else:
                 orphans[0].set()
         await scene.until(lambda: scene.actor.asked.count("start") == 2)
-        assert len(orphans) == (until != "a peer has it")
+        assert len(orphans) == scene.actor.asked.count("orphan_others") == (until != "a peer has it")
         task.cancel()
         await asyncio.wait({task})
 
@@ -532,6 +537,28 @@ def test_one_that_is_lost_while_it_writes_the_last_commit_gets_the_time_for_it(t
         await scene.until(lambda: "close" in scene.actor.asked)
         task.cancel()
         await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(("found", "whole", "is_saved"), [(2, False, True), (2, True, False), (1, False, False)])
+def test_the_final_weights_count_also_if_orphans_wrote_them(tmp_path: Path, orphans, found, whole, is_saved) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path)
+        task = await scene.trains()
+
+        async def write() -> None:
+            raise lost_by("signal")
+
+        scene.actor.writes = write
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(TrainResult.FINISHED)
+        await ended(task)
+        saving = asyncio.ensure_future(scene.slot.save(whole=whole))
+        await scene.until(lambda: bool(orphans))
+        scene.run.run_attempt.found = CheckpointInfo(step=9, outer_step=found, state_hash="", whole=False, origin={})
+        orphans[0].set()
+        assert await saving == is_saved
 
     asyncio.run(play())
 

@@ -66,6 +66,16 @@ def test_an_orphan_begins_no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     assert orphan.is_orphan
 
 
+def test_a_rank_that_is_stopped_by_an_orphan_on_another_host_is_an_orphan_too() -> None:
+    rank = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False)
+    rank.engine.due, rank.engine.steps_to_sync, rank.step_s, rank._evaluation = False, 9, 0.0, None
+    rank.inner_step, rank._check_deserted, rank.is_orphan = lambda batches: None, lambda: None, False
+    rank.control = SimpleNamespace(broadcast=lambda row: SimpleNamespace(wait=lambda: [1, 0]), any=lambda own: True)
+    with pytest.raises(DrainNow):
+        ElasticTrainer._train_interval(rank, iter(()), SimpleNamespace(step=lambda: None))
+    assert rank.is_orphan
+
+
 def test_a_joiner_that_gets_no_state_says_so() -> None:
     told: list[tuple[str, str]] = []
 

@@ -160,6 +160,15 @@ def same(one: Any, other: Any) -> bool:
     return all(moments) and torch.equal(one.model_parts[0].weight, other.model_parts[0].weight)
 
 
+@pytest.mark.parametrize(("is_orphan", "left"), [(False, ["step-2"]), (True, ["step-1", "step-2"])])
+def test_an_orphan_prunes_nothing(tmp_path: Path, is_orphan: bool, left: list[str]) -> None:
+    replica, told = make(), Told(tmp_path, keep=1, is_orphan=lambda: is_orphan)
+    for _ in range(2):
+        replica.train(1)
+        told.write(replica)
+    assert names(tmp_path) == left
+
+
 def test_a_run_goes_on_from_it_as_if_never_interrupted(tmp_path: Path) -> None:
     before, after = make(seed=0), make(seed=1)
     before.train(3)
