@@ -41,6 +41,7 @@ class TcpProxy(ABC):
             count: addresses.
         """
         self._guard = threading.Lock()
+        self._is_cut = False
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._listeners = [socket.create_server(("127.0.0.1", 0), backlog=64) for _ in range(count)]
@@ -77,6 +78,9 @@ class TcpProxy(ABC):
     def _keep(self, connection: socket.socket) -> None:
         with self._guard:
             self._sockets.append(connection)
+            # It was accepted just before the cut.
+            if self._is_cut:
+                shut(connection)
 
     def _start(self, run: Callable[..., None], *arguments: object) -> None:
         thread = threading.Thread(target=run, args=arguments, daemon=True)
@@ -85,6 +89,7 @@ class TcpProxy(ABC):
 
     def _cut(self) -> None:
         with self._guard:
+            self._is_cut = True
             shut(*self._listeners, *self._sockets)
 
 

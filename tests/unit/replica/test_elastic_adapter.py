@@ -61,9 +61,10 @@ def test_the_sync_gets_somewhere(has_state: bool, phase: Phase) -> None:
 
 def test_a_wait_for_a_quorum_goes_on_in_its_own_phase_until_the_replica_is_to_leave() -> None:
     drain_request = DrainRequest()
-    trainer = Trainer(drain_request=drain_request, control=Alone())
+    trainer = Trainer(drain_request=drain_request, control=Alone(), engine=SimpleNamespace(is_deserted=False))
     trainer.check_drain = partial(ElasticTrainer.check_drain, trainer)  # type: ignore[arg-type]
     trainer._check_orphan = partial(ElasticTrainer._check_orphan, trainer)
+    trainer._check_deserted = partial(ElasticTrainer._check_deserted, trainer)
     hooks = ElasticAdapter(trainer)  # type: ignore[arg-type]
 
     hooks.waiting()
