@@ -265,7 +265,7 @@ HELD = "replica {} incarnation {} held outer step 2 and was not killed"
         pytest.param([saved(2, resumable=False), killed(0), killed(1)], None, id="only weights were written"),
         pytest.param([RESUMED], HELD.format(0, 0), id="the controller is killed"),
         pytest.param([RESUMED, killed(0), killed(1)], HELD.format(0, 0), id="the next run's replicas are killed"),
-        pytest.param([killed(0), struck(1, "hang"), RESUMED], None, id="a hang that nobody detects"),
+        pytest.param([killed(0), struck(1, "hang"), RESUMED], None, id="a hang that is not detected"),
         pytest.param([killed(0), struck(1, "lighthouse"), RESUMED], HELD.format(1, 0), id="a harmless fault"),
     ],
 )
