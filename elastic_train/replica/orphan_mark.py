@@ -10,7 +10,7 @@ from functools import partial
 
 from elastic_train.clock import Clock
 from elastic_train.replica.checkpoint.storage import writes_under_way
-from elastic_train.replica.checkpoint.unfinished import PULSE_S, Pulse
+from elastic_train.replica.checkpoint.unfinished import EXCUSED_READS, PULSE_S, Pulse
 from elastic_train.store_path import Location, StoreRefused
 
 POLL_S = 0.5
@@ -38,6 +38,7 @@ class PulseWatch:
         self._value: object = None
         self._changed_at: float | None = None
         self._has_read = False
+        self._excused = 0
         self.has_changed = False
         """Whether a change was seen. The first value may be one that dead processes have left."""
 
@@ -54,9 +55,11 @@ class PulseWatch:
             value = _UNREADABLE
         now = self._clock.monotonic()
         self.has_changed |= self._has_read and value != self._value
-        # A stall that held this read up has held up the writers too.
-        if value != self._value or now - began > PULSE_S:
-            self._changed_at = now
+        if value != self._value:
+            self._changed_at, self._excused = now, 0
+        elif now - began > PULSE_S and self._excused < EXCUSED_READS:
+            # A stall that held this read up has held up the writers too.
+            self._changed_at, self._excused = now, self._excused + 1
         self._value, self._has_read = value, True
         return self._changed_at is not None and now - self._changed_at < (self._absent_s if value is None else _STILL_S)
 

@@ -34,7 +34,7 @@ _TAGGED = re.compile(r".+\.replica_([0-9]+)-[0-9]+-[0-9]+")
 _LONGEST_HOLE = 4096
 _MISSED_PULSES = 4
 """After so many, a writer is dead."""
-_EXCUSED_READS = 8
+EXCUSED_READS = 8
 """How many slow reads count as a pulse. On storage that is always slow, a dead writer must not hold up the next."""
 
 
@@ -146,7 +146,7 @@ def await_writers(folder: Location, slot: int, *, but: Location, pulse_s: float)
         now = {name: beat for name, beat in pulses(folder, slot).items() if name != but.name}
         if now != before:
             before, missed, excused = now, 0, 0
-        elif time.monotonic() - began > pulse_s and excused < _EXCUSED_READS:
+        elif time.monotonic() - began > pulse_s and excused < EXCUSED_READS:
             # A stall that held this read up has held up the writer too.
             missed, excused = 0, excused + 1
         else:

@@ -62,6 +62,19 @@ def test_a_stall_or_an_error_of_the_storage_is_not_taken_for_their_end() -> None
     assert [watch.is_alive() for _ in range(4)] == [True] * 4
 
 
+@pytest.mark.parametrize("left", [None, b"1"])
+def test_storage_that_is_always_slow_keeps_no_dead_writer_alive(left) -> None:
+    clock = ManualClock()
+
+    def read() -> bytes | None:
+        clock.advance(2.5)
+        return left
+
+    watch = PulseWatch(read, clock, absent_s=3.0)
+    looks = [watch.is_alive() for _ in range(20)]
+    assert (looks[0], looks[-1]) == (True, False)
+
+
 def test_a_run_that_has_ended_is_not_waited_for(tmp_path: Path) -> None:
     assert waited_s(tmp_path, REMOTE, finished=True) == 0
 
