@@ -106,7 +106,9 @@ class Drain:
     async def _save(self, left: Sequence[ReplicaSlot]) -> None:
         """Write the newest state. An older one is written only if all replicas with a newer one are lost."""
         run_attempt = self._run.run_attempt
-        newest = sorted(left, key=lambda slot: -slot.outer_step)
+        # The lowest slot may be busy with a periodic checkpoint, and a scheduler leaves the time for one write only.
+        order = -1 if self._run.config.checkpoint.enable else 1
+        newest = sorted(left, key=lambda slot: (-slot.outer_step, order * slot.slot))
         if newest and newest[0].outer_step <= run_attempt.began_at:
             self._note("nothing was committed since the run began, so there is nothing to write")
             return

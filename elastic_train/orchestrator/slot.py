@@ -137,8 +137,9 @@ class ReplicaSlot:
             if not isinstance(outcome, ReplicaFailure):
                 self.has_left = True
                 await save_unless_safe(self._run, self._run_attempt, self)
-                if not self._is_draining():
+                if self._run_attempt.is_safe(self.outer_step) and not self._is_draining():
                     await self.finish_write()
+                    await save_unless_safe(self._run, self._run_attempt, self)  # Its peers may have died meanwhile.
                 if self._is_draining():
                     self.apply(Trigger.DRAINED if self.state is ReplicaState.DRAINING else Trigger.STOP)
                     return SlotEnd(state=self.state)

@@ -108,6 +108,13 @@ def test_one_of_those_with_the_newest_state_writes_it(tmp_path: Path) -> None:
     assert "could not be written" not in scene.notes
 
 
+def test_the_last_write_does_not_queue_behind_a_periodic_one(tmp_path: Path) -> None:
+    periodic = dataclasses.replace(CONFIG, checkpoint=dataclasses.replace(CONFIG.checkpoint, enable=True))
+    scene = Scene(tmp_path, 4, 4, 3, config=periodic)
+    scene.drain()
+    assert scene.saves == [0, 1, 0]
+
+
 def test_if_one_cannot_write_the_next_does(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 4, 4)
     scene.replicas[0].writes = False

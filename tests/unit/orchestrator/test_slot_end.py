@@ -583,6 +583,25 @@ def test_one_that_leaves_finishes_its_periodic_checkpoint_unless_a_later_one_is_
     asyncio.run(play())
 
 
+def test_one_that_leaves_writes_its_last_commit_if_its_peer_dies_during_its_periodic_checkpoint(tmp_path) -> None:
+    async def play() -> None:
+        scene = Scene(tmp_path, PERIODIC)
+        task = await scene.trains()
+        scene.run.run_attempt.outer_steps[1] = 2
+        scene.actor.background_write = asyncio.Event()
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(TrainResult.LEFT)
+        await scene.until(lambda: "finish_write" in scene.actor.asked)
+        scene.run.run_attempt.holders.discard(1)
+        scene.actor.background_write.set()
+        await scene.until(lambda: len(scene.actor.asked) > 3)
+        assert scene.actor.asked[2:4] == ["finish_write", "save"]
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
 @pytest.mark.parametrize("is_hurried", [False, True])
 def test_the_end_of_a_run_waits_for_a_periodic_checkpoint_until_the_second_signal(tmp_path: Path, is_hurried) -> None:
     async def play() -> None:
