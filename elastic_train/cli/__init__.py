@@ -97,7 +97,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit. Wrong input gives one line for each problem on stderr, and exit code 2."""
     prepare_streams()
     try:
-        code = cli.main(arguments, prog_name=PROGRAM, standalone_mode=False)
+        code = _exit_code(arguments)
+    except Exception:
+        monarch_client.stop_before_exit(1)
+        raise
+    monarch_client.stop_before_exit(code or 0)
+    sys.exit(code)
+
+
+def _exit_code(arguments: Sequence[str] | None) -> int | None:
+    try:
+        code: int | None = cli.main(arguments, prog_name=PROGRAM, standalone_mode=False)
     except NoArgsIsHelpError as error:
         ignore_write_errors()
         click.echo(error.format_message())
@@ -118,8 +128,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         code = _refuse(f"{error.filename or 'standard output cannot be written'}: {error.strerror}")
     except (click.Abort, KeyboardInterrupt):
         code = INTERRUPTED
-    monarch_client.stop_before_exit(code or 0)
-    sys.exit(code)
+    return code
 
 
 def _refuse(*problems: str) -> int:
