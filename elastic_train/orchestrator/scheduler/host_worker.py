@@ -16,7 +16,6 @@ import os
 import re
 import select
 import signal
-import socket
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,7 +24,7 @@ import psutil
 
 from elastic_train.config import EnvironmentProblem
 from elastic_train.machine_limits import usable_cores
-from elastic_train.orchestrator.addresses import family_of
+from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.certificates import HostKey, adopt
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.orchestrator.monarch_env import configure, monarch_address, trainer_environment
@@ -113,12 +112,14 @@ def _serve(given: argparse.Namespace) -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     # Adopt orphans, so that no process on the host escapes the cleanup.
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
-    port = _free_port(address)
+    # A new port for each worker: a client that reconnects to a port it has used before hangs.
+    reserved = ReservedPort(address, 0)
+    port = reserved.number
     forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
     worker = os.fork()
     if worker == 0:
         _work(monarch_address(dialled, port, tls=given.tls), link)
-    with forks:
+    with contextlib.closing(reserved), forks:
         link.send(f"{LISTENING} {port} {dialled} {WARM if is_serving() else ''}")
         try:
             wanted = _wait(worker, link, given.isolation)
@@ -253,12 +254,6 @@ def _kill_all_below() -> None:
             process.kill()
         except psutil.NoSuchProcess:
             continue
-
-
-def _free_port(address: str) -> int:
-    # A new port for each worker: a client that reconnects to a port it has used before hangs.
-    with socket.create_server((address, 0), family=family_of(address)) as server:
-        return int(server.getsockname()[1])
 
 
 def _prctl(option: int, value: int) -> None:

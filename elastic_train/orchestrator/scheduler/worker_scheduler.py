@@ -31,8 +31,10 @@ from elastic_train.relay import Relay
 from elastic_train.replica.health.process_watch import ProcessId
 
 _LOG_TAIL_BYTES = 400
-_LOG_WAIT_S = 3.0
 """Bytes at the end of the program's log that may explain its exit."""
+_LOG_WAIT_S = 3.0
+_LOG_BEGIN = b"starting a worker\n"
+"""What stands before this line in the log belongs to an earlier attempt."""
 
 _LOGOUT_S = 5.0
 """How long the program may go on after it has closed its output."""
@@ -79,6 +81,7 @@ class RemoteWorker:
         """
         try:
             with contextlib.closing(Relay(self._log)) as log:
+                log.write(_LOG_BEGIN)
                 self._process = process = await asyncio.create_subprocess_exec(
                     *self._words,
                     stdin=asyncio.subprocess.PIPE,
@@ -153,7 +156,7 @@ class RemoteWorker:
         if not await from_storage(relay.wait, _LOG_WAIT_S) or relay.has_failed:
             return ""
         tail = await from_storage(_tail, self._log)
-        lines = tail.decode(errors="replace").strip().splitlines()
+        lines = tail.rpartition(_LOG_BEGIN)[2].decode(errors="replace").strip().splitlines()
         return f": {lines[-1]}" if lines else ""
 
 

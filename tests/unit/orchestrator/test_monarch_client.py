@@ -1,10 +1,11 @@
 """A request to a lost host times out when the run is over. Monarch then fails an actor in the controller."""
 
-import socket
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
+from elastic_train.orchestrator.addresses import ReservedPort
 from tests.support.programs import finished, running
 
 WORKER = """
@@ -44,10 +45,10 @@ cli.main(["lose"])
 
 @pytest.fixture
 def worker() -> Iterator[tuple[str, int]]:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
-    with running(WORKER, address) as process:
-        yield address, process.pid
+    with closing(ReservedPort("127.0.0.1", 0)) as port:
+        address = f"tcp://127.0.0.1:{port.number}"
+        with running(WORKER, address) as process:
+            yield address, process.pid
 
 
 def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str, int]) -> None:

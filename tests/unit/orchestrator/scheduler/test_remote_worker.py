@@ -97,10 +97,13 @@ def test_a_host_that_was_struck_says_nothing(tmp_path: Path) -> None:
     ("script", "shell", "text"),
     [
         ("echo no such user >&2; exit 255", "sh", "its remote shell ended with code 255: no such user"),
+        ("exit 255", "sh", "its remote shell ended with code 255"),
         ("true", "/no/such/shell", "its remote shell /no/such/shell cannot be started (No such file or directory)"),
     ],
 )
 def test_one_that_does_not_start_says_why(tmp_path: Path, script: str, shell: str, text: str) -> None:
+    (tmp_path / "a.log").write_text("the last words of an earlier attempt\n")
+
     async def scene() -> str:
         worker = worker_of(script, tmp_path / "a.log", shell)
         with pytest.raises(HostFailed) as failed:
