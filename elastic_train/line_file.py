@@ -8,6 +8,7 @@ import logging
 import math
 import os
 import threading
+import weakref
 from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
@@ -60,6 +61,9 @@ class LineFile:
         path.parent.mkdir(parents=True, exist_ok=True)
         self.path = path
         self._fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._release = weakref.finalize(self, os.close, self._fd)
+        # Threads may still write while the interpreter exits.
+        self._release.atexit = False
         size = os.fstat(self._fd).st_size
         # A writer that was killed in mid-write left a torn line: ours must not be glued to it.
         self._torn = size > 0 and os.pread(self._fd, 1, size - 1) != b"\n"
@@ -113,8 +117,8 @@ class LineFile:
                 logger.error("%s: %d records could not be written", self.path, self._dropped + len(self._backlog))
             if self._retry is not None:
                 self._retry.cancel()
-            descriptor, self._fd = self._fd, -1
-            os.close(descriptor)
+            self._fd = -1
+            self._release()
 
     def _write(self, line: bytes) -> None:
         """Write a line, or raise OSError and leave no part of it in front of the next."""
