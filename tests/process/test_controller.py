@@ -13,19 +13,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from elastic_train.events import read_all
 from elastic_train.orchestrator.control_socket import request_stop
 from scripts.testbed.launched_run import ROOT, LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
+from tests.support.controller_jobs import last_commit
 
 START_S = 120
 GONE_S = 60
-
-
-def last_commit(run) -> int:
-    """By the replicas' own copies of their events, which outlive the controller."""
-    events = [event for path in run.run_dir.glob("segments/**/*.jsonl") for event in read_all(path)]
-    return max(event["outer_step"] for event in events if event.get("event") == "sync_committed")
 
 
 def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_commit_when_killed(
@@ -51,7 +45,7 @@ def test_a_controller_is_reached_from_no_other_machine_and_leaves_only_its_last_
     _, left = psutil.wait_procs([p for p in living if p.pid != run.process.pid], timeout=GONE_S)
     assert left == []
     assert not Path(server).parent.exists()
-    assert second.wait_for_event("run_restored", START_S)["outer_step"] == last_commit(run)
+    assert second.wait_for_event("run_restored", START_S)["outer_step"] == last_commit(run.run_dir)
     assert len(list((run.run_dir / "checkpoint").iterdir())) == 1
 
 
@@ -113,7 +107,7 @@ def test_without_a_lighthouse_a_run_writes_its_last_commit_and_says_why_it_ends(
     assert run.wait(START_S) == 1, run.tail()
     assert "the Lighthouse is gone: killed by SIGKILL" in run.tail(1)
     assert [e["cause"] for e in run.events() if e["event"] in ("lighthouse_lost", "run_finished")] == ["signal"] * 2
-    assert run.wait_for_event("checkpoint_saved", START_S)["outer_step"] == last_commit(run)
+    assert run.wait_for_event("checkpoint_saved", START_S)["outer_step"] == last_commit(run.run_dir)
 
 
 @pytest.mark.parametrize(

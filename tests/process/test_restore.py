@@ -83,11 +83,18 @@ def test_a_healthy_replica_writes_its_last_commit_before_all_go_back(launch: Lau
     assert faults(read_run(run.run_dir)) == []
 
 
-def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch) -> None:
+TWO_HOSTS = (
+    "--scheduler.kind", "process", "--orchestrator.hosts_per_replica", "2", "--orchestrator.procs_per_replica", "2"
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("hosts", [(), TWO_HOSTS], ids=["one_host", "two_hosts"])
+def test_the_ranks_of_a_dead_replica_actor_write_the_last_commit(launch: Launch, hosts: tuple[str, ...]) -> None:
     fault = f'["0.0@{KILLED_AT}:replica_actor"]'
     run = launch(
-        "llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "1", "--training.steps", "100000", "--faults.at", fault
-    )
+        "llama3_tiny.toml", *FLAGS, "--orchestrator.replicas", "1", "--training.steps", "100000", "--faults.at", fault,
+        *hosts,
+    )  # fmt: skip
     restored = run.wait_for_event("run_restored", END_S)
     again = run.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == 1)
     run.process.terminate()

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from torchft.coordination import LighthouseServer
 
+from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import LEISURELY, Launch
 from tests.process.logs import check_the_states, named
 
@@ -79,3 +80,33 @@ def test_a_replica_that_is_late_at_the_start_goes_on_building_and_joins(
     assert (joined["incarnation"], joined["participants"]) == (0, [0, 1])
     assert [event["replica"] for event in named(run, "heal_finished")] == [1]
     assert named(run, "failure_detected") == []
+
+
+def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_counts_again(
+    launch: Launch,
+) -> None:
+    patient = ("--recovery.silence_timeout_s", "100", "--lighthouse.heartbeat_timeout_ms", "100000")
+    run = launch("llama3_tiny.toml", *ENDLESS, *patient, "--orchestrator.replicas", "3", "--diloco.grace_s", "1")
+
+    def commit_of(participants: list[int], after: int) -> int:
+        def matches(event: dict) -> bool:
+            return event["participants"] == participants and event["outer_step"] > after
+
+        return run.wait_for_event("sync_committed", END_S, matches)["outer_step"]
+
+    commit_of([0, 1, 2], 0)
+    # In an inner step: a replica that stops inside a sync holds that sync up.
+    assert run.command("inject", "--replica", "2", "--rank", "0", "--kind", "stop").returncode == 0
+    run.wait_for_event("fault_injected", END_S)
+    stopped = max(event["outer_step"] for event in named(run, "sync_committed"))
+    without = commit_of([0, 1], stopped + 1)
+    os.kill(process_of_rank(run.events(), 2, 0)[0], signal.SIGCONT)
+    commit_of([0, 1, 2], without)
+    run.process.terminate()
+    assert run.wait(END_S) == 130, run.tail()
+
+    check_the_states(run)
+    assert named(run, "failure_detected") == []
+    assert 2 in [event["replica"] for event in named(run, "caught_up", "heal_finished")]
+    last = max(event["outer_step"] for event in named(run, "sync_committed"))
+    assert named(run, "checkpoint_saved")[-1]["outer_step"] == last

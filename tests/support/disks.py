@@ -1,5 +1,6 @@
 """A file system that a test can stall."""
 
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -11,10 +12,10 @@ from scripts.testbed.stalling_disk import NoStallingDisk, StallingDisk, stalling
 
 @contextmanager
 def disk_or_skip(folder: Path, *, fuse: bool | None = None) -> Iterator[StallingDisk]:
-    """As ``stalling_disk``. The test is skipped where nothing can be mounted."""
+    """As ``stalling_disk``. The test is skipped where nothing can be mounted, except in CI."""
     with ExitStack() as mounted:
         try:
             disk = mounted.enter_context(stalling_disk(folder, fuse=fuse))
         except NoStallingDisk as error:
-            pytest.skip(str(error))
+            (pytest.fail if os.environ.get("CI") else pytest.skip)(str(error))
         yield disk
