@@ -19,7 +19,8 @@ from scripts.testbed import children
 from scripts.testbed.command_line import CONTEXT, FAILED, FLAGS, JSON, PASSED, main
 
 _MOST_GROWTH = 2.0
-_MOST_CORES = 1.0
+_MOST_CORES = 0.8
+"""The services are held to one core, so they read a little below 1 when it is not enough."""
 
 
 @click.command(context_settings=CONTEXT)
@@ -34,6 +35,7 @@ _MOST_CORES = 1.0
 @click.option("--stand_ins", default=1024, show_default=True, type=click.IntRange(min=0), help="0: none.")
 @click.option("--ranks", default=8, show_default=True, type=click.IntRange(min=1), help="Of each stand-in.")
 @click.option("--interval_s", default=30.0, show_default=True, type=click.FloatRange(min=0.1), help="Of stand-ins.")
+@click.option("--grace_s", type=click.FloatRange(min=0, min_open=True), help="Of stand-ins. [default: no window]")
 @click.option("--syncs", default=3, show_default=True, type=click.IntRange(min=1), help="Measured in each part.")
 @click.option("--kills", default=2, show_default=True, type=click.IntRange(min=0), help="In each run, after the syncs.")
 @click.option("--limit_s", default=900.0, show_default=True, type=click.FloatRange(min=1), help="For each part.")
@@ -45,6 +47,7 @@ def bench_replicas(
     stand_ins: int,
     ranks: int,
     interval_s: float,
+    grace_s: float | None,
     syncs: int,
     kills: int,
     limit_s: float,
@@ -66,7 +69,7 @@ def bench_replicas(
 
     \b
     Of the stand-ins:
-    cores               used by the process of registry and Lighthouse; the goal is less than 1
+    cores               used by the process of registry and Lighthouse; the goal is less than 0.8
     fewest_members      in a quorum; the goal is all
     quorum_s            from the last request until all have their quorum
     notice_s            from the report of an end until all have been told
@@ -85,7 +88,7 @@ def bench_replicas(
             run = measure_run(count, syncs=syncs, kills=kills, limit_s=limit_s, run_dir=run_dir, flags=flags)
             figures["runs"].append(_shown(run, as_json))
         if stand_ins:
-            measured = _stand_ins((stand_ins, ranks, syncs, interval_s), folder / "stand_ins.log", limit_s)
+            measured = _stand_ins((stand_ins, ranks, syncs, interval_s, grace_s), folder / "stand_ins.log", limit_s)
             figures["stand_ins"] = _shown({"stand_ins": stand_ins, **measured}, as_json)
     figures |= judge(figures)
     click.echo(
@@ -107,7 +110,7 @@ def judge(figures: dict[str, Any]) -> dict[str, Any]:
     return {"growth": growth, "missed": missed}
 
 
-def _stand_ins(settings: tuple[int, int, int, float], log: Path, limit_s: float) -> dict[str, Any]:
+def _stand_ins(settings: tuple[int, int, int, float, float | None], log: Path, limit_s: float) -> dict[str, Any]:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=run_stand_ins, args=(*settings, log, theirs))

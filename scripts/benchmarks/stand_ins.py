@@ -27,11 +27,11 @@ from typing import Any, TypeVar, cast
 
 import psutil
 
-from elastic_train.config import LighthouseConfig, OrchestratorConfig, RunConfig
+from elastic_train.config import DilocoConfig, LighthouseConfig, OrchestratorConfig, RunConfig
 from elastic_train.lighthouse.actor import LighthouseServices, Listening, Ports, load_native
 from elastic_train.lighthouse.forwarding import LOOPBACK
 from elastic_train.lighthouse.link import LINK_ROUTE, PING, LinkEnd, encode
-from elastic_train.lighthouse.liveness import MANAGER_HEARTBEATS_PER_TIMEOUT, is_responding
+from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT, is_responding
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.orchestrator.certificates import Authority, HostKey
@@ -52,7 +52,9 @@ _BEATING = 32
 """Threads that send the heartbeats."""
 
 
-def run_stand_ins(count: int, ranks: int, syncs: int, interval_s: float, log: Path, results: Connection) -> None:
+def run_stand_ins(
+    count: int, ranks: int, syncs: int, interval_s: float, grace_s: float | None, log: Path, results: Connection
+) -> None:
     """Send the figures to ``results``. Call it in a process of its own, and kill that with its children afterwards."""
     redirect_output(log)
     os.environ.update(RUST_LOG="warn", TOKIO_WORKER_THREADS="1")
@@ -60,7 +62,11 @@ def run_stand_ins(count: int, ranks: int, syncs: int, interval_s: float, log: Pa
     sys.setswitchinterval(0.05)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    config = RunConfig(orchestrator=OrchestratorConfig(replicas=count), lighthouse=LighthouseConfig(host=LOOPBACK))
+    config = RunConfig(
+        orchestrator=OrchestratorConfig(replicas=count),
+        lighthouse=LighthouseConfig(host=LOOPBACK),
+        diloco=DilocoConfig(grace_s=grace_s),
+    )
     authority, key, token = Authority(), HostKey(), secrets.token_hex()
     tls = key.files(authority.sign(key.public, LOOPBACK), authority.certificate)
     set_host_tls(tls)
@@ -107,6 +113,7 @@ class _StandIn:
         self.ends: dict[int, float] = {}
         """By slot, when its end arrived."""
         self._addresses = [f"https://10.0.{slot // 256}.{slot % 256}:{40000 + rank}" for rank in range(crowd.ranks)]
+        self._voters = crowd.count
         self._numbers = itertools.count(1)
         self._calls: dict[int, Future[Any]] = {}
         with HttpClient(crowd.listening.registry, crowd.token, tls=crowd.tls) as connection:
@@ -137,11 +144,11 @@ class _StandIn:
     def sync(self, outer_step: int, delay_s: float) -> int:
         """Reach a sync after a delay, and return the number of members that its quorum had."""
         time.sleep(delay_s)
-        self.call("/progress", outer_step=outer_step, at_sync=True, left=False)
+        self.call("/progress", outer_step=outer_step, at_sync=True, left=False, voters=self._voters)
         address = self._addresses[0]
         quorum = self.lighthouse.quorum(self.name, _WAIT, address, address, outer_step, len(self._addresses))
         for step in (outer_step, outer_step + 1):
-            self.call("/progress", outer_step=step, at_sync=False, left=False)
+            self.call("/progress", outer_step=step, at_sync=False, left=False, voters=self._voters)
         self.call("/held", outer_step=outer_step + 1, state_hash=1, host=address, load=0)
         return len(quorum.participants)
 
@@ -151,7 +158,7 @@ class _Crowd:
 
     def __init__(self, config: RunConfig, listening: Listening, tunnel: str, token: str, tls: Tls, ranks: int) -> None:
         self.listening, self.token, self.tls, self.ranks = listening, token, tls, ranks
-        self.tunnel = tunnel
+        self.tunnel, self.count = tunnel, config.orchestrator.replicas
         self._links = selectors.EpollSelector()
         self._config = config
         self._server = psutil.Process(listening.process[0])
@@ -159,7 +166,7 @@ class _Crowd:
         self._probes: list[float] = []
 
     def measure(self, syncs: int, interval_s: float) -> dict[str, Any]:
-        count, began = self._config.orchestrator.replicas, time.monotonic()
+        count, began = self.count, time.monotonic()
         threading.Thread(target=self._receive, daemon=True).start()
         for slot in range(count):
             self._start(slot)
@@ -234,17 +241,20 @@ class _Crowd:
         return max((each.ends[slot] for each in others), default=began) - began
 
     def _beat(self) -> None:
-        """Begin to send the heartbeats of all Managers, and those for the relay if there is one."""
+        """Begin to send the heartbeats of all Managers, and those for the relay. With a window there are only those."""
         timeout_ms, known_ms = self._config.lighthouse.heartbeat_timeout_ms, self._config.known_death_ms
         period_s = known_ms / 1000 / MANAGER_HEARTBEATS_PER_TIMEOUT
-        count = self._config.orchestrator.replicas
+        if self._config.relays_heartbeats:
+            period_s = min(period_s, timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT)
+        count = self.count
 
         def beat(first: int) -> None:
             while True:
                 began = time.monotonic()
                 for each in filter(None, map(self._stand_ins.get, range(first, count, _BEATING))):
-                    each.lighthouse.heartbeat(each.name, _WAIT)
-                    if known_ms < timeout_ms:
+                    if self._config.diloco.grace_s is None:
+                        each.lighthouse.heartbeat(each.name, _WAIT)
+                    if self._config.relays_heartbeats:
                         each.call("/heartbeat", id=each.name, valid_ms=timeout_ms)
                 time.sleep(max(0.0, began + period_s - time.monotonic()))
 

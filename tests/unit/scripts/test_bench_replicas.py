@@ -15,7 +15,7 @@ CROWD = {"stand_ins": 8, "cores": 0.5, "fewest_members": 8}
         ({"cpu_ms": 200.0}, CROWD, []),
         ({"cpu_ms": 201.0}, CROWD, ["growth"]),
         ({"error": "late"}, CROWD, ["the run of 64 replicas"]),
-        ({"cpu_ms": 100.0}, CROWD | {"cores": 1.0}, ["the stand-ins"]),
+        ({"cpu_ms": 100.0}, CROWD | {"cores": 0.95}, ["the stand-ins"]),
         ({"cpu_ms": 100.0}, CROWD | {"fewest_members": 7}, ["the stand-ins"]),
         ({"cpu_ms": 100.0}, {"stand_ins": 8, "error": "late"}, ["the stand-ins"]),
     ],
