@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from itertools import groupby
+from operator import and_
 from types import MappingProxyType
 from typing import Any
 
@@ -32,12 +33,15 @@ class Condition:
     """The keys that it reads."""
     holds: Callable[[RunConfig, bool], bool]
     """Takes the config, and whether the run trains on a CPU."""
+    parts: tuple[Condition, ...] = ()
+    """The conditions that must all hold, if it consists of several."""
 
     def __and__(self, other: Condition) -> Condition:
         return Condition(
             f"{self.text} and {other.text}",
             (*self.keys, *other.keys),
             lambda config, on_cpu: self.holds(config, on_cpu) and other.holds(config, on_cpu),
+            (*(self.parts or (self,)), *(other.parts or (other,))),
         )
 
     def __or__(self, other: Condition) -> Condition:
@@ -302,6 +306,7 @@ def misplaced(config: RunConfig) -> Iterator[Problem]:
     for key in changed(config):
         when = condition(key)
         if _row(key).is_error and not when.holds(config, False):
+            when = reduce(and_, (part for part in when.parts or (when,) if not part.holds(config, False)))
             others = " and ".join(setting_text(config, other) for other in when.keys)
             remedy = f"it needs {when.text}" if when.keys == _MODEL else f"set {when.text}"
             yield Problem((key, *when.keys), f"{setting_text(config, key)} has no meaning with {others}: {remedy}")

@@ -141,6 +141,9 @@ def _settled(key: str, written: str, scheduler: str) -> str:
             return str(parse_data_url(written, key.removesuffix("_path")) if is_data_url else parse_url(written))
         except ValueError as error:
             raise ConfigError(str(error)) from None
+    if key in (*_ON_STORES, *_DATASETS) and (typo := re.match(r"\s*(s3|gs):(?!//)", written, re.IGNORECASE)):
+        # As a local folder it would take the checkpoints, and be lost with its machine.
+        raise ConfigError(f"is almost a URL: write {typo[1].lower()}://BUCKET/FOLDER, with two slashes")
     _check_spelling(written, rule)
     if scheduler not in rule.schedulers:
         # The readers of data expand ~ where they run.

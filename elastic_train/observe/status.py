@@ -226,4 +226,7 @@ def whether_alive(controller: Controller | None) -> str:
         return "the run has not ended, and its folder names no controller"
     if not controller.is_gone:
         return f"controller: pid {controller.pid}" + ("" if controller.alive else printable(f" on {controller.host}"))
-    return f"the controller (process {controller.pid}) is gone: the run ended without a result"
+    return (
+        f"the controller (process {controller.pid}) is gone: the run ended without a result; "
+        "`run --resume` goes on from what its replicas have written"
+    )

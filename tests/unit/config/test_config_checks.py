@@ -114,6 +114,10 @@ CONTRADICTIONS = {
         {"diloco.merge_alpha": "0.5"},
         "diloco.merge_alpha = 0.5 has no meaning with diloco.overlap_steps = 0",
     ),
+    "a grace window with an external Lighthouse": (
+        {"diloco.grace_s": "1", "lighthouse.address": "http://127.0.0.1:1"},
+        'no meaning with lighthouse.address = "http://127.0.0.1:1": set lighthouse.address = ""',
+    ),
     "nesterov without momentum": (
         {"diloco.outer_momentum": "0", "diloco.outer_nesterov": "true"},
         "diloco.outer_nesterov = true has no meaning with diloco.outer_momentum = 0.0",
