@@ -60,7 +60,7 @@ class Month:
 def bench_memory(
     loads: tuple[str, ...], seconds: float, keep: Path | None, as_json: bool, flags: tuple[str, ...], **rates: Any
 ) -> int:
-    """Run two replicas of a tiny model on hosts of their own (scheduler.kind = "process"), once for each load. Fit the
+    """Run replicas of a tiny model on hosts of their own (scheduler.kind = "process"), once for each load. Fit the
     growth of each process, and add it up for 30 days. FLAGS go to the runs.
 
     \b
@@ -68,7 +68,7 @@ def bench_memory(
     host_seconds  of a host, with the controller's heartbeats and reads as often as the processors allow
     rank_seconds  likewise, with the heartbeats to the Lighthouse; other timers run 12 times as fast in both
     steps         inner steps of a replica, all logged, without a pause; a sync after 20
-    syncs         of a replica, after each step
+    syncs         of a replica, after each step; with eight replicas, where the other loads have two
     checkpoints   with an evaluation, after every fourth step
     restarts      of a killed rank, in place
     new_hosts     in place of a killed one

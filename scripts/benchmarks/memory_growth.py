@@ -25,7 +25,7 @@ from elastic_train.replica.health.process_watch import kill_process
 from scripts.benchmarks import memory_probe
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 
-HOSTS = 2
+_HOSTS = 2
 SHARED = ("controller", "lighthouse")
 """The roles whose one process serves all hosts."""
 STRUCK = "struck_"
@@ -33,7 +33,7 @@ STRUCK = "struck_"
 FIGURES = ("allocated", "resident", "mappings", "threads", "descriptors")
 
 _LIGHT = (
-    *("--scheduler.kind", "process", "--orchestrator.replicas", str(HOSTS), "--training.steps", "100000000"),
+    *("--scheduler.kind", "process", "--training.steps", "100000000"),
     *("--training.local_batch_size", "1", "--training.seq_len", "16", "--model.dim", "32", "--model.n_layers", "1"),
     *("--recovery.forgive_after_s", "0.001", "--recovery.restarts_in_place", "1000"),
     *("--recovery.reallocations", "1000", "--recovery.backoff_initial_s", "0.001", "--recovery.backoff_max_s", "0.001"),
@@ -71,6 +71,7 @@ class Load:
     flags: tuple[str, ...]
     count: Callable[[LaunchedRun], float]
     """How often it has happened, on all hosts together."""
+    hosts: int = _HOSTS
     fault: Callable[[LaunchedRun], None] | None = None
     """Lets it happen once more to replica 1, and waits for the recovery."""
     is_of_run: bool = False
@@ -130,11 +131,12 @@ LOADS = {
     "rank_seconds": Load(
         flags=_pace(10, 0.5),
         count=lambda _: 0,
-        loops={"RegistryHeartbeat._run": 1, "HeartbeatRelay._send": HOSTS},
+        loops={"RegistryHeartbeat._run": 1, "HeartbeatRelay._send": _HOSTS},
         roles=("lighthouse", "replica_actor", "rank"),
     ),
     "steps": Load(flags=_pace(20, 0, gc_freq=20), count=_steps, roles=_TRAINING),
-    "syncs": Load(flags=_pace(1, 0, gc_freq=5), count=lambda run: _count(run, "sync_committed"), roles=_ALL),
+    # What the controller keeps once for an outer step is multiplied by the month's hosts, less so with more hosts here.
+    "syncs": Load(flags=_pace(1, 0, gc_freq=5), count=lambda run: _count(run, "sync_committed"), hosts=8, roles=_ALL),
     "checkpoints": Load(
         flags=(*_pace(2, 0.1), *_SAVING), count=lambda run: _count(run, "checkpoint_saved"), roles=_ALL, is_of_run=True
     ),
@@ -150,13 +152,14 @@ def measure(load: Load, seconds: float, run_dir: Path, flags: Sequence[str] = ()
         TimeoutError: the run does not train or recover.
     """
     samples: dict[tuple[str, int], list[Sample]] = defaultdict(list)
-    flags = [*_LIGHT, *_small_data(run_dir.with_suffix(".jsonl")), *load.flags, *flags]
+    hosts = ("--orchestrator.replicas", str(load.hosts), "--training.dataloader.virtual_shards", str(load.hosts))
+    flags = [*_LIGHT, *hosts, *_small_data(run_dir.with_suffix(".jsonl")), *load.flags, *flags]
     with (
         # A Unix socket's path may have about 100 characters.
         tempfile.TemporaryDirectory() as probes,
         LaunchedRun("llama3_tiny.toml", run_dir, flags, prefix=probed(Path(probes))) as run,
     ):
-        for slot in range(HOSTS):
+        for slot in range(load.hosts):
             run.wait_for_event("standby_ready", _WAIT_S, lambda event, slot=slot: event["replica"] == slot)  # type: ignore[misc]
         began, taken, is_warm = time.monotonic(), 0, False
         roles = _roles(run, load)
@@ -190,7 +193,7 @@ def growth(samples: Mapping[tuple[str, int], Sequence[Sample]], load: Load) -> d
     """
     found: dict[str, dict[str, Any]] = {}
     for (role, _), rows in samples.items():
-        sharing = 1 if load.is_of_run or role in SHARED else HOSTS
+        sharing = 1 if load.is_of_run or role in SHARED else load.hosts
         counts = _seconds(rows, role, load) if load.loops else [row["count"] / sharing for row in rows]
         if len(set(counts)) < _FEWEST:
             continue
@@ -264,7 +267,7 @@ def _small_data(path: Path) -> tuple[str, ...]:
     draw = random.Random(0)
     texts = (" ".join(draw.choices(keyword.kwlist, k=40)) for _ in range(60))
     path.write_text("".join(f"{json.dumps({'text': text})}\n" for text in texts), encoding="utf-8")
-    return ("--training.dataset", str(path), "--training.dataloader.virtual_shards", str(HOSTS))
+    return ("--training.dataset", str(path))
 
 
 def probed(folder: Path) -> tuple[str, ...]:

@@ -63,7 +63,7 @@ def test_a_slope_is_of_the_worst_process_and_for_each_repetition_that_concerns_i
 
     found = growth({("controller", 1): leaking, ("rank", 2): leaking, ("rank", 3): flat}, LOADS["syncs"])
 
-    assert (found["controller"]["allocated"], found["rank"]["allocated"]) == ((100, 0), (200, 0))
+    assert (found["controller"]["allocated"], found["rank"]["allocated"]) == ((100, 0), (800, 0))
 
 
 def test_hastened_time_counts_by_the_slowest_steady_loop() -> None:
