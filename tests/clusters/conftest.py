@@ -10,6 +10,7 @@ from elastic_train import store_path
 from scripts.testbed.kubernetes import KubernetesTestbed
 from scripts.testbed.kubernetes_programs import NoCluster
 from scripts.testbed.object_store import ObjectStore
+from tests.support.skipping import skip_outside_ci
 
 
 @pytest.fixture(scope="session")
@@ -19,7 +20,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesTest
     try:
         testbed.up(nodes=2)
     except NoCluster as reason:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(str(reason))
+        skip_outside_ci(str(reason))
     yield testbed
     testbed.down()
 
@@ -46,6 +47,6 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
         try:
             server.up()
         except NoCluster as reason:
-            (pytest.fail if os.environ.get("CI") else pytest.skip)(str(reason))
+            skip_outside_ci(str(reason))
         stack.callback(store_path._client_of.cache_clear)
         yield server

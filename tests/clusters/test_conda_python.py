@@ -15,6 +15,7 @@ import pytest
 
 from scripts.testbed.kubernetes_programs import CACHE, run
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from tests.support.skipping import skip_outside_ci
 
 WAIT_S = 300.0
 VERSION = sysconfig.get_python_version()
@@ -32,7 +33,7 @@ def python(tmp_path: Path) -> Path:
     with filelock.FileLock(f"{prefix}.lock"):
         if not (prefix / "ready").exists():
             if not shutil.which("micromamba"):
-                (pytest.fail if os.environ.get("CI") else pytest.skip)("conda-forge's Python needs micromamba")
+                skip_outside_ci("conda-forge's Python needs micromamba")
             shutil.rmtree(prefix, ignore_errors=True)
             private = {"MAMBA_ROOT_PREFIX": str(tmp_path / "mamba"), "CONDA_PKGS_DIRS": str(tmp_path / "mamba/pkgs")}
             create = ("create", "--yes", "--quiet", "--prefix", prefix, "--override-channels", "--channel")

@@ -32,6 +32,7 @@ from elastic_train.tools.doctor.diagnosis import checks_of, run_checks
 from scripts.testbed.launched_run import LaunchedRun, config_path, process_of_rank
 from scripts.testbed.object_store import BUCKET
 from scripts.testbed.process_tree import MarkedProcess
+from tests.process.logs import newest_commit
 from tests.support.groups import group_of_one
 from tests.support.ssh import SEPARATE_HOST
 from tests.support.waiting import wait_until
@@ -290,7 +291,7 @@ def test_hosts_that_share_no_folder_train_restore_resume_and_export(folder, stor
         first.wait_for_event("checkpoint_saved", END_S)
         store.down()
         try:
-            committed = max(event["outer_step"] for event in first.events() if event["event"] == "sync_committed")
+            committed = newest_commit(first)
             first.wait_for_event("sync_committed", END_S, lambda event: event["outer_step"] > committed + 3)
         finally:
             store.up()

@@ -1,7 +1,6 @@
 """The real promtool and Prometheus accept the metrics, the alert rules and the queries of the Grafana board."""
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -17,6 +16,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.scraped_run import live_run
+from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -114,7 +114,7 @@ SCENES = {
 def program(name: str) -> str:
     found = shutil.which(name)
     if found is None:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"{name} is missing: install the package prometheus")
+        skip_outside_ci(f"{name} is missing: install the package prometheus")
     return str(found)
 
 

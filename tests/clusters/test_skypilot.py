@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import os
 import shutil
 import subprocess
 import tempfile
@@ -20,6 +19,7 @@ from elastic_train.orchestrator.scheduler.skypilot_task import task_of
 from scripts.testbed.launched_run import ROOT, LaunchedRun
 from scripts.testbed.skypilot import INFRA, SkypilotTestbed
 from scripts.testbed.slurm import TestbedFailed
+from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 
 WAIT_S = 300
@@ -33,7 +33,7 @@ def sky() -> Iterator[SkypilotTestbed]:
         try:
             testbed.up()
         except TestbedFailed as reason:
-            (pytest.fail if os.environ.get("CI") else pytest.skip)(f"SkyPilot cannot be started here: {reason}")
+            skip_outside_ci(f"SkyPilot cannot be started here: {reason}")
         yield testbed
     finally:
         testbed.down()

@@ -33,6 +33,7 @@ from scripts.testbed.slurm import NODES, SlurmTestbed, TestbedFailed
 from tests.process.conftest import LEISURELY
 from tests.process.logs import check_the_states, named
 from tests.support.controller_jobs import kill_controller, last_commit
+from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 
 END_S = 300
@@ -94,9 +95,7 @@ def skipped_if_missing() -> Iterator[None]:
     try:
         yield
     except (TestbedFailed, ClusterFailed) as reason:
-        if os.environ.get("CI"):
-            raise
-        pytest.skip(f"no SLURM can be started here: {reason}")
+        skip_outside_ci(f"no SLURM can be started here: {reason}")
 
 
 @pytest.fixture

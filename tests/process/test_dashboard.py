@@ -1,7 +1,6 @@
 """The dashboard in a real browser: what it shows of a log, also as that grows, and what its buttons ask for."""
 
 import json
-import os
 import queue
 import re
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from elastic_train.orchestrator.run_folder import RunFolder
 from scripts.screenshot import dashboard
 from scripts.testbed.chromium import NoChromium, chromium
 from tests.support import walkthrough
+from tests.support.skipping import skip_outside_ci
 from tests.unit.orchestrator.test_control_socket import Controller
 
 PATIENCE_MS = 60_000
@@ -55,9 +55,7 @@ def page() -> Iterator[Page]:
             yield page
             assert errors == []
     except NoChromium as reason:
-        if os.environ.get("CI"):
-            raise
-        pytest.skip(str(reason))
+        skip_outside_ci(str(reason))
 
 
 def test_it_shows_the_run_as_it_goes_on_and_acts(page: Page, run: Run, run_dir: Path) -> None:

@@ -11,6 +11,7 @@ from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
 from tests.process.conftest import Launch
+from tests.process.logs import newest_commit
 from tests.process.test_resume import samples_and_steps
 
 END_S = 200
@@ -46,7 +47,7 @@ def test_the_replicas_leave_at_their_next_sync_and_a_run_goes_on_from_there(laun
     left = named(run, "replica_left")
     assert sorted(event["replica"] for event in left) == [0, 1]
     newest = max(event["outer_step"] for event in left)
-    assert newest == max(event["outer_step"] for event in named(run, "sync_committed")) >= 1
+    assert newest == newest_commit(run) >= 1
     (saved,) = named(run, "checkpoint_saved")
     assert saved["outer_step"] == newest
     assert named(run, "failure_detected") == []

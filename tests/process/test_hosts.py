@@ -19,8 +19,9 @@ from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, command_in
 from scripts.testbed.process_tree import MarkedProcess
 from tests.process.conftest import LEISURELY
-from tests.process.logs import check_the_states, named
+from tests.process.logs import check_the_states, named, newest_commit
 from tests.support import ssh
+from tests.support.skipping import skip_outside_ci
 from tests.support.waiting import wait_until
 
 END_S = 300
@@ -52,8 +53,9 @@ OnHosts = Callable[..., LaunchedRun]
 def shells(network: HostNetwork, tmp_path: Path) -> Iterator[list[MarkedProcess]]:
     """An sshd on each host."""
     if missing := ssh.missing():
-        refuse = pytest.fail if os.environ.get("CI") else pytest.skip
-        refuse(f"hosts are reached by ssh: install {', '.join(missing)} (Debian: openssh-server, openssh-client)")
+        skip_outside_ci(
+            f"hosts are reached by ssh: install {', '.join(missing)} (Debian: openssh-server, openssh-client)"
+        )
     ssh.make_keys(tmp_path)
     with contextlib.ExitStack() as stack:
         serving: list[MarkedProcess] = []
@@ -211,7 +213,7 @@ def test_a_bad_link_costs_time_and_a_replica_that_is_cut_off_ends_itself_and_com
     for host in (0, 1):
         network.cut(host)
     run.wait_until(lambda: len(named(run, "failure_detected")) == 3, END_S)
-    last_commit = max(event["outer_step"] for event in named(run, "sync_committed"))
+    last_commit = newest_commit(run)
     for host in (0, 1):
         network.mend(host)
     assert run.wait_for_event("run_restored", END_S)["outer_step"] >= last_commit

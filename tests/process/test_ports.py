@@ -28,6 +28,7 @@ from tests.support import ssh
 from tests.support.kube_api import kube_api
 from tests.support.kubelet import Kubelet
 from tests.support.listeners import Listener, listeners
+from tests.support.skipping import skip_outside_ci
 
 pytestmark = pytest.mark.parametrize("network", [3], indirect=True, ids=["three hosts"])
 
@@ -205,8 +206,9 @@ def test_a_run_trains_over_wireguard_and_a_stranger_reaches_no_port(network: Hos
     if missing := ssh.missing() + [
         name for name in ("wg-quick", "wireguard-go", "nft") if not shutil.which(name, path=way)
     ]:
-        refuse = pytest.fail if os.environ.get("CI") else pytest.skip
-        refuse(f"install {', '.join(missing)} (Debian: openssh-server, wireguard-tools, wireguard-go, nftables)")
+        skip_outside_ci(
+            f"install {', '.join(missing)} (Debian: openssh-server, wireguard-tools, wireguard-go, nftables)"
+        )
     *hosts, stranger = network.hosts
     machines = (network.middle, *hosts)
     ssh.make_keys(tmp_path)

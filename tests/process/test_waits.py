@@ -9,7 +9,7 @@ from torchft.coordination import LighthouseServer
 
 from scripts.testbed.launched_run import process_of_rank
 from tests.process.conftest import LEISURELY, Launch
-from tests.process.logs import check_the_states, named
+from tests.process.logs import check_the_states, named, newest_commit
 
 END_S = 120
 ENDLESS = ("--training.steps", "100000", *LEISURELY)
@@ -98,7 +98,7 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
     # In an inner step: a replica that stops inside a sync holds that sync up.
     assert run.command("inject", "--replica", "2", "--rank", "0", "--kind", "stop").returncode == 0
     run.wait_for_event("fault_injected", END_S)
-    stopped = max(event["outer_step"] for event in named(run, "sync_committed"))
+    stopped = newest_commit(run)
     without = commit_of([0, 1], stopped + 1)
     os.kill(process_of_rank(run.events(), 2, 0)[0], signal.SIGCONT)
     commit_of([0, 1, 2], without)
@@ -108,5 +108,5 @@ def test_with_a_grace_window_the_others_go_on_without_a_stopped_replica_which_co
     check_the_states(run)
     assert named(run, "failure_detected") == []
     assert 2 in [event["replica"] for event in named(run, "caught_up", "heal_finished")]
-    last = max(event["outer_step"] for event in named(run, "sync_committed"))
+    last = newest_commit(run)
     assert named(run, "checkpoint_saved")[-1]["outer_step"] == last

@@ -1,13 +1,11 @@
 """A file system that a test can stall."""
 
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import pytest
-
 from scripts.testbed.stalling_disk import NoStallingDisk, StallingDisk, stalling_disk
+from tests.support.skipping import skip_outside_ci
 
 
 @contextmanager
@@ -17,5 +15,5 @@ def disk_or_skip(folder: Path, *, fuse: bool | None = None) -> Iterator[Stalling
         try:
             disk = mounted.enter_context(stalling_disk(folder, fuse=fuse))
         except NoStallingDisk as error:
-            (pytest.fail if os.environ.get("CI") else pytest.skip)(str(error))
+            skip_outside_ci(str(error))
         yield disk

@@ -5,6 +5,8 @@ from contextlib import closing
 
 import pytest
 
+from elastic_train import cli
+from elastic_train.orchestrator import monarch_client
 from elastic_train.orchestrator.addresses import ReservedPort
 from tests.support.programs import finished, running
 
@@ -55,3 +57,15 @@ def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str,
     done = finished(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
 
     assert (done.returncode, done.stdout) == (130, "the summary"), done.stderr
+
+
+def test_the_client_is_stopped_after_an_unexpected_error_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    stopped_with = []
+    monkeypatch.setattr(monarch_client, "stop_before_exit", stopped_with.append)
+    monkeypatch.setattr(cli, "prepare_streams", lambda: None)
+    monkeypatch.setattr(cli.cli, "main", lambda *_, **__: 1 / 0)
+
+    with pytest.raises(ZeroDivisionError):
+        cli.main([])
+
+    assert stopped_with == [1]

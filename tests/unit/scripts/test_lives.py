@@ -10,6 +10,7 @@ from elastic_train.replica.checkpoint.storage import CheckpointInfo, finish
 from scripts.benchmarks.goodput import goodput, goodput_of_whole_intervals
 from scripts.faults.lives import full_restarts, missing_from_storage, whole_log
 from scripts.faults.run_storage import run_storage, why_no_stalls
+from tests.support.skipping import skip_outside_ci
 from tests.support.walkthrough import START, event, sync
 
 COMMITS = [sync(float(step), 0, step, [0], 0.0) for step in (1, 2)]
@@ -82,7 +83,7 @@ def test_the_time_without_a_controller_is_lost_time() -> None:
 
 def test_runs_on_a_disk_that_stalls_are_in_their_folder_afterwards(tmp_path: Path) -> None:
     if reason := why_no_stalls():
-        pytest.skip(reason)
+        skip_outside_ci(reason)
     with run_storage(tmp_path, stalls=True) as storage:
         write(storage.path / "run" / "events.jsonl", COMMITS)
         storage.stall(3600.0)
