@@ -14,6 +14,7 @@ from elastic_train.process_setup import limit_dns_timeout
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
 from tests.support.mutations import EXAMPLES_VARIABLE
 from tests.support.releases import FIRST, unpack_run
+from tests.support.skipping import skip_outside_ci
 
 TESTS = Path(__file__).parent
 
@@ -158,4 +159,4 @@ def network(request: pytest.FixtureRequest) -> Iterator[HostNetwork]:
         with host_network(getattr(request, "param", 2)) as made:
             yield made
     except NoNamespaces as reason:
-        pytest.skip(f"hosts are network namespaces here: {reason}")
+        skip_outside_ci(f"hosts are network namespaces here: {reason}")

@@ -20,6 +20,7 @@ help and errors appear at once.
 
 from __future__ import annotations
 
+import atexit
 import errno
 import re
 import sys
@@ -99,7 +100,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         code = _exit_code(arguments)
     except Exception:
-        monarch_client.stop_before_exit(1)
+        # After the traceback: once the client has stopped, Monarch may end the process at any moment.
+        atexit.register(monarch_client.stop_before_exit, 1)
         raise
     monarch_client.stop_before_exit(code or 0)
     sys.exit(code)

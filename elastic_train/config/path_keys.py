@@ -30,6 +30,7 @@ _TORCHTITAN_DATASETS = ("c4", "c4_test", "c4_validation")
 _ON_STORES = ("checkpoint.folder", "checkpoint.initial_load_path")
 _DATASETS = ("training.dataset", "training.dataset_path", "validation.dataset", "validation.dataset_path")
 _SECRET_VARIABLES = ("AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_ALMOST_A_URL = re.compile(r"(?!\w+://)\s*(s3|gs):", re.IGNORECASE)
 _VARIABLE = re.compile(r"\$[A-Za-z_{]")
 
 
@@ -141,9 +142,9 @@ def _settled(key: str, written: str, scheduler: str) -> str:
             return str(parse_data_url(written, key.removesuffix("_path")) if is_data_url else parse_url(written))
         except ValueError as error:
             raise ConfigError(str(error)) from None
-    if key in (*_ON_STORES, *_DATASETS) and (typo := re.match(r"\s*(s3|gs):(?!//)", written, re.IGNORECASE)):
+    if key in (*_ON_STORES, *_DATASETS) and (typo := _ALMOST_A_URL.match(written)):
         # As a local folder it would take the checkpoints, and be lost with its machine.
-        raise ConfigError(f"is almost a URL: write {typo[1].lower()}://BUCKET/FOLDER, with two slashes")
+        raise ConfigError(f"is almost a URL: write {typo[1].lower()}://BUCKET/FOLDER, with two slashes and no space")
     _check_spelling(written, rule)
     if scheduler not in rule.schedulers:
         # The readers of data expand ~ where they run.

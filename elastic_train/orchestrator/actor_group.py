@@ -246,7 +246,7 @@ class ReplicaActorGroup:
                 return [answer.result() for answer in answers]
         finally:
             await cancel_all(answers)
-        if self._is_several:
+        if self._is_several and self._reported_end < self._number:
             await self._end(cause)
         return cause
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from elastic_train.events import Record
+from elastic_train.futures import cancel_all
 from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.last_state import wait_for_cut_off, write_last_state
+from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
 from elastic_train.orchestrator.slot import ReplicaSlot
 
@@ -29,8 +30,9 @@ class Drain:
         self._merge_all = merge_all
         self._last_commit: Record | None = None
         """The newest ``sync_committed`` since the drain began."""
-        self._to_write = 0
-        """The outer step that the drain has tried to write."""
+        self._written = 0
+        """The outer step that the drain has written. The event that tells of it may be late."""
+        self._background: list[asyncio.Task[None]] = []
 
     async def run(self, training: asyncio.Future[Any]) -> None:
         """Return when the last commit is written, or no replica is left that could write it.
@@ -38,35 +40,49 @@ class Drain:
         Args:
             training: done when all slots have ended, and the final checkpoint is written.
         """
-        self._run.draining = True
-        await self._drain(training)
-        run_attempt = self._run.run_attempt
-        if max(run_attempt.outer_steps.values(), default=0) > run_attempt.stored_step:
-            await wait_for_cut_off(self._run, run_attempt)
-        if run_attempt.stored_step < self._to_write:
+        run, run_attempt = self._run, self._run.run_attempt
+        run.draining = True
+        try:
+            has_drained = await self._drain(training)
+        finally:
+            await cancel_all(self._background)
+        last = max(run_attempt.outer_steps.values(), default=0)
+        if last > run_attempt.stored_step:
+            await wait_for_cut_off(run, run_attempt)
+        if not has_drained:
+            return
+        if last <= run_attempt.began_at:
+            self._note("nothing was committed since the run began, so there is nothing to write")
+        elif run.config.diloco.engine != "elastic":
+            self._note(f'with diloco.engine = "{run.config.diloco.engine}" there is no state to go on from')
+        elif last > self._stored_step:
             self._note("the last committed state could not be written; logs/ says why")
 
-    async def _drain(self, training: asyncio.Future[Any]) -> None:
+    async def _drain(self, training: asyncio.Future[Any]) -> bool:
+        """Return False if no replica held a state, or the run came to its end by itself."""
         run = self._run
-        holders = [slot for slot in self._slots if slot.slot in run.run_attempt.holders]
-        if not run.run_attempt.barrier.released or not holders:
-            return
+        if not self._holders():
+            # A joiner may have got the state just before its donor died.
+            await self._merge_all()
+        if not run.run_attempt.barrier.released or not self._holders():
+            return False
         if not any(slot.finished for slot in self._slots):
-            await self._leave(holders)
+            await self._leave()
         elif run.is_interrupted and not training.done():
             self._note("interrupted: the last state is not written yet; interrupt once more to give it up")
-        if any(slot.finished for slot in self._slots) and not training.done():
-            # The run's end is under way.
+        while newest := await self._newest_holders(training):
+            if run.config.diloco.engine != "elastic":
+                break
+            await self._write(newest)
+        if self._is_finishing(training):
             await asyncio.wait({training})
-            return
-        await self._merge_all()
-        left = [slot for slot in holders if slot.has_left or slot.finished]
-        await self._save(left)
+            return False
         if run.is_interrupted:
-            await run.evaluations.at_end(left, run.run_attempt.began_at)
+            await run.evaluations.at_end(_stopped(self._holders()), run.run_attempt.began_at)
+        return True
 
-    async def _leave(self, holders: Sequence[ReplicaSlot]) -> None:
-        """Wait until the replicas have left. Beyond a timeout, wait only for those that alone hold the last commit."""
+    async def _leave(self) -> None:
+        """Ask the replicas to leave, and wait for those that may commit again, up to a timeout."""
         run = self._run
         # A run that gives up may get no further quorum.
         within_s = run.config.orchestrator.drain_timeout_s if run.is_interrupted else 0.0
@@ -78,52 +94,91 @@ class Drain:
         )
         if run.config.diloco.grace_s is not None:
             run.log.subscribe(self._hear)
-        await asyncio.gather(*(slot.drain(within_s) for slot in holders))
+        self._background.append(asyncio.ensure_future(self._stop_joiners()))
+        await asyncio.gather(*(slot.drain(within_s) for slot in self._holders()))
         deadline = run.clock.monotonic() + within_s + run.config.recovery.hang_timeout_s
-        while self._awaited(holders) and run.clock.monotonic() < deadline:
+        while any(map(self._may_commit, self._holders())) and run.clock.monotonic() < deadline:
             await asyncio.sleep(_POLL_S)
-        if late := self._needed(holders):
-            self._note(f"replica {late[0].slot} holds the last commit and has not left yet: the run waits for it")
-        # A rank that hangs is killed by its watchdog, which ends this wait.
-        while self._needed(holders):
+
+    async def _stop_joiners(self) -> None:
+        """A joiner gets the state even from replicas that have left, and would train on alone."""
+        while True:
             await asyncio.sleep(_POLL_S)
+            await leave_at_once(self._run.run_attempt, self._slots)
 
     def _hear(self, event: Record) -> None:
         last = self._last_commit
         if event["event"] == "sync_committed" and (last is None or event["outer_step"] > last["outer_step"]):
             self._last_commit = event
 
-    def _awaited(self, holders: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:
-        """Return the draining replicas that may commit again. One that a majority has left out never does so alone."""
-        last = self._last_commit
-        return [slot for slot in _draining(holders) if last is None or slot.slot in last["participants"]]
+    def _may_commit(self, slot: ReplicaSlot) -> bool:
+        """A replica that a majority has left out never commits alone."""
+        is_member = self._last_commit is None or slot.slot in self._last_commit["participants"]
+        return is_member and slot.state is ReplicaState.DRAINING and not slot.has_left
 
-    def _needed(self, holders: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:
-        """Return the draining replicas whose state is neither on storage nor with one that has left."""
-        at_hand = max([self._run.run_attempt.stored_step, *(slot.outer_step for slot in holders if slot.has_left)])
-        return [slot for slot in _draining(holders) if slot.outer_step > at_hand]
+    async def _newest_holders(self, training: asyncio.Future[Any]) -> list[ReplicaSlot]:
+        """Wait until a replica with the newest state is idle. Return all that have stopped with that state.
 
-    async def _save(self, left: Sequence[ReplicaSlot]) -> None:
-        """Write the newest state. An older one is written only if all replicas with a newer one are lost."""
-        run_attempt = self._run.run_attempt
-        # The lowest slot may be busy with a periodic checkpoint, and a scheduler leaves the time for one write only.
-        order = -1 if self._run.config.checkpoint.enable else 1
-        newest = sorted(left, key=lambda slot: (-slot.outer_step, order * slot.slot))
-        if newest and newest[0].outer_step <= run_attempt.began_at:
-            self._note("nothing was committed since the run began, so there is nothing to write")
-            return
-        if self._run.config.diloco.engine != "elastic":
-            self._note(f'with diloco.engine = "{self._run.config.diloco.engine}" there is no state to go on from')
-            return
+        Return none if the storage has that state, or the run's end is under way.
+        """
+        is_noted = False
+        while True:
+            await self._merge_all()
+            holders = self._holders()
+            outer_step = max((slot.outer_step for slot in holders), default=0)
+            if outer_step <= self._stored_step or self._is_finishing(training):
+                return []
+            newest = [slot for slot in holders if slot.outer_step == outer_step]
+            stopped = _stopped(newest)
+            if any(map(_is_idle, stopped)):
+                return stopped
+            if not stopped and not is_noted:
+                is_noted = True
+                self._note(f"replica {newest[0].slot} holds the last commit and has not left yet: the run waits for it")
+            # A rank that hangs is killed by its watchdog, which ends this wait.
+            await asyncio.sleep(_POLL_S)
+
+    async def _write(self, holders: Sequence[ReplicaSlot]) -> None:
+        run_attempt, outer_step = self._run.run_attempt, holders[0].outer_step
+
+        def wanted() -> bool:
+            # A periodic checkpoint of the same step may be completed meanwhile.
+            return run_attempt.stored_step < outer_step
+
         async with run_attempt.writing:
-            for outer_step, holders in itertools.groupby(newest, key=lambda slot: slot.outer_step):
-                if run_attempt.stored_step >= outer_step or await write_last_state(self._run, holders, whole=True):
-                    break
-        self._to_write = newest[0].outer_step if newest else max(run_attempt.outer_steps.values(), default=0)
+            if await write_last_state(self._run, holders, whole=True, wanted=wanted):
+                self._written = outer_step
+            elif wanted():
+                run_attempt.holders.difference_update(slot.slot for slot in holders)
+
+    def _holders(self) -> list[ReplicaSlot]:
+        holders = (slot for slot in self._slots if slot.slot in self._run.run_attempt.holders)
+        return [slot for slot in holders if _is_idle(slot) or not slot.state.is_end]
+
+    @property
+    def _stored_step(self) -> int:
+        return max(self._run.run_attempt.stored_step, self._written)
+
+    def _is_finishing(self, training: asyncio.Future[Any]) -> bool:
+        return any(slot.finished for slot in self._slots) and not training.done()
 
     def _note(self, text: str) -> None:
         self._run.log.emit("note", text=text)
 
 
-def _draining(slots: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:
-    return [slot for slot in slots if slot.state is ReplicaState.DRAINING]
+async def leave_at_once(run_attempt: RunAttempt, slots: Sequence[ReplicaSlot]) -> None:
+    """Ask the holders that still train to return to their last commit, and leave."""
+    staying = [slot for slot in slots if slot.slot in run_attempt.holders - run_attempt.leaving]
+    run_attempt.leaving.update(slot.slot for slot in staying)
+    await asyncio.gather(*(slot.drain(0.0) for slot in staying))
+
+
+def _stopped(slots: Sequence[ReplicaSlot]) -> list[ReplicaSlot]:
+    """Return those that train no more, idle ones first. The lowest may seem idle as its periodic checkpoint stalls."""
+    stopped = (slot for slot in slots if slot.has_left or slot.finished)
+    return sorted(stopped, key=lambda slot: (_is_idle(slot), slot.slot), reverse=True)
+
+
+def _is_idle(slot: ReplicaSlot) -> bool:
+    """Return whether it can write at once. A slot that has left ends only after its periodic checkpoint."""
+    return slot.finished or (slot.has_left and slot.state.is_end)

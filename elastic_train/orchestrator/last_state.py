@@ -41,7 +41,6 @@ class StateHolder(Protocol):
 
 async def save_unless_safe(run: RunContext, run_attempt: RunAttempt, holder: StateHolder) -> None:
     """Write the state of a replica that is about to end, unless storage or a replica that trains on has it too."""
-    run_attempt.leaving.add(holder.slot)
 
     def wanted() -> bool:
         # The run's drain takes over, and so does a joiner that has got the state meanwhile.

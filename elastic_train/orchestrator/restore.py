@@ -14,6 +14,7 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
+from elastic_train.orchestrator.drain import leave_at_once
 from elastic_train.orchestrator.last_state import wait_for_cut_off
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
@@ -134,9 +135,7 @@ class Restorer:
             return
         while run_attempt.holders and not self._is_ending():
             # A joiner may become a holder meanwhile.
-            holders = [slot for slot in self._slots if slot.slot in run_attempt.holders - run_attempt.leaving]
-            run_attempt.leaving.update(slot.slot for slot in holders)
-            await asyncio.gather(*(slot.drain(0.0) for slot in holders))
+            await leave_at_once(run_attempt, self._slots)
             await asyncio.sleep(_POLL_S)
         await wait_for_cut_off(self._run, run_attempt)
         if self._is_ending():

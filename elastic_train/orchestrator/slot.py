@@ -136,10 +136,10 @@ class ReplicaSlot:
                 return SlotEnd(state=self.state)
             if not isinstance(outcome, ReplicaFailure):
                 self.has_left = True
+                self._run_attempt.leaving.add(self.slot)
+                # First, so that an idle peer writes the last commit: a scheduler leaves the time for one write only.
+                await self.finish_write()
                 await save_unless_safe(self._run, self._run_attempt, self)
-                if self._run_attempt.is_safe(self.outer_step) and not self._is_draining():
-                    await self.finish_write()
-                    await save_unless_safe(self._run, self._run_attempt, self)  # Its peers may have died meanwhile.
                 if self._is_draining():
                     self.apply(Trigger.DRAINED if self.state is ReplicaState.DRAINING else Trigger.STOP)
                     return SlotEnd(state=self.state)

@@ -168,8 +168,6 @@ class ReplicaActor(Actor):
     @concurrent_endpoint
     async def finish_write(self) -> ReplicaFailure | None:
         """After training, wait for a background write that makes progress."""
-        if self._ranks.procs is None:
-            return None
         answers = await self._ranks.on_all_ranks(lambda trainer: trainer.finish_write.call_one())
         return answers if isinstance(answers, ReplicaFailure) else None
 

@@ -46,6 +46,8 @@ _IMPORT_POLL_S = 0.02
 _STACKS_S = 10.0
 """Timeout for collecting stack traces."""
 
+_ENDED = ReplicaFailure(cause="proc_exit", rank=None, step=0, error="its ranks have ended already", doubt=1)
+
 _OUTSIDE_OF_THE_STATE = frozenset(
     {"signal", "proc_exit", "hang", "comm_error", "heartbeat_lost", "host_lost", "preempted", "start_timeout"}
 )
@@ -294,6 +296,8 @@ class RankSupervisor:
 
     async def on_all_ranks(self, request: Callable[[TrainerActor], Awaitable[T]]) -> list[T] | ReplicaFailure:
         """Call every local rank. Wait until all have returned, or one fails, dies or hangs."""
+        if self._trainers is None:
+            return _ENDED
         incarnation, detector = self.incarnation, self.detector
         assert incarnation is not None
         assert detector is not None

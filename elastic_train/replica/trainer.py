@@ -358,15 +358,14 @@ class ElasticTrainer(Trainer):
             if drain_now:
                 self._check_orphan()
                 raise DrainNow
-        self._check_orphan()
-        self._check_deserted()
+        self.check_drain()
         sync = self.engine.sync()
         self.apply_sync(sync)
         # Stay for one more sync if work was carried over, so that it is not lost.
         return sync.carried > 0 or not self.control.broadcast([int(self.drain_request.given)]).wait()[0]
 
     def check_drain(self) -> None:
-        """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks call this while they wait."""
+        """Raise ``DrainNow`` in an orphan, or if a drain must not wait longer. All ranks must call this."""
         self._check_orphan()
         self._check_deserted()
         if self.control.broadcast([int(self.drain_request.leaves_no_time_for(0.0))]).wait()[0]:

@@ -86,6 +86,33 @@ def test_without_time_for_a_sync_what_was_trained_since_the_last_one_is_given_up
     assert optimizer_steps == step
 
 
+@pytest.mark.timeout(2 * END_S)
+def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -> None:
+    run = launch(
+        "llama3_tiny.toml",
+        *FLAGS,
+        "--debug.min_step_s",
+        "1",
+        "--diloco.sync_every",
+        "2",
+        "--faults.at",
+        '["1.0@4:kill"]',
+    )
+    run.wait_for_event("first_step", END_S)
+    in_the_way = run.run_dir / "checkpoint"
+    in_the_way.touch()
+    run.wait_for_event("procs_started", END_S, lambda event: event["incarnation"] == 1)
+    run.process.send_signal(signal.SIGINT)
+    left = run.wait_for_event("replica_left", END_S, lambda event: event["replica"] == 1)
+    in_the_way.unlink()
+    assert run.wait(END_S) == 130, run.tail()
+
+    (saved,) = named(run, "checkpoint_saved")
+    assert saved["outer_step"] == newest_commit(run) >= left["outer_step"]
+    assert len(named(run, "failure_detected")) == 1
+    assert all(found == [] for found in violations(run.events()).values())
+
+
 def test_a_second_signal_ends_the_run_at_once(launch: Launch) -> None:
     run = launch("llama3_tiny.toml", *FLAGS, "--debug.min_step_s", "20")
     run.wait_for_event("replica_ready", END_S)

@@ -74,6 +74,7 @@ def test_credentials_in_a_url_are_refused_and_not_shown(words, url, capsys):
         ({"checkpoint.folder": "s3:/bucket/run"}, "write s3://BUCKET/FOLDER"),
         ({"checkpoint.folder": "GS:bucket/run"}, "write gs://BUCKET/FOLDER"),
         ({"training.dataset": "s3:/bucket/data"}, "write s3://BUCKET/FOLDER"),
+        ({"checkpoint.folder": " s3://bucket/run"}, "no space"),
         ({"checkpoint.initial_load_path": "s3://b/hf", "checkpoint.initial_load_in_hf": "true"}, "folders only"),
         ({"checkpoint.folder": "s3://b", "scheduler.environment": '["AWS_SESSION_TOKEN=hunter2"]'}, "export the"),
     ],

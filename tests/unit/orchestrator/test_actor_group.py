@@ -172,6 +172,12 @@ def test_one_failure_is_told_once_and_ends_all_parts() -> None:
         assert scene.said == [{"event": "failure_detected", **KILLED.fields()}]
         assert scene.actors[0].was_asked("end_incarnation") == [(3, KILLED)]
 
+        for actor in scene.actors:
+            actor.answers("identity", (1, 0.0))
+            actor.answers("save", KILLED)
+        assert await scene.actor_group.save(True) == KILLED
+        assert len(scene.said) == 1
+
     play(scenario)
 
 

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -19,6 +20,7 @@ from elastic_train.orchestrator.slot import ReplicaSlot
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, NotWritten
 from tests.support.contexts import context_in
 
+END_S = 30
 CONFIG = RunConfig()
 
 
@@ -31,6 +33,8 @@ class Replica:
     outer_step: int
     leaves: bool = True
     is_slow: bool = False
+    is_busy: bool = False
+    """Whether it has a periodic checkpoint under way."""
     writes: bool = True
     has_left: bool = False
     state: ReplicaState = ReplicaState.RUNNING
@@ -43,7 +47,8 @@ class Replica:
     async def drain(self, within_s: float) -> None:
         self.asked.append(within_s)
         self.has_left = self.leaves and not self.is_slow
-        self.state = ReplicaState.DRAINING if self.is_slow else ReplicaState.STOPPED
+        self.state = ReplicaState.DRAINING if self.is_slow or self.is_busy else ReplicaState.STOPPED
+        self.run.run_attempt.leaving.add(self.slot)
 
     async def save(self, *, whole: bool) -> bool:
         assert whole
@@ -69,13 +74,15 @@ class Scene:
         )
         self.run.is_interrupted = True
         self.replicas = [Replica(slot, self.run, outer_step) for slot, outer_step in enumerate(outer_steps)]
+        self.run.run_attempt.outer_steps.update(enumerate(outer_steps))
+        self.joiners: set[int] = set()
 
     def drain(self, *, released: bool = True) -> None:
         async def play() -> None:
             run_attempt = self.run.run_attempt
             if released:
                 await run_attempt.barrier.release_when_ready(0.0, least=0)
-                run_attempt.holders.update(replica.slot for replica in self.replicas)
+                run_attempt.holders.update({replica.slot for replica in self.replicas} - self.joiners)
             training: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
             drain = Drain(self.run, cast("list[ReplicaSlot]", self.replicas), self.hear)
             draining = asyncio.ensure_future(drain.run(training))
@@ -83,12 +90,23 @@ class Scene:
                 await asyncio.sleep(0)
                 assert not draining.done()
                 training.set_result(None)
-            await draining
+            await asyncio.wait_for(draining, END_S)
 
         asyncio.run(play())
 
     async def hear(self) -> None:
         return
+
+    def leaves_when_waited_for(self, slot: int) -> None:
+        slow = self.replicas[slot]
+        slow.is_slow = True
+
+        def leave() -> None:
+            slow.has_left, slow.state = True, ReplicaState.STOPPED
+
+        self.run.log.subscribe(
+            lambda event: "the run waits for it" in event["text"] and asyncio.get_running_loop().call_soon(leave)
+        )
 
     @property
     def saves(self) -> list[int]:
@@ -104,20 +122,62 @@ def test_one_of_those_with_the_newest_state_writes_it(tmp_path: Path) -> None:
     scene.drain()
     assert scene.run.draining
     assert [replica.asked for replica in scene.replicas] == [[CONFIG.orchestrator.drain_timeout_s]] * 3
-    assert scene.saves == [0, 1, 0]
+    assert scene.saves == [0, 0, 1]
     assert "could not be written" not in scene.notes
 
 
-def test_the_last_write_does_not_queue_behind_a_periodic_one(tmp_path: Path) -> None:
-    periodic = dataclasses.replace(CONFIG, checkpoint=dataclasses.replace(CONFIG.checkpoint, enable=True))
-    scene = Scene(tmp_path, 4, 4, 3, config=periodic)
+@pytest.mark.parametrize(("busy", "saves"), [(0, [0, 1, 0]), (1, [1, 0, 0])])
+def test_the_last_write_does_not_wait_for_a_periodic_one(tmp_path: Path, busy, saves) -> None:
+    scene = Scene(tmp_path, 4, 4, 3)
+    scene.replicas[busy].is_busy = True
     scene.drain()
-    assert scene.saves == [0, 1, 0]
+    assert scene.saves == saves
+
+
+def test_a_joiner_that_gets_the_state_during_the_write_does_not_train_on(tmp_path: Path) -> None:
+    scene = Scene(tmp_path, 4, 4)
+    (donor, joiner), scene.joiners = scene.replicas, {1}
+    save = donor.save
+
+    async def give_and_save(*, whole: bool) -> bool:
+        scene.run.run_attempt.holders.add(1)
+        while not joiner.asked:
+            await asyncio.sleep(0)
+        return await save(whole=whole)
+
+    donor.save = give_and_save
+    scene.drain()
+    assert (joiner.asked, scene.saves) == ([0.0], [1, 0])
+
+
+@pytest.mark.parametrize("donor_dies", ["before the drain", "in the write"])
+def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) -> None:
+    scene = Scene(tmp_path, 4, 4)
+    donor, scene.joiners = scene.replicas[0], {0, 1} if donor_dies == "before the drain" else {1}
+    donor.writes = False
+
+    async def hear() -> None:
+        if donor.saves or donor_dies == "before the drain":
+            scene.run.run_attempt.holders.add(1)
+
+    scene.hear = hear
+    scene.drain()
+    assert scene.saves[1] == 1
+    assert "could not be written" not in scene.notes
+
+
+def test_a_slow_replica_writes_if_the_one_that_has_left_is_lost(tmp_path: Path) -> None:
+    config = dataclasses.replace(CONFIG, recovery=dataclasses.replace(CONFIG.recovery, hang_timeout_s=0.001))
+    scene = Scene(tmp_path, 4, 4, config=config)
+    scene.run.is_interrupted, scene.replicas[0].writes = False, False
+    scene.leaves_when_waited_for(1)
+    scene.drain()
+    assert scene.saves == [1, 1]
 
 
 def test_if_one_cannot_write_the_next_does(tmp_path: Path) -> None:
     scene = Scene(tmp_path, 4, 4)
-    scene.replicas[0].writes = False
+    scene.replicas[1].writes = False
     scene.drain()
     assert scene.saves == [1, 1]
     assert "could not be written" not in scene.notes
@@ -131,8 +191,8 @@ def test_a_full_disk_is_tried_again_in_turn_with_growing_pauses(
     async def pause(seconds: float) -> None:
         pauses.append(seconds)
 
-    monkeypatch.setattr(asyncio, "sleep", pause)
-    scene.replicas[1].refusals, scene.replicas[2].refusals = 100, 3
+    monkeypatch.setattr(last_state, "asyncio", SimpleNamespace(sleep=pause, CancelledError=asyncio.CancelledError))
+    scene.replicas[1].refusals, scene.replicas[2].refusals = 3, 100
     scene.drain()
 
     assert scene.saves == [0, 4, 4]
@@ -140,6 +200,30 @@ def test_a_full_disk_is_tried_again_in_turn_with_growing_pauses(
     assert scene.notes.count("the disk of /runs is full. The state is safe in memory") == 1
     assert scene.notes.endswith("To give the state up, interrupt once more")
     assert not scene.run.retries_last_state
+
+
+def test_the_retries_end_when_a_periodic_checkpoint_of_the_last_commit_is_complete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(last_state, "_FIRST_PAUSE_S", 0.001)
+    scene = Scene(tmp_path, 4)
+    scene.replicas[0].refusals = 100
+    run_attempt = scene.run.run_attempt
+    scene.run.log.subscribe(lambda event: "is full" in event["text"] and setattr(run_attempt, "saved_step", 4))
+    scene.drain()
+    assert (scene.saves, run_attempt.holders) == ([1], {0})
+
+
+def test_a_replica_that_ends_its_periodic_checkpoint_of_the_last_commit_evaluates(tmp_path: Path) -> None:
+    scene, evaluating = Scene(tmp_path, 4), []
+    scene.replicas[0].is_busy, scene.run.run_attempt.saved_step = True, 4
+
+    async def at_end(holders: list[Replica], began_at: int) -> None:
+        evaluating.extend(holders)
+
+    scene.run.evaluations.at_end = at_end
+    scene.drain()
+    assert evaluating == scene.replicas
 
 
 def test_only_the_user_ends_the_retries_at_the_end_of_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,6 +266,7 @@ def test_a_replica_that_has_not_left_is_not_asked_to_write(tmp_path: Path) -> No
     scene.replicas[0].leaves = False
     scene.drain()
     assert scene.saves == [0, 1]
+    assert "the last committed state could not be written" in scene.notes
 
 
 def test_what_is_on_the_disk_already_is_not_written_again(tmp_path: Path) -> None:
@@ -218,7 +303,7 @@ def test_a_run_that_gives_up_writes_at_once(tmp_path: Path) -> None:
     scene.run.is_interrupted = False
     scene.drain()
     assert [replica.asked for replica in scene.replicas] == [[0.0], [0.0]]
-    assert scene.saves == [1, 0]
+    assert scene.saves == [0, 1]
     assert "interrupt" not in scene.notes
 
 
@@ -226,15 +311,8 @@ def test_a_run_that_gives_up_writes_at_once(tmp_path: Path) -> None:
 def test_a_slow_replica_is_waited_for_if_it_alone_has_the_last_commit(tmp_path: Path, slow_step, saves) -> None:
     config = dataclasses.replace(CONFIG, recovery=dataclasses.replace(CONFIG.recovery, hang_timeout_s=0.001))
     scene = Scene(tmp_path, 4, slow_step, config=config)
-    scene.run.is_interrupted, slow = False, scene.replicas[1]
-    slow.is_slow = True
-
-    def leave() -> None:
-        slow.has_left, slow.state = True, ReplicaState.STOPPED
-
-    scene.run.log.subscribe(
-        lambda event: "the run waits for it" in event["text"] and asyncio.get_running_loop().call_soon(leave)
-    )
+    scene.run.is_interrupted = False
+    scene.leaves_when_waited_for(1)
     scene.drain()
     assert scene.saves == saves
 
@@ -260,8 +338,9 @@ def test_the_write_does_not_wait_for_a_replica_that_the_majority_has_left_out(
 
     monkeypatch.setattr(first, "drain", commit_and_leave)
     monkeypatch.setattr(asyncio, "sleep", watchdog)
+    monkeypatch.setattr(Drain, "_stop_joiners", lambda _: asyncio.Event().wait())
     scene.drain()
-    assert (bool(pauses), scene.saves) == (waits, [1, 0, 0])
+    assert (bool(pauses), scene.saves) == (waits, [0, 1, 0])
 
 
 def test_a_run_that_comes_to_its_end_meanwhile_ends_by_itself(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def test_a_drain_calls_the_last_commit_unwritten_only_if_no_orphan_wrote_it(tmp_
     if is_written:
         orphans_write(run, 20)
     draining: Any = drain.Drain(run, [], nothing)
-    draining._drain = lambda _: draining._save([])
+    draining._drain = lambda _: asyncio.sleep(0, True)
     asyncio.run(draining.run(None))
     notes = [event["text"] for event in read_all(run.folder.events)]
     assert any("could not be written" in text for text in notes) != is_written

@@ -1,5 +1,6 @@
 """A request to a lost host times out when the run is over. Monarch then fails an actor in the controller."""
 
+import atexit
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -59,13 +60,13 @@ def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str,
     assert (done.returncode, done.stdout) == (130, "the summary"), done.stderr
 
 
-def test_the_client_is_stopped_after_an_unexpected_error_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    stopped_with = []
-    monkeypatch.setattr(monarch_client, "stop_before_exit", stopped_with.append)
+def test_after_an_unexpected_error_the_client_stops_behind_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    at_exit = []
+    monkeypatch.setattr(atexit, "register", lambda *call: at_exit.append(call))
     monkeypatch.setattr(cli, "prepare_streams", lambda: None)
     monkeypatch.setattr(cli.cli, "main", lambda *_, **__: 1 / 0)
 
     with pytest.raises(ZeroDivisionError):
         cli.main([])
 
-    assert stopped_with == [1]
+    assert at_exit == [(monarch_client.stop_before_exit, 1)]

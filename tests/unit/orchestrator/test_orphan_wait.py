@@ -13,6 +13,7 @@ from elastic_train.config import RunConfig
 from elastic_train.events import EventLog
 from elastic_train.orchestrator.orphan_wait import await_orphans
 from elastic_train.replica.orphan_mark import PulseWatch, orphan_mark
+from tests.support.skipping import skip_outside_ci
 
 LOCAL = RunConfig()
 REMOTE = dataclasses.replace(LOCAL, scheduler=dataclasses.replace(LOCAL.scheduler, kind="slurm"))
@@ -96,7 +97,7 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
     folder = tmp_path / "checkpoint"
     folder.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "none", folder], check=False).returncode:
-        pytest.skip("no file system can be mounted here")
+        skip_outside_ci("no file system can be mounted here")
     (folder / "filling").write_bytes(b"x" * 4096)
     yield folder
     subprocess.run(["umount", folder], check=True)

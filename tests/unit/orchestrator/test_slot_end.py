@@ -602,6 +602,34 @@ def test_one_that_leaves_writes_its_last_commit_if_its_peer_dies_during_its_peri
     asyncio.run(play())
 
 
+@pytest.mark.parametrize("why", ["all leave", "the run drains", "torchft"])
+def test_one_with_a_periodic_checkpoint_under_way_finishes_it_and_leaves_the_last_write_to_a_peer(
+    tmp_path, why
+) -> None:
+    torchft = dataclasses.replace(PERIODIC, diloco=dataclasses.replace(CONFIG.diloco, engine="torchft"))
+
+    async def play() -> None:
+        scene = Scene(tmp_path, torchft if why == "torchft" else PERIODIC)
+        task = await scene.trains()
+        run_attempt = scene.run.run_attempt
+        run_attempt.leaving.add(1)
+        scene.run.draining = why == "the run drains"
+        scene.actor.background_write = asyncio.Event()
+        scene.actor.says("sync_committed", outer_step=2)
+        scene.actor.ends(TrainResult.LEFT)
+        await scene.until(lambda: len(scene.actor.asked) > 2 or task.done())
+        assert scene.actor.asked[2:] == ["finish_write"]
+        assert (run_attempt.leaving, run_attempt.writing.locked(), scene.slot.state.is_end) == ({0, 1}, False, False)
+        run_attempt.saved_step = 2
+        scene.actor.background_write.set()
+        await scene.until(lambda: "close" in scene.actor.asked or task.done())
+        assert "save" not in scene.actor.asked
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(play())
+
+
 @pytest.mark.parametrize("is_hurried", [False, True])
 def test_the_end_of_a_run_waits_for_a_periodic_checkpoint_until_the_second_signal(tmp_path: Path, is_hurried) -> None:
     async def play() -> None:
