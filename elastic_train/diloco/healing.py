@@ -115,7 +115,7 @@ class Healer:
         included = voted[2] if voted is not None and history.get(voted[0]) == voted[1] else None
         count = len(self._committed_state.fragments)
         # A fragment's local updates matter only if it syncs again before the run ends.
-        to_come = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)}
+        to_come = {step % count for step in range(offer.outer_step, interval.schedule.outer_steps)[:count]}
         own = {included.fragment} if included is not None else set()
         self._adopt(snapshot, carried=to_come - own)
         self._hooks.follow(snapshot, included=included is not None)

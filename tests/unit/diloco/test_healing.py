@@ -314,6 +314,17 @@ def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried:
     assert replica.rank.taken == []
 
 
+def test_a_catch_up_does_not_go_through_the_steps_that_remain() -> None:
+    replica = Replica()
+    replica.interval.schedule = OuterSchedule(steps=10**18, sync_every=4, fragments=len(SIZES))
+    source, snapshot = donor_at(1)
+    replica.is_offered(snapshot, source)
+
+    replica.catch_up(source)
+
+    assert learned(replica) == [LEARNED, LEARNED]
+
+
 @pytest.mark.parametrize("fragment", [0, 1])
 def test_what_the_peer_has_already_is_not_carried(fragment: int) -> None:
     replica = Replica()
