@@ -7,8 +7,10 @@ the client stops last, after the summary, the export and a job's requeue.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import logging
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +22,7 @@ _FLUSH_S = 1.0
 _END_S = 20.0
 
 _was_used = False
+_exit_code: int | None = None
 
 
 @contextmanager
@@ -41,16 +44,34 @@ def stop_before_exit(exit_code: int) -> None:
 
     Monarch itself would allow a second at the interpreter's exit. On a busy machine its threads then abort the process.
     """
+    global _exit_code  # noqa: PLW0603
     if not _was_used:
         return
     from monarch.actor import shutdown_context
 
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):
-            stream.flush()
+    _exit_code = exit_code
+    _flush()
     # exit(3) calls the newest handler first, whichever thread has called it.
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exit_code), None)
     # The run is over, whatever happens here.
     with suppress(Exception, KeyboardInterrupt):
         shutdown_context(_FLUSH_S).get(timeout=_END_S)
+
+
+@atexit.register
+def _skip_finalization() -> None:
+    """A thread of Monarch that outlives its client aborts the process if it wants the GIL while Python finalizes.
+
+    The command line imports this module early, so the other exit handlers have run by now.
+    """
+    if _exit_code is not None:
+        logging.shutdown()
+        _flush()
+        os._exit(_exit_code)
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):
+            stream.flush()

@@ -3,6 +3,7 @@
 import atexit
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -45,6 +46,26 @@ def lose():
 cli.main(["lose"])
 """
 
+ABORTS_AT_THE_END = """
+import atexit, os, tempfile
+from elastic_train import cli
+from elastic_train.orchestrator import monarch_client
+
+class Thread:
+    def __del__(self, abort=os.abort):
+        abort()
+
+@cli.cli.command()
+def use():
+    global thread, folder
+    with monarch_client.in_use():
+        thread, folder = Thread(), tempfile.TemporaryDirectory()
+    atexit.register(print, folder.name, end="")
+    return 130
+
+cli.main(["use"])
+"""
+
 
 @pytest.fixture
 def worker() -> Iterator[tuple[str, int]]:
@@ -58,6 +79,13 @@ def test_it_changes_neither_the_last_output_nor_the_exit_code(worker: tuple[str,
     done = finished(CONTROLLER, *worker, environ={"HYPERACTOR_MESH_PROC_STOP_MAX_IDLE": "4s"})
 
     assert (done.returncode, done.stdout) == (130, "the summary"), done.stderr
+
+
+def test_the_exit_handlers_run_but_not_the_finalization_in_which_a_thread_would_abort() -> None:
+    done = finished(ABORTS_AT_THE_END)
+
+    assert done.returncode == 130, done.stderr
+    assert not Path(done.stdout).exists()
 
 
 def test_after_an_unexpected_error_the_client_stops_behind_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
