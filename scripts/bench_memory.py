@@ -46,7 +46,7 @@ class Month:
 
 @click.command(context_settings=CONTEXT)
 @click.option("--load", "loads", multiple=True, type=click.Choice(list(LOADS)), help="Repeat it for several; else all.")
-@click.option("--seconds", default=150.0, show_default=True, type=_POSITIVE, help="For each load.")
+@click.option("--seconds", default=1200.0, show_default=True, type=_POSITIVE, help="For each load.")
 @click.option("--hosts", default=32, show_default=True, type=click.IntRange(min=1), help="In the month.")
 @click.option("--step_s", default=1.0, show_default=True, type=_POSITIVE, help="In the month.")
 @click.option("--log_freq", default=10, show_default=True, type=click.IntRange(min=1), help="In the month.")
@@ -80,7 +80,8 @@ def bench_memory(
     mappings, threads, descriptors
 
     month_mb is the sum of the allocated bytes over the loads. The goal is less than 100 with its error, for controller,
-    Lighthouse, ReplicaActor and rank. Each load also does some of the others' work, so the sum is too high.
+    Lighthouse, ReplicaActor and rank. Each load also does some of the others' work, so the sum is too high. The
+    first third of a run is not measured. It should last over five minutes, as every process gains 0.5 MB once by then.
 
     Exit code 0: the goal is met; 1: it is not shown, or a run failed; 2: wrong use; 130: interrupted.
     """
