@@ -63,23 +63,24 @@ class StandbyKeeper:
         pause_s = _STANDBY_PAUSE_S
         while True:
             await self.training.wait()
-            if await self._standby_served(number):
+            try:
+                if await self._standby_served(number):
+                    pause_s = _STANDBY_PAUSE_S
+                    continue
+            except ReplicaActorLost as lost:
+                logger.info("replica %d: its standby was lost with its ReplicaActor: %s", self.slot, lost)
+                # That says nothing about standbys, and the replica's restart has its own backoff.
                 pause_s = _STANDBY_PAUSE_S
-                continue
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _STANDBY_PAUSE_MAX_S)
 
     async def _standby_served(self, number: int) -> bool:
         """Start a standby and wait until it is gone. Return False if it was lost or failed to start."""
-        try:
-            async with self._gate.turn():
-                if not self.training.is_set():
-                    return True
-                actor_group = self._actor_group()
-                if actor_group is None:
-                    return False
-                await actor_group.make_standby(number)
-            return await actor_group.standby_gone(number)
-        except ReplicaActorLost as lost:
-            logger.info("replica %d: its standby was lost with its ReplicaActor: %s", self.slot, lost)
-            return False
+        async with self._gate.turn():
+            if not self.training.is_set():
+                return True
+            actor_group = self._actor_group()
+            if actor_group is None:
+                return False
+            await actor_group.make_standby(number)
+        return await actor_group.standby_gone(number)
