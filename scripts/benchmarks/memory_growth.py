@@ -123,7 +123,8 @@ _TRAINING = ("controller", "replica_actor", "rank")
 _ALL = (*_TRAINING, "lighthouse")
 LOADS = {
     "host_seconds": Load(
-        flags=_pace(10, 0.5),
+        # Few steps and syncs, whose bytes would count as those of 83 million seconds.
+        flags=_pace(10, 10),
         count=lambda _: 0,
         loops=dict.fromkeys(("HostMonitor._silent", "OrchestrationManager._keep_merging", "WorkerLink._beat"), 1),
         roles=("controller", "replica_actor"),
