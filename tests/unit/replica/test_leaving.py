@@ -22,6 +22,7 @@ def trainer(sync: Sync, *, told: bool, is_deserted: bool = False) -> Any:
     made = SimpleNamespace(engine=engine, apply_sync=lambda sync: None, control=Alone(), drain_request=drain_request)
     made._check_orphan = partial(ElasticTrainer._check_orphan, made)
     made._check_deserted = partial(ElasticTrainer._check_deserted, made)
+    made.check_drain = partial(ElasticTrainer.check_drain, made)
     return made
 
 
