@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 _STANDBY_PAUSE_S = 5.0
 _STANDBY_PAUSE_MAX_S = 300.0
-"""Backoff before a lost or failed standby is replaced. It doubles with each loss in a row."""
+"""Backoff before a lost or failed standby is replaced. It doubles with each loss in a row on one host."""
 
 
 class StandbyGate:
@@ -60,17 +60,18 @@ class StandbyKeeper:
 
     async def keep(self, number: int) -> None:
         """Keep standby ``number`` warm whenever the replica trains. Runs until cancelled."""
-        pause_s = _STANDBY_PAUSE_S
+        pause_s, actor_group = _STANDBY_PAUSE_S, None
         while True:
             await self.training.wait()
+            if self._actor_group() is not actor_group:
+                # A standby that ended with its host says nothing about those on the next.
+                pause_s, actor_group = _STANDBY_PAUSE_S, self._actor_group()
             try:
                 if await self._standby_served(number):
                     pause_s = _STANDBY_PAUSE_S
                     continue
             except ReplicaActorLost as lost:
                 logger.info("replica %d: its standby was lost with its ReplicaActor: %s", self.slot, lost)
-                # That says nothing about standbys, and the replica's restart has its own backoff.
-                pause_s = _STANDBY_PAUSE_S
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _STANDBY_PAUSE_MAX_S)
 

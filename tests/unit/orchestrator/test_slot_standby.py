@@ -151,7 +151,7 @@ def test_it_is_made_again_after_it_was_taken_once_the_replica_trains(tmp_path: P
     asyncio.run(check())
 
 
-def test_one_that_was_lost_is_made_again_after_a_pause_that_grows_unless_its_replica_actor_died(
+def test_one_that_was_lost_is_made_again_after_a_pause_that_grows_on_one_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
@@ -174,13 +174,15 @@ def test_one_that_was_lost_is_made_again_after_a_pause_that_grows_unless_its_rep
             for rounds, taken in enumerate([False] * 9 + [True, False], start=1):
                 await until_asked(actors, *["make_standby", "standby_gone"] * rounds)
                 actors.gone(taken=taken)
-            for rounds in (12, 13):
-                await until_asked(actors, *["make_standby", "standby_gone"] * rounds)
-                actors.dies()
-            await until_asked(actors, *["make_standby", "standby_gone"] * 14)
+            await until_asked(actors, *["make_standby", "standby_gone"] * 12)
+            for is_preempted in (True, False, True):
+                actors.gone(taken=False) if is_preempted else actors.dies()
+                slot._hosts.actor_group = actors = FakeActorGroup()
+                actors.ready.set()
+                await until_asked(actors, "make_standby", "standby_gone")
 
     asyncio.run(check())
-    assert pauses == [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0, 5.0, 5.0, 5.0]
+    assert pauses == [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0, 5.0, 10.0, 5.0, 5.0]
 
 
 @pytest.mark.usefixtures("no_pause")
