@@ -41,7 +41,8 @@ def test_one_small_object_is_seen_in_a_real_process_beside_a_hundred_times_more_
 
     found = growth({("controller", worker.pid): rows[5:]}, LOADS["syncs"])["controller"]
 
-    assert found["allocated"].mean == pytest.approx(size, abs=3)
+    # malloc hands out a free chunk whole if the rest is too small to use: 80 bytes instead of 64.
+    assert size - 3 <= found["allocated"].mean <= 1.25 * size + 3
     assert found["threads"] == (0, 0)
 
 
