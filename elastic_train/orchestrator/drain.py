@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 from elastic_train.events import Record
 from elastic_train.futures import cancel_all
@@ -12,9 +11,12 @@ from elastic_train.lifecycle import ReplicaState
 from elastic_train.orchestrator.last_state import wait_for_cut_off, write_last_state
 from elastic_train.orchestrator.run_attempt import RunAttempt
 from elastic_train.orchestrator.run_context import RunContext
+from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.orchestrator.slot import ReplicaSlot
 
 _POLL_S = 0.1
+_HEALING_S = 10.0
+"""How long a joiner may take to report a complete state after its donor is gone."""
 
 
 class Drain:
@@ -34,7 +36,7 @@ class Drain:
         """The outer step that the drain has written. The event that tells of it may be late."""
         self._background: list[asyncio.Task[None]] = []
 
-    async def run(self, training: asyncio.Future[Any]) -> None:
+    async def run(self, training: asyncio.Future[RunResult]) -> None:
         """Return when the last commit is written, or no replica is left that could write it.
 
         Args:
@@ -58,25 +60,24 @@ class Drain:
         elif last > self._stored_step:
             self._note("the last committed state could not be written; logs/ says why")
 
-    async def _drain(self, training: asyncio.Future[Any]) -> bool:
+    async def _drain(self, training: asyncio.Future[RunResult]) -> bool:
         """Return False if no replica held a state, or the run came to its end by itself."""
         run = self._run
-        if not self._holders():
-            # A joiner may have got the state just before its donor died.
-            await self._merge_all()
+        if not self._holders() and not run.run_attempt.is_state_lost:
+            await self._wait_for_joiner()
         if not run.run_attempt.barrier.released or not self._holders():
             return False
         if not any(slot.finished for slot in self._slots):
             await self._leave()
         elif run.is_interrupted and not training.done():
             self._note("interrupted: the last state is not written yet; interrupt once more to give it up")
-        while newest := await self._newest_holders(training):
-            if run.config.diloco.engine != "elastic":
-                break
-            await self._write(newest)
+        await self._write_newest(training)
         if self._is_finishing(training):
             await asyncio.wait({training})
-            return False
+            if training.cancelled() or training.result().status == "succeeded":
+                return False
+            # Those that have left still hold an earlier commit.
+            await self._write_newest(training)
         if run.is_interrupted:
             await run.evaluations.at_end(_stopped(self._holders()), run.run_attempt.began_at)
         return True
@@ -116,14 +117,27 @@ class Drain:
         is_member = self._last_commit is None or slot.slot in self._last_commit["participants"]
         return is_member and slot.state is ReplicaState.DRAINING and not slot.has_left
 
-    async def _newest_holders(self, training: asyncio.Future[Any]) -> list[ReplicaSlot]:
+    async def _wait_for_joiner(self) -> None:
+        """Wait for a holder of a commit that the storage lacks, if one may still appear."""
+
+        def is_settled() -> bool:
+            last = max(self._run.run_attempt.outer_steps.values(), default=0)
+            return last <= self._stored_step or any(slot.outer_step > self._stored_step for slot in self._holders())
+
+        await wait_for_joiners(self._run, self._slots, self._merge_all, is_settled)
+
+    async def _write_newest(self, training: asyncio.Future[RunResult]) -> None:
+        while (newest := await self._newest_holders(training)) and self._run.config.diloco.engine == "elastic":
+            await self._write(newest)
+
+    async def _newest_holders(self, training: asyncio.Future[RunResult]) -> list[ReplicaSlot]:
         """Wait until a replica with the newest state is idle. Return all that have stopped with that state.
 
         Return none if the storage has that state, or the run's end is under way.
         """
         is_noted = False
         while True:
-            await self._merge_all()
+            await self._wait_for_joiner()
             holders = self._holders()
             outer_step = max((slot.outer_step for slot in holders), default=0)
             if outer_step <= self._stored_step or self._is_finishing(training):
@@ -142,8 +156,9 @@ class Drain:
         run_attempt, outer_step = self._run.run_attempt, holders[0].outer_step
 
         def wanted() -> bool:
-            # A periodic checkpoint of the same step may be completed meanwhile.
-            return run_attempt.stored_step < outer_step
+            # Meanwhile a periodic checkpoint of the same step may be completed, or another holder may get ready to try.
+            ready = (slot for slot in self._holders() if _is_idle(slot) and slot.outer_step >= outer_step)
+            return run_attempt.stored_step < outer_step and all(slot in holders for slot in ready)
 
         async with run_attempt.writing:
             if await write_last_state(self._run, holders, whole=True, wanted=wanted):
@@ -159,11 +174,25 @@ class Drain:
     def _stored_step(self) -> int:
         return max(self._run.run_attempt.stored_step, self._written)
 
-    def _is_finishing(self, training: asyncio.Future[Any]) -> bool:
+    def _is_finishing(self, training: asyncio.Future[RunResult]) -> bool:
         return any(slot.finished for slot in self._slots) and not training.done()
 
     def _note(self, text: str) -> None:
         self._run.log.emit("note", text=text)
+
+
+async def wait_for_joiners(
+    run: RunContext, slots: Sequence[ReplicaSlot], merge_all: Callable[[], Awaitable[None]], until: Callable[[], bool]
+) -> bool:
+    """Return whether ``until`` holds in time. A joiner may have got the state just before its donor died."""
+    deadline = run.clock.monotonic() + _HEALING_S
+    while True:
+        await merge_all()
+        if until():
+            return True
+        if run.clock.monotonic() > deadline or all(slot.state is not ReplicaState.HEALING for slot in slots):
+            return False
+        await asyncio.sleep(_POLL_S)
 
 
 async def leave_at_once(run_attempt: RunAttempt, slots: Sequence[ReplicaSlot]) -> None:

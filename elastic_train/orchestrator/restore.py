@@ -14,7 +14,7 @@ from pathlib import Path
 from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig
 from elastic_train.futures import cancel_all, from_storage
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator.drain import leave_at_once
+from elastic_train.orchestrator.drain import leave_at_once, wait_for_joiners
 from elastic_train.orchestrator.last_state import wait_for_cut_off
 from elastic_train.orchestrator.restart_policy import RunFailure, Stop, decide_restore
 from elastic_train.orchestrator.resume import newest_checkpoint
@@ -28,8 +28,6 @@ from elastic_train.store_path import StoreRefused, location
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
-_HEALING_S = 10.0
-"""How long a joiner may take to report a complete state after its donor is gone."""
 
 
 class Restorer:
@@ -121,6 +119,7 @@ class Restorer:
             if run_attempt.restore_request is not None:
                 return run_attempt.restore_request
             if not run_attempt.holders and await self._is_lost(run_attempt) and (why := self._why_lost()) is not None:
+                run_attempt.is_state_lost = True
                 return why
             if run_attempt.is_outdated():
                 await self._merge_all()
@@ -162,15 +161,11 @@ class Restorer:
 
     async def _is_lost(self, run_attempt: RunAttempt) -> bool:
         """Return whether the state is really lost. The events of a new holder may arrive late."""
-        clock = self._run.clock
-        deadline = clock.monotonic() + _HEALING_S
-        while True:
-            await self._merge_all()
-            if run_attempt.holders or any(slot.finished for slot in self._slots):
-                return False
-            if clock.monotonic() > deadline or all(slot.state is not ReplicaState.HEALING for slot in self._slots):
-                return True
-            await asyncio.sleep(_POLL_S)
+
+        def is_held() -> bool:
+            return bool(run_attempt.holders) or any(slot.finished for slot in self._slots)
+
+        return not await wait_for_joiners(self._run, self._slots, self._merge_all, is_held)
 
     def _begin(self, checkpoint: Checkpoint) -> None:
         before = self._run.run_attempt

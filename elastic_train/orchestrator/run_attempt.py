@@ -124,6 +124,8 @@ class RunAttempt:
     """The highest quorum id that this attempt's replicas have reported."""
     holders: set[int] = field(default_factory=set)
     """Slots that hold the run's state and can act as donors."""
+    is_state_lost: bool = False
+    """Whether no holder is left, and the joiners have had their time to become one."""
     leaving: set[int] = field(default_factory=set)
     """Slots whose present incarnation drains, or has stopped training."""
     outer_steps: dict[int, int] = field(default_factory=dict)

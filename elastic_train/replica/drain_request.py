@@ -1,7 +1,7 @@
 """A request that a replica leave the run, because the run is interrupted or its host is being reclaimed.
 
 It may arrive in any thread of a rank. The trainer normally leaves after a commit. If the deadline comes first, it
-leaves between two inner steps or while it waits for a quorum.
+leaves after an inner step or while it waits for a quorum.
 """
 
 from __future__ import annotations

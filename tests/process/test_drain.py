@@ -88,16 +88,9 @@ def test_without_time_for_a_sync_what_was_trained_since_the_last_one_is_given_up
 
 @pytest.mark.timeout(2 * END_S)
 def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -> None:
-    run = launch(
-        "llama3_tiny.toml",
-        *FLAGS,
-        "--debug.min_step_s",
-        "1",
-        "--diloco.sync_every",
-        "2",
-        "--faults.at",
-        '["1.0@4:kill"]',
-    )
+    # A standby could have the state before the signal arrives.
+    kill = ("--faults.at", '["1.0@4:kill"]', "--recovery.standby", "false")
+    run = launch("llama3_tiny.toml", *FLAGS, "--debug.min_step_s", "1", "--diloco.sync_every", "2", *kill)
     run.wait_for_event("first_step", END_S)
     in_the_way = run.run_dir / "checkpoint"
     in_the_way.touch()
@@ -107,6 +100,7 @@ def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -
     in_the_way.unlink()
     assert run.wait(END_S) == 130, run.tail()
 
+    assert [event["within_s"] for event in named(run, "drain_started") if event["replica"] == 1] == [0]
     (saved,) = named(run, "checkpoint_saved")
     assert saved["outer_step"] == newest_commit(run) >= left["outer_step"]
     assert len(named(run, "failure_detected")) == 1

@@ -5,18 +5,18 @@ import dataclasses
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from elastic_train.config import RunConfig
 from elastic_train.events import read_all
 from elastic_train.lifecycle import ReplicaState
-from elastic_train.orchestrator import last_state
+from elastic_train.orchestrator import drain, last_state
 from elastic_train.orchestrator.drain import Drain
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.orchestrator.slot import ReplicaSlot
+from elastic_train.orchestrator.run_end import RunResult
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, NotWritten
 from tests.support.contexts import context_in
 
@@ -24,7 +24,7 @@ END_S = 30
 CONFIG = RunConfig()
 
 
-@dataclass
+@dataclass(eq=False)
 class Replica:
     """A slot as far as it is drained."""
 
@@ -77,19 +77,18 @@ class Scene:
         self.run.run_attempt.outer_steps.update(enumerate(outer_steps))
         self.joiners: set[int] = set()
 
-    def drain(self, *, released: bool = True) -> None:
+    def drain(self, *, released: bool = True, training_ends: str = "succeeded") -> None:
         async def play() -> None:
             run_attempt = self.run.run_attempt
             if released:
                 await run_attempt.barrier.release_when_ready(0.0, least=0)
                 run_attempt.holders.update({replica.slot for replica in self.replicas} - self.joiners)
             training: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-            drain = Drain(self.run, cast("list[ReplicaSlot]", self.replicas), self.hear)
-            draining = asyncio.ensure_future(drain.run(training))
+            draining = asyncio.ensure_future(Drain(self.run, self.replicas, self.hear).run(training))
             if any(replica.finished for replica in self.replicas):
                 await asyncio.sleep(0)
                 assert not draining.done()
-                training.set_result(None)
+                training.set_result(RunResult(status=training_ends))
             await asyncio.wait_for(draining, END_S)
 
         asyncio.run(play())
@@ -154,16 +153,47 @@ def test_a_joiner_that_gets_the_state_during_the_write_does_not_train_on(tmp_pat
 def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) -> None:
     scene = Scene(tmp_path, 4, 4)
     donor, scene.joiners = scene.replicas[0], {0, 1} if donor_dies == "before the drain" else {1}
-    donor.writes = False
+    donor.writes, scene.replicas[1].state = False, ReplicaState.HEALING
+    reports = iter([False, False, True])
 
     async def hear() -> None:
-        if donor.saves or donor_dies == "before the drain":
+        if (donor.saves or donor_dies == "before the drain") and next(reports, False):
             scene.run.run_attempt.holders.add(1)
 
     scene.hear = hear
     scene.drain()
     assert scene.saves[1] == 1
     assert "could not be written" not in scene.notes
+
+
+@pytest.mark.parametrize("why", ["its time is over", "it has had its time", "the storage has the last commit"])
+def test_a_joiner_without_a_donor_does_not_hold_up_the_end(tmp_path: Path, monkeypatch, why) -> None:
+    monkeypatch.setattr(drain, "_HEALING_S", 0.001 if why == "its time is over" else 2 * END_S)
+    scene = Scene(tmp_path, 4, 0)
+    scene.joiners, scene.replicas[1].state = {0, 1}, ReplicaState.HEALING
+    scene.run.run_attempt.is_state_lost = why == "it has had its time"
+    scene.run.run_attempt.saved_step = 4 if why == "the storage has the last commit" else 0
+    scene.drain()
+    assert scene.saves == [0, 0]
+
+
+def test_a_holder_that_leaves_later_takes_its_turn_in_the_retries(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(last_state, "_FIRST_PAUSE_S", 0.001)
+    scene = Scene(tmp_path, 4, 4)
+    scene.joiners, scene.replicas[0].refusals = {1}, 1000
+    scene.run.log.subscribe(lambda event: "is full" in event["text"] and scene.run.run_attempt.holders.add(1))
+    scene.drain()
+    assert (scene.saves[1], scene.run.run_attempt.stored_step) == (1, 4)
+
+
+def test_one_that_has_left_writes_if_the_finished_one_dies_in_its_write(tmp_path: Path) -> None:
+    scene = Scene(tmp_path, 3, 4)
+    left, finished = scene.replicas
+    left.has_left, left.state = True, ReplicaState.STOPPED
+    finished.finished, finished.writes = True, False
+    scene.drain(training_ends="failed")
+    assert scene.run.run_attempt.stored_step == 3
+    assert "the last committed state could not be written" in scene.notes
 
 
 def test_a_slow_replica_writes_if_the_one_that_has_left_is_lost(tmp_path: Path) -> None:
@@ -239,8 +269,7 @@ def test_only_the_user_ends_the_retries_at_the_end_of_training(tmp_path: Path, m
         training = asyncio.ensure_future(last_state.write_last_state(scene.run, [replica], whole=True))
         await asyncio.sleep(0)
         scene.run.is_interrupted = True
-        drain = Drain(scene.run, cast("list[ReplicaSlot]", scene.replicas), scene.hear)
-        draining = asyncio.ensure_future(drain.run(training))
+        draining = asyncio.ensure_future(Drain(scene.run, scene.replicas, scene.hear).run(training))
         while replica.saves < 6:
             await asyncio.sleep(0)
         assert not draining.done()

@@ -54,6 +54,13 @@ def test_it_does_not_sync_when_the_other_members_left_during_its_last_step() -> 
         ElasticTrainer._train_interval(late, iter(()), SimpleNamespace(step=lambda: None))
 
 
+def test_it_begins_no_sync_when_its_time_is_over() -> None:
+    hurried = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False)
+    hurried.drain_request.give(0.0)
+    with pytest.raises(DrainNow):
+        ElasticTrainer._train_interval(hurried, iter(()), None)
+
+
 def test_a_deserted_replica_that_does_not_drain_goes_on() -> None:
     survivor = trainer(Sync(kind=SyncKind.COMMITTED, outer_step=3), told=False, is_deserted=True)
     assert ElasticTrainer._train_interval(survivor, iter(()), None)
