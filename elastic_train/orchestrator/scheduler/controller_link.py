@@ -24,6 +24,10 @@ KEY = "key"
 """Prefix of the line with the worker's public key."""
 CERTIFICATE = "certificate"
 """Prefix of the controller's answer: the worker's certificate, and the authority's."""
+PORT = "port"
+"""Prefix of the line with a port that the worker would take, and of the controller's answer."""
+UNUSED = "unused"
+"""That answer's last word if no earlier worker at this address had the port."""
 LISTENING = "listening"
 """Prefix of the line with the worker's port, and the name to dial it by."""
 WARM = "warm"
@@ -107,16 +111,32 @@ class ControllerLink:
         Raises:
             EnvironmentProblem: the controller sent none.
         """
-        self.send(f"{KEY} {as_word(public_key)}")
+        try:
+            own, authority = map(from_word, self._ask(f"{KEY} {as_word(public_key)}", CERTIFICATE, timeout_s))
+        except ValueError as error:
+            raise EnvironmentProblem(f"this host got no certificate: {error}") from error
+        return own, authority
+
+    def claim_port(self, port: int, timeout_s: float) -> bool:
+        """Return whether the worker may listen at this port.
+
+        Raises:
+            EnvironmentProblem: the controller does not answer.
+        """
+        return self._ask(f"{PORT} {port}", PORT, timeout_s) == [UNUSED]
+
+    def _ask(self, question: str, prefix: str, timeout_s: float) -> list[str]:
+        """Return the words of the answer that follow its prefix."""
+        self.send(question)
         deadline = time.monotonic() + timeout_s
         try:
             while select.select([self], [], [], max(0.0, deadline - time.monotonic()))[0]:
                 for words in map(str.split, self.read()):
-                    if len(words) == 3 and words[0] == CERTIFICATE:
-                        return from_word(words[1]), from_word(words[2])
-        except (EOFError, OSError, ValueError) as error:
-            raise EnvironmentProblem(f"this host got no certificate: {error}") from error
-        raise EnvironmentProblem(f"this host got no certificate from the controller within {timeout_s:g} s")
+                    if words[:1] == [prefix]:
+                        return words[1:]
+        except (EOFError, OSError) as error:
+            raise EnvironmentProblem(f"this host got no {prefix}: {error}") from error
+        raise EnvironmentProblem(f"this host got no {prefix} from the controller within {timeout_s:g} s")
 
     def leave_to_parent(self) -> None:
         """Close it in a fork, so that the connection ends with the process that owns it."""

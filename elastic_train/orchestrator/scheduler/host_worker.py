@@ -52,6 +52,7 @@ from elastic_train.system_calls import pidfd_open, refused_call
 logger = logging.getLogger(__name__)
 
 _PR_SET_CHILD_SUBREAPER = 36
+_PORT_ATTEMPTS = 100
 _ORPHANS_POLL_S = 0.2
 _LAST_LINES_S = 2.0
 _SETTLE_S = 0.3
@@ -102,6 +103,7 @@ def _serve(given: argparse.Namespace) -> int:
             else call(given.call, given.job, given.part_variable, given.host_variable, tls=given.tls, site=site)
         )
         dialled = _identity(link, address, site, given.isolation) if given.tls else address
+        reserved = _unused_port(link, address, given.isolation)
     except (EnvironmentProblem, TlsProblem) as problem:
         logger.error("%s", problem)
         return 1
@@ -112,8 +114,6 @@ def _serve(given: argparse.Namespace) -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     # Adopt orphans, so that no process on the host escapes the cleanup.
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
-    # A new port for each worker: a client that reconnects to a port it has used before hangs.
-    reserved = ReservedPort(address, 0)
     port = reserved.number
     forks = ForkSupervisor({}, accelerators=bool(accelerators.ids))
     worker = os.fork()
@@ -143,6 +143,20 @@ def _identity(link: ControllerLink, address: str, site: Tls | None, timeout_s: f
     if note:
         logger.warning("%s", note)
     return name
+
+
+def _unused_port(link: ControllerLink, address: str, timeout_s: float) -> ReservedPort:
+    """Reserve a port that no earlier worker of the run had here. The kernel repeats one after about a hundred.
+
+    Raises:
+        EnvironmentProblem: there is none, or the controller does not answer.
+    """
+    for _ in range(_PORT_ATTEMPTS):
+        reserved = ReservedPort(address, 0)
+        if link.claim_port(reserved.number, timeout_s):
+            return reserved
+        reserved.close()
+    raise EnvironmentProblem(f"earlier workers of this run have used all ports that this host offers at {address}")
 
 
 def host_environment(address: str, replicas: int, procs: int) -> dict[str, str]:

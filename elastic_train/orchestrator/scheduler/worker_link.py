@@ -1,8 +1,8 @@
 """The controller's connection to a host's worker, over a pipe or a socket.
 
-The controller sends heartbeats, and at last the order to end everything on the host. The worker has its key signed,
-reports its port, the death of a ReplicaActor, and finally that all processes have ended. A broken connection means that
-the host is lost.
+The controller sends heartbeats, and at last the order to end everything on the host. The worker has its key signed
+and its port approved. It reports that it listens, the death of a ReplicaActor, and finally that all processes have
+ended. A broken connection means that the host is lost.
 
 Workers of a batch job connect to the controller, which does not have their addresses. Their first line gives the run's
 token, the job and the host's index in it.
@@ -33,7 +33,9 @@ from elastic_train.orchestrator.scheduler.controller_link import (
     EXITED,
     KEY,
     LISTENING,
+    PORT,
     STRIKE,
+    UNUSED,
     WARM,
     WATCH,
     as_word,
@@ -52,6 +54,9 @@ _END_S = 10.0
 _HELLO_S = 10.0
 _HELLO_BYTES = 1024
 _TOKEN_BYTES = 16
+
+_used_ports: set[tuple[str, int]] = set()
+"""With their addresses. This process's Monarch client gets no answer from a new worker where it has known another."""
 
 
 class WorkerLink:
@@ -158,6 +163,8 @@ class WorkerLink:
                 match line.decode(errors="replace").split():
                     case [word, key] if word == KEY and self._authority is not None:
                         self._certify(self._authority, key)
+                    case [word, port] if word == PORT and _is_port(port):
+                        self._answer_claim(int(port))
                     case [word, port, *name] if word == LISTENING and _is_port(port) and not self._port.done():
                         self._dialled = name[0] if name else self._address
                         self.starts_warm = name[1:] == [WARM]
@@ -175,6 +182,10 @@ class WorkerLink:
             logger.error("%s sent an overlong line, so its connection ends", self._host)
         finally:
             self._over.set()
+
+    def _answer_claim(self, port: int) -> None:
+        self._writer.write(f"{PORT} {'' if (self._address, port) in _used_ports else UNUSED}\n".encode())
+        _used_ports.add((self._address, port))
 
     def _certify(self, authority: Authority, key: str) -> None:
         try:

@@ -159,7 +159,7 @@ def reader_of(content: bytes) -> asyncio.StreamReader:
 
 
 @fuzz()
-@given(damaged(b"Welcome\nkey " + as_word(HostKey().public).encode() + b"\nlistening 4000 node\nended\n"))
+@given(damaged(b"Welcome\nkey " + as_word(HostKey().public).encode() + b"\nport 4000\nlistening 4000 node\nended\n"))
 @example(b"listening 65536\n")
 def test_a_workers_lines_give_a_port_or_none(content: bytes) -> None:
     async def scene() -> int | None:

@@ -1,6 +1,7 @@
 """One worker by a remote shell: here a shell of this machine."""
 
 import asyncio
+import contextlib
 import os
 import shlex
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from elastic_train.orchestrator.addresses import ReservedPort
 from elastic_train.orchestrator.scheduler import worker_scheduler
 from elastic_train.orchestrator.scheduler.interface import HostFailed
 from elastic_train.orchestrator.scheduler.worker_scheduler import RemoteWorker
@@ -146,6 +148,28 @@ def test_the_program_on_the_host_ends_all_that_it_has_started(tmp_path: Path, wa
     has_ended, below = asyncio.run(scene())
     assert has_ended
     assert psutil.wait_procs(below, timeout=TIMEOUT_S)[1] == []
+
+
+def test_no_worker_gets_the_port_of_an_earlier_one_at_its_address(tmp_path: Path) -> None:
+    # The kernel's first offer is the same for both.
+    program = """
+import sys
+from elastic_train.orchestrator.scheduler import host_worker
+reserve, offers = host_worker.ReservedPort, iter((int(sys.argv[1]), 0))
+host_worker.ReservedPort = lambda address, _: reserve(address, next(offers))
+sys.exit(host_worker.main(["--address", sys.argv[2]]))
+"""
+
+    async def port_of_worker(offer: int, address: str) -> int:
+        worker = RemoteWorker("a", [sys.executable, "-c", program, str(offer), address], tmp_path / "a.log")
+        try:
+            return await worker.start(TIMEOUT_S, address)
+        finally:
+            await worker.end()
+
+    with contextlib.closing(ReservedPort("127.0.27.1", 0)) as offer:
+        first, second = (asyncio.run(port_of_worker(offer.number, "127.0.27.1")) for _ in range(2))
+    assert first == offer.number != second
 
 
 def test_the_program_on_the_host_reports_deaths_unless_its_own_worker_has_died(tmp_path: Path) -> None:
