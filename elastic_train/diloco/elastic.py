@@ -319,6 +319,8 @@ class ElasticEngine(OuterSync):
             place = attempted.formed.rank if attempted.formed is not None else 0
             if self._control.any(attempt > self._config.max_retries + place):
                 raise SyncFailed(f"{attempt} attempts at outer step {self.outer_step + 1} failed, the last: {cause}")
+            # The next quorum may come without a wait. An orphan would spoil each attempt, until its peers give up.
+            self._hooks.waiting()
 
     def _postpone(self) -> Sync:
         """Give up the sync, and begin the interval again in its whole length."""

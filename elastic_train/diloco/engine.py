@@ -228,7 +228,7 @@ class TrainerHooks(Protocol):
         """Record that the sync makes progress. Any thread may call this."""
 
     def waiting(self) -> None:
-        """Record that the trainer's thread still waits for a quorum."""
+        """Record that the trainer's thread waits for a quorum. It raises if the replica must leave instead."""
 
     def progress(self) -> torch.Tensor:
         """Return the data that the replica read since the last commit (``PositionTable.delta``).

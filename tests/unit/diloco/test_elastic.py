@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar
+from unittest import mock
 
 import pytest
 import torch
@@ -541,6 +542,24 @@ def test_a_replica_that_fails_again_and_again_gives_up() -> None:
         assert [told[2] for told in replica.sync_events.of("retried")] == [1, 2, 3]
         assert torch.equal(replica.engine.anchor()["0"], torch.arange(5.0))
         assert replica.values() == [[2.0, 3.0, 4.0, 5.0, 6.0]]
+
+
+def test_a_replica_that_must_leave_makes_no_further_attempt_even_if_the_quorum_comes_at_once() -> None:
+    with world(1) as run:
+        (orphan,) = run.replicas
+
+        def strike(point: str) -> None:
+            if point == "reduce":
+                orphan.waiting = mock.Mock(side_effect=InterruptedError)
+                raise OSError("the group was aborted")
+
+        orphan.strike = strike
+        orphan.train(1.0)
+
+        with pytest.raises(InterruptedError):
+            orphan.sync()
+
+        assert orphan.points.count("quorum") == 1
 
 
 @pytest.mark.parametrize("config", [CONFIG, GRACE], ids=["plain", "grace"])
