@@ -63,30 +63,34 @@ class Drain:
     async def _drain(self, training: asyncio.Future[RunResult]) -> bool:
         """Return False if no replica held a state, or the run came to its end by itself."""
         run = self._run
-        if not self._holders() and not run.run_attempt.is_state_lost:
+        had_holder = bool(self._holders())
+        if not had_holder and not run.run_attempt.is_state_lost:
             await self._wait_for_joiner()
         if not run.run_attempt.barrier.released or not self._holders():
             return False
         if not any(slot.finished for slot in self._slots):
-            await self._leave()
+            # Neither a run that gives up nor a lone joiner may get a further quorum.
+            await self._leave(run.config.orchestrator.drain_timeout_s if run.is_interrupted and had_holder else 0.0)
         elif run.is_interrupted and not training.done():
             self._note("interrupted: the last state is not written yet; interrupt once more to give it up")
         await self._write_newest(training)
         if self._is_finishing(training):
             await asyncio.wait({training})
-            if training.cancelled() or training.result().status == "succeeded":
+            if training.cancelled():
                 return False
-            # Those that have left still hold an earlier commit.
+            if training.exception() is None:
+                if training.result().status == "succeeded":
+                    return False
+                # The finished replicas are lost. Those that have left still hold an earlier commit.
+                run.run_attempt.holders.difference_update(slot.slot for slot in self._slots if slot.finished)
             await self._write_newest(training)
         if run.is_interrupted:
             await run.evaluations.at_end(_stopped(self._holders()), run.run_attempt.began_at)
         return True
 
-    async def _leave(self) -> None:
+    async def _leave(self, within_s: float) -> None:
         """Ask the replicas to leave, and wait for those that may commit again, up to a timeout."""
         run = self._run
-        # A run that gives up may get no further quorum.
-        within_s = run.config.orchestrator.drain_timeout_s if run.is_interrupted else 0.0
         self._note(
             f"interrupted: the replicas leave at their next sync, at the latest in {within_s:g} s; "
             "interrupt once more to end at once"

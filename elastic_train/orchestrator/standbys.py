@@ -72,7 +72,10 @@ class StandbyKeeper:
                     continue
             except ReplicaActorLost as lost:
                 logger.info("replica %d: its standby was lost with its ReplicaActor: %s", self.slot, lost)
-            await asyncio.sleep(pause_s)
+            for _ in range(round(pause_s / _STANDBY_PAUSE_S)):
+                await asyncio.sleep(_STANDBY_PAUSE_S)
+                if self._actor_group() is not actor_group:
+                    break
             pause_s = min(2 * pause_s, _STANDBY_PAUSE_MAX_S)
 
     async def _standby_served(self, number: int) -> bool:

@@ -122,9 +122,7 @@ class WorkerLink:
         pid = str(process[0])
         status = self._exits[pid] = asyncio.get_running_loop().create_future()
         try:
-            # No line may follow the order to end.
-            if not self._beating.done() and not self._beating.cancelling():
-                self._writer.write(f"{WATCH} {pid} {round(process[1] * 1000)}\n".encode())
+            self._send(f"{WATCH} {pid} {round(process[1] * 1000)}")
             return await status
         finally:
             self._exits.pop(pid, None)
@@ -184,7 +182,7 @@ class WorkerLink:
             self._over.set()
 
     def _answer_claim(self, port: int) -> None:
-        self._writer.write(f"{PORT} {'' if (self._address, port) in _used_ports else UNUSED}\n".encode())
+        self._send(f"{PORT} {'' if (self._address, port) in _used_ports else UNUSED}")
         _used_ports.add((self._address, port))
 
     def _certify(self, authority: Authority, key: str) -> None:
@@ -193,7 +191,12 @@ class WorkerLink:
         except ValueError as error:
             logger.error("%s sent a key that cannot be signed: %s", self._host, error)
             return
-        self._writer.write(f"{CERTIFICATE} {as_word(certificate)} {as_word(authority.certificate)}\n".encode())
+        self._send(f"{CERTIFICATE} {as_word(certificate)} {as_word(authority.certificate)}")
+
+    def _send(self, line: str) -> None:
+        # No line may follow the order to end.
+        if not self._beating.done() and not self._beating.cancelling():
+            self._writer.write(f"{line}\n".encode())
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -77,7 +77,7 @@ class Scene:
         self.run.run_attempt.outer_steps.update(enumerate(outer_steps))
         self.joiners: set[int] = set()
 
-    def drain(self, *, released: bool = True, training_ends: str = "succeeded") -> None:
+    def drain(self, *, released: bool = True, training_ends: str | Exception = "succeeded") -> None:
         async def play() -> None:
             run_attempt = self.run.run_attempt
             if released:
@@ -88,7 +88,10 @@ class Scene:
             if any(replica.finished for replica in self.replicas):
                 await asyncio.sleep(0)
                 assert not draining.done()
-                training.set_result(RunResult(status=training_ends))
+                if isinstance(training_ends, Exception):
+                    training.set_exception(training_ends)
+                else:
+                    training.set_result(RunResult(status=training_ends))
             await asyncio.wait_for(draining, END_S)
 
         asyncio.run(play())
@@ -162,7 +165,7 @@ def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) ->
 
     scene.hear = hear
     scene.drain()
-    assert scene.saves[1] == 1
+    assert (scene.replicas[1].asked, scene.saves[1]) == ([0.0], 1)
     assert "could not be written" not in scene.notes
 
 
@@ -192,8 +195,15 @@ def test_one_that_has_left_writes_if_the_finished_one_dies_in_its_write(tmp_path
     left.has_left, left.state = True, ReplicaState.STOPPED
     finished.finished, finished.writes = True, False
     scene.drain(training_ends="failed")
-    assert scene.run.run_attempt.stored_step == 3
+    assert (scene.saves, scene.run.run_attempt.stored_step) == ([1, 0], 3)
     assert "the last committed state could not be written" in scene.notes
+
+
+def test_a_finished_replica_writes_even_if_the_supervision_of_another_breaks(tmp_path: Path) -> None:
+    scene = Scene(tmp_path, 3, 4)
+    scene.replicas[1].finished = True
+    scene.drain(training_ends=RuntimeError("a bug"))
+    assert scene.run.run_attempt.stored_step == 4
 
 
 def test_a_slow_replica_writes_if_the_one_that_has_left_is_lost(tmp_path: Path) -> None:

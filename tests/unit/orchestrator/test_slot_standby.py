@@ -159,7 +159,7 @@ def test_one_that_was_lost_is_made_again_after_a_pause_that_grows_on_one_host(
 
     async def pause(seconds: float) -> None:
         if seconds >= module._STANDBY_PAUSE_S:
-            pauses.append(seconds)
+            pauses[-1] += seconds
             seconds = 0
         await sleep(seconds)
 
@@ -173,16 +173,21 @@ def test_one_that_was_lost_is_made_again_after_a_pause_that_grows_on_one_host(
         async with keeping(slot, actors):
             for rounds, taken in enumerate([False] * 9 + [True, False], start=1):
                 await until_asked(actors, *["make_standby", "standby_gone"] * rounds)
+                pauses.append(0.0)
                 actors.gone(taken=taken)
             await until_asked(actors, *["make_standby", "standby_gone"] * 12)
             for is_preempted in (True, False, True):
+                pauses.append(0.0)
                 actors.gone(taken=False) if is_preempted else actors.dies()
                 slot._hosts.actor_group = actors = FakeActorGroup()
                 actors.ready.set()
                 await until_asked(actors, "make_standby", "standby_gone")
+            pauses.append(0.0)
+            actors.gone(taken=False)
+            await until_asked(actors, *["make_standby", "standby_gone"] * 2)
 
     asyncio.run(check())
-    assert pauses == [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0, 5.0, 10.0, 5.0, 5.0]
+    assert pauses == [5, 10, 20, 40, 80, 160, 300, 300, 300, 0, 5, 5, 5, 5, 5]
 
 
 @pytest.mark.usefixtures("no_pause")
