@@ -9,7 +9,7 @@ import pytest
 
 from elastic_train.events import Record
 from elastic_train.observe.invariants import violations
-from scripts.testbed.launched_run import LaunchedRun
+from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from tests.process.conftest import Launch
 from tests.process.logs import newest_commit
 from tests.process.test_resume import samples_and_steps
@@ -88,14 +88,19 @@ def test_without_time_for_a_sync_what_was_trained_since_the_last_one_is_given_up
 
 @pytest.mark.timeout(2 * END_S)
 def test_a_replica_that_joins_during_the_last_write_leaves_too(launch: Launch) -> None:
-    # A standby could have the state before the signal arrives.
-    kill = ("--faults.at", '["1.0@4:kill"]', "--recovery.standby", "false")
-    run = launch("llama3_tiny.toml", *FLAGS, "--debug.min_step_s", "1", "--diloco.sync_every", "2", *kill)
-    run.wait_for_event("first_step", END_S)
+    patient = ("--recovery.silence_timeout_s", "100", "--lighthouse.heartbeat_timeout_ms", "100000")
+    run = launch("llama3_tiny.toml", *FLAGS, *patient, "--debug.min_step_s", "1", "--diloco.sync_every", "2")
+    run.wait_for_event("sync_committed", END_S, lambda event: event["participants"] == [0, 1])
     in_the_way = run.run_dir / "checkpoint"
     in_the_way.touch()
+    donor, joiner = (process_of_rank(run.events(), slot, 0)[0] for slot in (0, 1))
+    # Or the joiner could have the state before the signal arrives.
+    os.kill(donor, signal.SIGSTOP)
+    os.kill(joiner, signal.SIGKILL)
     run.wait_for_event("procs_started", END_S, lambda event: event["incarnation"] == 1)
     run.process.send_signal(signal.SIGINT)
+    run.wait_for_event("drain_started", END_S)
+    os.kill(donor, signal.SIGCONT)
     left = run.wait_for_event("replica_left", END_S, lambda event: event["replica"] == 1)
     in_the_way.unlink()
     assert run.wait(END_S) == 130, run.tail()
