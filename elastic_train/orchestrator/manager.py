@@ -96,7 +96,7 @@ class OrchestrationManager:
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             has_ended = training.done()
-            if self._slots_ended is None or (self._slots_ended.done() and not self._others_live(None)):
+            if self._slots_ended is None or self._is_over(self._slots_ended):
                 return await training if has_ended or self._slots_ended else RunResult(status="interrupted")
             self._run.is_interrupted = not has_ended
             self._control.mark_stopping()
@@ -112,6 +112,12 @@ class OrchestrationManager:
             return training.result() if has_ended else RunResult(status="interrupted")
         finally:
             await cancel_all([*tasks, *self._supervising])
+
+    def _is_over(self, slots_ended: asyncio.Future[RunResult]) -> bool:
+        """Return whether nothing is left to drain. After an exception, a finished replica may not have written yet."""
+        if not slots_ended.done() or self._others_live(None):
+            return False
+        return slots_ended.exception() is None or not any(slot.finished for slot in self._slots)
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()

@@ -11,12 +11,13 @@ import pytest
 
 from elastic_train.config import RunConfig
 from elastic_train.events import read_all
-from elastic_train.lifecycle import ReplicaState
+from elastic_train.lifecycle import ReplicaState, Trigger
 from elastic_train.orchestrator import drain, last_state
 from elastic_train.orchestrator.drain import Drain
+from elastic_train.orchestrator.manager import OrchestrationManager
 from elastic_train.orchestrator.run_attempt import RunAttempt, StartBarrier
 from elastic_train.orchestrator.run_context import RunContext
-from elastic_train.orchestrator.run_end import RunResult
+from elastic_train.orchestrator.run_end import RunResult, ShutdownSignals
 from elastic_train.replica.checkpoint.storage import Checkpoint, CheckpointInfo, NotWritten
 from tests.support.contexts import context_in
 
@@ -203,6 +204,29 @@ def test_a_finished_replica_writes_even_if_the_supervision_of_another_breaks(tmp
     scene = Scene(tmp_path, 3, 4)
     scene.replicas[1].finished = True
     scene.drain(training_ends=RuntimeError("a bug"))
+    assert scene.run.run_attempt.stored_step == 4
+
+
+def test_an_exception_after_the_last_slot_has_ended_still_leads_to_a_drain(tmp_path: Path) -> None:
+    scene = Scene(tmp_path, 4)
+    manager = OrchestrationManager(scene.run, "run")
+    finished, *others = manager._slots
+    finished.finished, finished.save = True, scene.replicas[0].save
+    for slot in (finished, *others):
+        slot.apply(Trigger.STOP)
+
+    async def break_down() -> RunResult:
+        await scene.run.run_attempt.barrier.release_when_ready(0.0, least=0)
+        scene.run.run_attempt.holders.add(0)
+        raise RuntimeError("a bug")
+
+    async def train() -> RunResult:
+        manager._slots_ended = asyncio.ensure_future(break_down())
+        return await manager._slots_ended
+
+    manager._train = train
+    with pytest.raises(RuntimeError, match="a bug"):
+        asyncio.run(asyncio.wait_for(manager._until(ShutdownSignals()), END_S))
     assert scene.run.run_attempt.stored_step == 4
 
 
