@@ -126,7 +126,7 @@ class ControllerLink:
         return self._ask(f"{PORT} {port}", PORT, timeout_s) == [UNUSED]
 
     def _ask(self, question: str, prefix: str, timeout_s: float) -> list[str]:
-        """Return the words of the answer that follow its prefix."""
+        """Return the words of the answer that follow its prefix. May raise ``Released``."""
         self.send(question)
         deadline = time.monotonic() + timeout_s
         try:
@@ -134,6 +134,8 @@ class ControllerLink:
                 for words in map(str.split, self.read()):
                     if words[:1] == [prefix]:
                         return words[1:]
+        except Released:
+            raise
         except (EOFError, OSError) as error:
             raise EnvironmentProblem(f"this host got no {prefix}: {error}") from error
         raise EnvironmentProblem(f"this host got no {prefix} from the controller within {timeout_s:g} s")

@@ -104,6 +104,9 @@ def _serve(given: argparse.Namespace) -> int:
         )
         dialled = _identity(link, address, site, given.isolation) if given.tls else address
         reserved = _unused_port(link, address, given.isolation)
+    except Released:
+        link.send(ENDED)
+        return 0
     except (EnvironmentProblem, TlsProblem) as problem:
         logger.error("%s", problem)
         return 1
@@ -151,11 +154,13 @@ def _unused_port(link: ControllerLink, address: str, timeout_s: float) -> Reserv
     Raises:
         EnvironmentProblem: there is none, or the controller does not answer.
     """
-    for _ in range(_PORT_ATTEMPTS):
-        reserved = ReservedPort(address, 0)
-        if link.claim_port(reserved.number, timeout_s):
-            return reserved
-        reserved.close()
+    # A refused port stays reserved meanwhile, or the kernel could offer it again.
+    with contextlib.ExitStack() as refused:
+        for _ in range(_PORT_ATTEMPTS):
+            reserved = ReservedPort(address, 0)
+            if link.claim_port(reserved.number, timeout_s):
+                return reserved
+            refused.callback(reserved.close)
     raise EnvironmentProblem(f"earlier workers of this run have used all ports that this host offers at {address}")
 
 

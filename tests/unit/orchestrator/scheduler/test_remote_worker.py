@@ -172,6 +172,35 @@ sys.exit(host_worker.main(["--address", sys.argv[2]]))
     assert first == offer.number != second
 
 
+@pytest.mark.parametrize(
+    ("answer", "code", "questions", "last_words"),
+    [
+        ("end", 0, 1, "ended"),
+        ("port", 1, 100, "have used all ports that this host offers at 127.0.0.1"),
+        (None, 1, 1, "this host got no port: the controller has closed the connection"),
+    ],
+    ids=["released", "all are refused", "the controller is gone"],
+)
+def test_the_program_on_the_host_ends_if_it_gets_no_port(answer, code, questions, last_words) -> None:
+    command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
+    ports, others = [], []
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as program:
+        for line in program.stdout:
+            if not line.startswith("port "):
+                others.append(line.strip())
+                continue
+            ports.append(line)
+            if answer is None:
+                program.stdin.close()
+            else:
+                print(answer, file=program.stdin, flush=True)
+
+    assert (program.returncode, len(ports), len(set(ports))) == (code, questions, questions)
+    assert others[-1].endswith(last_words)
+
+
 def test_the_program_on_the_host_reports_deaths_unless_its_own_worker_has_died(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "elastic_train.orchestrator.scheduler.host_worker", "--address", "127.0.0.1"]
 
