@@ -91,9 +91,9 @@ class Drain:
     async def _leave(self, within_s: float) -> None:
         """Ask the replicas to leave, and wait for those that may commit again, up to a timeout."""
         run = self._run
+        when = f"at their next sync, at the latest in {within_s:g} s" if within_s else "now"
         self._note(
-            f"interrupted: the replicas leave at their next sync, at the latest in {within_s:g} s; "
-            "interrupt once more to end at once"
+            f"interrupted: the replicas leave {when}; interrupt once more to end at once"
             if run.is_interrupted
             else "the run cannot go on: the replicas leave, and one writes the last commit"
         )

@@ -168,6 +168,7 @@ def test_a_joiner_writes_if_it_is_the_last_holder(tmp_path: Path, donor_dies) ->
     scene.drain()
     assert (scene.replicas[1].asked, scene.saves[1]) == ([0.0], 1)
     assert "could not be written" not in scene.notes
+    assert ("the replicas leave now" in scene.notes) == (donor_dies == "before the drain")
 
 
 @pytest.mark.parametrize("why", ["its time is over", "it has had its time", "the storage has the last commit"])

@@ -210,6 +210,7 @@ def test_without_a_snapshot_the_run_ends(tmp_path: Path) -> None:
         end = await asyncio.wait_for(keeping, END_S)
         assert end.exit_code == 1
         assert "there is no checkpoint to go back to: lower checkpoint.interval" in str(end.reason)
+        assert scene.run.run_attempt.is_state_lost
 
     asyncio.run(play())
 
