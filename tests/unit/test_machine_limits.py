@@ -10,12 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elastic_train import machine_limits
+from elastic_train.cli.first_config import InitAnswers, first_config
 from elastic_train.config import load_config
 from elastic_train.machine_limits import HostMemory, cgroups, tightest_memory, usable_cores, usable_memory
 from elastic_train.tools.doctor.diagnosis import checks_of
 from elastic_train.tools.doctor.hardware import judge_host
 from elastic_train.tools.doctor.probe import Probe
 from elastic_train.tools.planning.machine_fit import machine_notes
+from elastic_train.tools.sweep.grid import make_grid
+from elastic_train.tools.sweep.sweep_command import _places
 
 TINY = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
 V2 = "/ /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate"
@@ -98,12 +101,37 @@ def test_groups_are_found_whatever_their_names(tmp_path_factory, top, below, pla
     assert list(cgroups("memory", root)) == expected
 
 
-def test_the_doctor_and_the_dry_run_go_by_the_limit(tmp_path, monkeypatch):
-    config = load_config(TINY, {}, {}).config
+@pytest.fixture
+def limit(tmp_path, monkeypatch):
+    """Puts this process on a large machine without accelerators. Call it with the files of a cgroup."""
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=10**12, available=10**12))
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)))
     monkeypatch.setattr(machine_limits, "cgroups", lambda *_: [(tmp_path / "cg", 2)])
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    return lambda files: machine(tmp_path, "0::/", V2, files)
+
+
+def test_init_goes_by_the_limit(limit):
+    answers = InitAnswers(size="tiny")
+    assert not any("too large" in note for note in first_config(answers).notes)
+    limit(v2(".", 0, 50_000_000))
+
+    assert any("too large for this container or job" in note for note in first_config(answers).notes)
+
+
+@pytest.mark.parametrize("files", [v2(".", 0, 50_000_000), {"cpu.max": "200000 100000"}], ids=["memory", "cores"])
+def test_a_sweep_goes_by_the_limit(limit, files):
+    grid = make_grid(TINY, {"diloco.sync_every": "5,10,20"}, {})
+    assert len(_places(grid, None)) == 3
+    limit(files)
+
+    assert len(_places(grid, None)) == 1
+
+
+def test_the_doctor_and_the_dry_run_go_by_the_limit(limit):
+    config = load_config(TINY, {}, {}).config
     assert machine_notes(config) == []
-    machine(tmp_path, "0::/", V2, v2(".", 0, 50_000_000))
+    limit(v2(".", 0, 50_000_000))
 
     (memory,) = judge_host(config, Probe(failures={}), usable_memory())
     (shared,) = next(check for check in checks_of(None) if check.name == "shared memory").examine()
