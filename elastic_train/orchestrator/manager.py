@@ -114,10 +114,8 @@ class OrchestrationManager:
             await cancel_all([*tasks, *self._supervising])
 
     def _is_over(self, slots_ended: asyncio.Future[RunResult]) -> bool:
-        """Return whether nothing is left to drain. After an exception, a finished replica may not have written yet."""
-        if not slots_ended.done() or self._others_live(None):
-            return False
-        return slots_ended.exception() is None or not any(slot.finished for slot in self._slots)
+        """Return whether nothing is left to drain. After an exception, a slot that has ended may still hold a commit."""
+        return slots_ended.done() and not self._others_live(None) and slots_ended.exception() is None
 
     async def _train(self) -> RunResult:
         await self._lighthouse.start()

@@ -208,12 +208,14 @@ def test_a_finished_replica_writes_even_if_the_supervision_of_another_breaks(tmp
     assert scene.run.run_attempt.stored_step == 4
 
 
-def test_an_exception_after_the_last_slot_has_ended_still_leads_to_a_drain(tmp_path: Path) -> None:
+@pytest.mark.parametrize("end", ["finished", "has_left"])
+def test_an_exception_after_the_last_slot_has_ended_still_leads_to_a_drain(tmp_path: Path, end) -> None:
     scene = Scene(tmp_path, 4)
     manager = OrchestrationManager(scene.run, "run")
-    finished, *others = manager._slots
-    finished.finished, finished.save = True, scene.replicas[0].save
-    for slot in (finished, *others):
+    holder, *others = manager._slots
+    setattr(holder, end, True)
+    holder.save = scene.replicas[0].save
+    for slot in (holder, *others):
         slot.apply(Trigger.STOP)
 
     async def break_down() -> RunResult:
