@@ -298,7 +298,10 @@ class SyncListener(Protocol):
         """Report something that the user should know."""
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        """Report the start of a transfer from the slots ``donors``."""
+        """Report the start of a heal from the slots ``donors``."""
+
+    def transfer_started(self) -> None:
+        """Report the start of a transfer, for a heal or a catch-up."""
 
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         """Report the bytes received, in total and by slot. Each rank calls this independently."""

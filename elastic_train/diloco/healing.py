@@ -207,6 +207,7 @@ class Healer:
     def _fetch(self, offer: DonorOffer, sections: Sequence[str]) -> Fetched | None:
         """Fetch, stage and verify this rank's shard of the offer. All ranks must get their moments from one donor."""
         into = self._publisher.make_room(sections)
+        self._sync_events.transfer_started()
         transfer = _Transfer(
             lambda: self._peers.fetch(
                 offer, sections, [OUTER], alive=self._hooks.alive, on_progress=self._sync_events.transferred, into=into

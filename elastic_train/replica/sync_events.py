@@ -111,10 +111,13 @@ class SyncEvents:
         self.emit("caught_up", outer_step=outer_step, tokens=tokens, donor=donor)
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
-        """Log the start of a state transfer from ``donors``."""
-        self._next_progress = time.monotonic() + PROGRESS_S
+        """Log the start of a heal from ``donors``."""
         self.emit("donor_selected", donors=list(donors), outer_step=outer_step)
         self.emit("heal_started")
+
+    def transfer_started(self) -> None:
+        """Log no progress of this transfer unless it takes long."""
+        self._next_progress = time.monotonic() + PROGRESS_S
 
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         """Log the bytes that rank 0 has received, at most every ``PROGRESS_S``."""

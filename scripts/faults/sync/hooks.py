@@ -212,6 +212,8 @@ class WorldListener:
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self._replica_log.tell("heal_started", donors=list(donors), outer_step=outer_step)
 
+    def transfer_started(self) -> None: ...
+
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None: ...
 
     def heal_finished(

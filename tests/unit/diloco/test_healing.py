@@ -43,9 +43,13 @@ class RecordedEvents:
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []
         self.sources: list[StateSource] = []
+        self.transfers = 0
 
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         self.told.append(("heal_started", *donors, outer_step))
+
+    def transfer_started(self) -> None:
+        self.transfers += 1
 
     def transferred(self, received: int, total: int, donors: Mapping[int, int]) -> None:
         assert received <= total == sum(donors.values())
@@ -309,6 +313,7 @@ def test_own_progress_is_carried_into_what_still_syncs(outer_step: int, carried:
     assert replica.committed_state.state_hash == source.state_hash
     assert replica.rank.followed == [False]
     assert replica.sync_events.told == [("caught_up", outer_step, settled, DONOR)]
+    assert replica.sync_events.transfers == 1
     # The inner optimizer's own state stays.
     assert replica.rank.moment.tolist() == [0.0] * 4
     assert replica.rank.taken == []

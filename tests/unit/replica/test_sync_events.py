@@ -245,12 +245,12 @@ def test_a_transfer_is_spoken_of_while_it_takes_long(tmp_path: Path, monkeypatch
     book, silent = Book(tmp_path / "0"), Book(tmp_path / "1", rank=1)
     monkeypatch.setattr("elastic_train.replica.sync_events.PROGRESS_S", 0.0)
     for sync_events in (book.sync_events, silent.sync_events):
-        sync_events.heal_started([1], 5)
+        sync_events.transfer_started()
         # Nothing is known of its size yet.
         sync_events.transferred(0, 0, {})
         sync_events.transferred(30, 100, {1: 20, 3: 10})
     monkeypatch.setattr("elastic_train.replica.sync_events.PROGRESS_S", 3600.0)
-    book.sync_events.heal_started([1], 6)
+    book.sync_events.transfer_started()
     book.sync_events.transferred(30, 100, {1: 30})
 
     assert [event for event in book.events() if event["event"] == "transfer_progress"] == [
