@@ -74,8 +74,17 @@ def condition(view: ReplicaView, run_state: RunState, *, is_abandoned: bool = Fa
         return _doing("start")
     if view.state is ReplicaState.JOINING and run_state.training_t is None:
         return _doing("wait")
+    if view.state is ReplicaState.RUNNING and _is_left_out(view, run_state):
+        return ReplicaCondition("left out", "wait")
     usual = _OF_STATE[view.state]
     return _doing("wait") if view.waits and usual.ink != "down" else usual
+
+
+def _is_left_out(view: ReplicaView, run_state: RunState) -> bool:
+    """Return whether the others have committed without it, and it has not caught up yet."""
+    is_member = run_state.quorum is None or view.slot in run_state.quorum.participants
+    # After a restore the quorum is that of the lost replicas, and the new ones have no outer step yet.
+    return not is_member and 0 < view.outer_step < run_state.outer_step
 
 
 def run_condition(run_state: RunState, *, is_abandoned: bool = False) -> str:
@@ -99,10 +108,11 @@ def taking_part(run_state: RunState, *, is_abandoned: bool = False) -> str:
 
 
 def members_now(run_state: RunState) -> list[int]:
-    """Return the replicas that are in the averaging now: they train, and have not failed."""
+    """Return the replicas that are in the averaging now: they train, have not failed, and are not left out."""
     return [
         slot
         for slot, view in run_state.replicas.items()
         if (view.state in (ReplicaState.RUNNING, ReplicaState.DRAINING) or view.finished)
         and run_state.recovery(slot, view.incarnation + 1) is None
+        and not _is_left_out(view, run_state)
     ]
