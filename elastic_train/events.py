@@ -13,6 +13,7 @@ changes how a run behaves.
 from __future__ import annotations
 
 import codecs
+import contextlib
 import copy
 import json
 import logging
@@ -192,6 +193,15 @@ def each_record(path: Path) -> Iterator[Record]:
 def read_all(path: Path) -> list[Record]:
     """Return every complete record of `path`."""
     return list(each_record(path))
+
+
+def last_events(path: Path, limit_bytes: int) -> Iterator[Record]:
+    """Yield the whole and valid events in the last `limit_bytes` of a file; none if it cannot be read."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - limit_bytes))
+        for line in file.read(limit_bytes).splitlines():
+            with contextlib.suppress(ValueError):
+                yield _checked(_parsed(line), _REQUIRED["events.jsonl"])
 
 
 def _skip_line(file: BinaryIO, begun: bytes) -> None:

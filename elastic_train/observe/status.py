@@ -16,12 +16,13 @@ from rich.text import Text
 from elastic_train import lineage
 from elastic_train.clock import Clock, SystemClock
 from elastic_train.config import EnvironmentProblem
+from elastic_train.events import last_events
 from elastic_train.line_file import plain
 from elastic_train.observe import data_use, headline, messages, places, table, vocabulary
-from elastic_train.observe.summary import INCIDENTS_SHOWN, recovery_lines, summary_lines
+from elastic_train.observe.summary import INCIDENTS_SHOWN, checkpoint_line, recovery_lines, summary_lines
 from elastic_train.observe.terminal import Output, printable
 from elastic_train.run_log import RunLog, before_tail
-from elastic_train.run_records import ReplicaView
+from elastic_train.run_records import CheckpointRecord, ReplicaView
 from elastic_train.run_state import RunState
 from elastic_train.timeline import EVALUATE, in_buckets
 
@@ -31,6 +32,8 @@ _HINT = "give the folder of a run, for example outputs/latest"
 _SAME_PROCESS_S = 1.0
 
 _RECOVERIES_SHOWN = 200
+_SEGMENT_TAIL_BYTES = 1 << 16
+"""A replica without a controller ends after its write, so that event is among its last."""
 
 
 @dataclass(frozen=True)
@@ -59,17 +62,20 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     lineage.complete(run_state)
     controller = read_controller(folder)
     now = lasts_until(run_state, controller, clock or SystemClock())
+    if is_gone := is_abandoned(run_state, controller):
+        run_state.checkpoint = _last_checkpoint(folder, run_state.checkpoint)
     if as_json:
         console.print(Text(json.dumps(as_dict(run_state, controller, now))), soft_wrap=True)
         return
     Output.under(console)
-    is_gone = is_abandoned(run_state, controller)
     lines = [*filter(None, [headline.subject(run_state)]), *table.whereabouts(run_state)]
     if run_state.ended_t is not None:
         console.print(Text("\n".join(summary_lines(run_state))), soft_wrap=True)
     else:
         console.print(table.heading(run_state, now, is_abandoned=is_gone), soft_wrap=True)
         console.print(Text(whether_alive(controller)), soft_wrap=True)
+        if is_gone:
+            console.print(Text(printable(_what_is_written(run_state))), soft_wrap=True)
         console.print(table.progress(run_state, now))
         shown = run_state.recoveries[-_RECOVERIES_SHOWN:]
         if len(shown) < len(run_state.recoveries):
@@ -78,6 +84,23 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
         lines += messages.incidents(run_state, INCIDENTS_SHOWN)
     console.print(table.replicas(run_state, now, width=console.width, is_abandoned=is_gone))
     console.print(Text("\n".join(lines)), soft_wrap=True)
+
+
+def _last_checkpoint(run_dir: Path, logged: CheckpointRecord | None) -> CheckpointRecord | None:
+    """Return the latest of `logged` and those in the segments, which go on after the controller's death."""
+    saved = [
+        CheckpointRecord.of(event["t"], event)
+        for segment in (run_dir / "segments").rglob("replica_*.events.jsonl")
+        for event in last_events(segment, _SEGMENT_TAIL_BYTES)
+        if event["event"] == "checkpoint_saved" and "outer_step" in event
+    ]
+    return max(filter(None, [logged, *saved]), key=lambda checkpoint: checkpoint.t, default=None)
+
+
+def _what_is_written(run_state: RunState) -> str:
+    if run_state.checkpoint is None and run_state.committed_step == run_state.first_step:
+        return "it has logged no commit, so its replicas may have had nothing to write"
+    return checkpoint_line(run_state) or "no replica has logged a checkpoint in this folder so far"
 
 
 def find_run(path: Path) -> Path:

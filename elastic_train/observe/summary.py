@@ -164,18 +164,20 @@ def _places(run_state: RunState) -> list[str]:
     if folder := places.folder(run_state):
         lines.append(f"log: {Path(folder) / 'events.jsonl'}")
         lines.append(f"for charts: elastic-train report {shlex.quote(folder)}")
-    if (checkpoint := run_state.checkpoint) is not None:
-        path = places.located(checkpoint.path, run_state)
-        step = (
-            f"outer step {checkpoint.outer_step}" if checkpoint.inner_step is None else f"step {checkpoint.inner_step}"
-        )
-        if checkpoint.resumable is False:
-            lines.append(f"final weights: {path} ({step}, not resumable)")
-        else:
-            # In an older log, the last state of a finished run may be either.
-            is_known = checkpoint.resumable or run_state.status != "succeeded"
-            lines.append(f"{'last checkpoint' if is_known else 'last state'}: {path} ({step})")
-    return lines
+    return [*lines, *filter(None, [checkpoint_line(run_state)])]
+
+
+def checkpoint_line(run_state: RunState) -> str:
+    """Name the last checkpoint and its step; empty if there is none."""
+    if (checkpoint := run_state.checkpoint) is None:
+        return ""
+    path = places.located(checkpoint.path, run_state)
+    step = f"outer step {checkpoint.outer_step}" if checkpoint.inner_step is None else f"step {checkpoint.inner_step}"
+    if checkpoint.resumable is False:
+        return f"final weights: {path} ({step}, not resumable)"
+    # In an older log, the last state of a finished run may be either.
+    is_known = checkpoint.resumable or run_state.status != "succeeded"
+    return f"{'last checkpoint' if is_known else 'last state'}: {path} ({step})"
 
 
 def _use(run_state: RunState) -> list[str]:

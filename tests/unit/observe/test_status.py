@@ -13,6 +13,7 @@ from rich.console import Console
 from elastic_train.clock import ManualClock
 from elastic_train.config import EnvironmentProblem
 from elastic_train.observe import status
+from elastic_train.run_state import RunState
 from tests.support import walkthrough
 from tests.support.consoles import written_to
 
@@ -63,6 +64,52 @@ def test_a_run_whose_controller_was_killed_says_so(run_dir: Path) -> None:
     assert f"the controller (process {pid}) is gone" in text
     assert text.startswith("tiny controller gone  11.8 s")
     assert text.count("  unknown  ") == 3
+    assert "no replica has logged a checkpoint" in text
+
+
+def test_a_run_that_was_killed_before_its_first_sync_had_nothing_to_write(run_dir: Path) -> None:
+    walkthrough.write(run_dir, upto=1.0)
+    name_controller(run_dir, dead_pid())
+    assert "it has logged no commit" in shown(run_dir)
+
+
+@pytest.mark.parametrize("place", ["", "replica_1.0"], ids=["this host", "another host"])
+def test_the_checkpoint_that_replicas_wrote_without_their_controller_is_named(run_dir: Path, place: str) -> None:
+    walkthrough.write(run_dir, upto=12.0)
+    name_controller(run_dir, dead_pid())
+
+    def saved(after, step):
+        fields = {"outer_step": step // 20, "inner_step": step, "path": f"/store/step-{step}", "resumable": True}
+        return json.dumps(walkthrough.event(after, "checkpoint_saved", 1, **fields))
+
+    segment = run_dir / "segments" / place / "replica_1.events.jsonl"
+    segment.parent.mkdir(parents=True, exist_ok=True)
+    damaged = ['{"t": 2000, "event": "checkpoint_saved"}', saved(14.0, 60)[:-9]]
+    segment.write_text("\n".join([*[saved(8.0, 20)] * 1000, saved(13.0, 40), *damaged]))
+
+    assert "last checkpoint: /store/step-40 (step 40)" in shown(run_dir)
+    assert json.loads(shown(run_dir, as_json=True))["checkpoint"]["inner_step"] == 40
+
+
+def test_a_replica_that_the_others_have_left_out_does_not_take_part_until_it_has_caught_up() -> None:
+    event, sync = walkthrough.event, walkthrough.sync
+    run_state = RunState.of(
+        [
+            event(0.0, "run_started", replicas=3),
+            *(each for slot in range(3) for each in walkthrough.states(1.0, slot, 0, "JOINING", "RUNNING")),
+            *(sync(2.0, slot, 1, [0, 1, 2], 0.0) for slot in range(3)),
+            event(3.0, "quorum_changed", 0, quorum_id=2, participants=[0, 1]),
+            *(sync(3.0, slot, 2, [0, 1], 0.0) for slot in range(2)),
+        ]
+    )
+
+    def told():
+        fields = status.as_dict(run_state, None)
+        return fields["taking_part"], [replica["condition"]["word"] for replica in fields["replicas"]]
+
+    assert told() == ([0, 1], ["training", "training", "left out"])
+    run_state.apply(event(4.0, "caught_up", 2, outer_step=2))
+    assert told() == ([0, 1, 2], ["training"] * 3)
 
 
 def test_a_number_that_a_later_process_got_is_not_the_controller(run_dir: Path) -> None:
