@@ -58,6 +58,8 @@ class SettledPath(click.ParamType[Path]):
     name = "path"
 
     def convert(self, value: str | Path, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        if is_url(str(value)):
+            raise click.UsageError(f"{without_secrets(str(value))} is a URL: name a path on this machine instead")
         return settled(value)
 
 

@@ -296,6 +296,10 @@ WRONG = {
         ["status", "nowhere"],
         "HERE/nowhere: there is no such run folder; the newest one is <job.dump_folder>/latest",
     ),
+    "a store in place of a run folder": (
+        ["status", "s3://train/llama"],
+        "s3://train/llama is a URL: name a path on this machine instead",
+    ),
     "a sweep with as many jobs as none": (
         ["sweep", "x.toml", "--jobs", "0"],
         "Invalid value for '--jobs': 0 is not in the range x>=1.",
