@@ -94,9 +94,8 @@ def subject(run_state: RunState) -> str:
     if known.parameters:
         parts.append(f"{known.parameters:,} parameters")
     if known.weights:
-        parts.append(
-            "from random weights" if known.weights == RANDOM_WEIGHTS else f"from the weights in {known.weights}"
-        )
+        weights = "random weights" if known.weights == RANDOM_WEIGHTS else f"the weights in {known.weights}"
+        parts.append(f"{'begun from' if run_state.tokens_before else 'from'} {weights}")
     if run_state.resumed_from is not None:
         parts.append(f"resumed at step {run_state.first_step}")
     data = [f"{role}: {name}" for role, name in (("data", known.data), ("held out", known.held_out_data)) if name]

@@ -398,7 +398,7 @@ def _doubt_settled(event: Record, run_state: RunState) -> str:
 
 def _drain_started(event: Record, run_state: RunState) -> str:
     why = f" ({cause(event['cause'])})" if "cause" in event else ""
-    return f"replica {event['replica']} leaves at its next sync{why}"
+    return f"replica {event['replica']} leaves {'now' if event.get('within_s') == 0 else 'at its next sync'}{why}"
 
 
 def _caught_up(event: Record, run_state: RunState) -> str:

@@ -114,7 +114,7 @@ class OrchestrationManager:
             await cancel_all([*tasks, *self._supervising])
 
     def _is_over(self, slots_ended: asyncio.Future[RunResult]) -> bool:
-        """Return whether nothing is left to drain. After an exception, a slot that has ended may still hold a commit."""
+        """Return whether nothing is left to drain. After an exception, an ended slot may still hold a commit."""
         return slots_ended.done() and not self._others_live(None) and slots_ended.exception() is None
 
     async def _train(self) -> RunResult:

@@ -106,7 +106,7 @@ def newest_checkpoint(config: RunConfig, run_dir: Location, paths: Iterable[Loca
         raise EnvironmentProblem("\n".join([f"{run_dir} holds no valid checkpoint to resume from", *passed]))
     raise EnvironmentProblem(
         f"{run_dir} holds no checkpoint to resume from: a run writes one every checkpoint.interval steps with "
-        "checkpoint.enable = true, and when it is stopped"
+        "checkpoint.enable = true, and when it is stopped or killed after its first sync"
     )
 
 

@@ -111,7 +111,7 @@ def test_all_views_of_a_resumed_run_count_from_the_start(tmp_path: Path, capsys:
     for text in (pipe, terminal.splitlines()[1], on_console(folder), on_report(folder), str(history["sentences"])):
         assert FELL in text
     for text in (pipe, on_console(folder), on_report(folder), str(history["sentences"])):
-        assert "Llama 3 tiny, 1,234 parameters, from the weights in " in text
+        assert "Llama 3 tiny, 1,234 parameters, begun from the weights in " in text
         assert "data: texts" in text
     assert "<b>" not in on_report(folder)
     assert "step 70/80  held-out loss at step 60: 5.0000" in pipe

@@ -308,6 +308,12 @@ def test_every_event_can_be_told() -> None:
         assert (messages.event_message(each, run_state) is None) == (name in untold), name
 
 
+@pytest.mark.parametrize(("within_s", "when"), [(60.0, "at its next sync"), (0.0, "now")])
+def test_a_drain_says_when_the_replica_leaves(within_s: float, when: str) -> None:
+    started = event(1.0, "drain_started", 1, within_s=within_s)
+    assert messages.event_message(started, RunState()) == f"replica 1 leaves {when}"
+
+
 def test_progress_of_the_preparation_takes_one_line() -> None:
     clock = ManualClock(START)
     view = LiveView(console=terminal(), clock=clock)

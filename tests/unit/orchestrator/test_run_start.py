@@ -118,7 +118,7 @@ def test_a_chain_with_other_batches_replicas_and_lengths_needs_only_its_last_fol
     )
     assert last.tokens_in_model == last.tokens_planned == 40 * 2 + 30 * 4 + 80 * 3
     assert headline.held_out(last) == "held-out loss fell from 10.0000 at the start to 4.0000 at step 150"
-    assert "from random weights" in headline.subject(last)
+    assert "begun from random weights" in headline.subject(last)
     assert messages.incidents(last, 1) == ["before the run was resumed: 2 failures"]
     curves = last.learning.from_the_start(last.tokens_before)
     tokens = [0, 20, 40, 60, 80, 120, 160, 200, *range(230, 441, 30)]
