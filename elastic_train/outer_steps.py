@@ -57,6 +57,8 @@ class OuterSteps:
         self.tokens = 0
         self.inner_step = 0
         """Of the latest one, or of the checkpoint that the run went back to."""
+        self.latest: SyncRecord | None = None
+        """The newest commit since the run began or went back."""
         self.by_number: dict[int, OuterStepTotal] = {}
         """The recent ones, and those of the older ones that are `worth_keeping`."""
         # Any older one may have a checkpoint, so each keeps its number and the tokens up to it: 16 bytes.
@@ -92,10 +94,12 @@ class OuterSteps:
         loss = number(event, "loss") if step.loss is None else step.loss
         self.by_number[sync.outer_step] = OuterStepTotal(sync.inner_step, step.tokens, step.of_all, sync.t, loss)
         self.inner_step = max(self.inner_step, sync.inner_step)
+        if self.latest is None or sync.outer_step > self.latest.outer_step:
+            self.latest = sync
 
     def rewind(self, outer_step: int, inner_step: int) -> None:
         """Forget the outer steps after `outer_step`, which ended at `inner_step`."""
-        self.inner_step = inner_step
+        self.inner_step, self.latest = inner_step, None
         self.tokens = self.tokens_until(outer_step)
         self.by_number = {k: step for k, step in self.by_number.items() if k <= outer_step}
         place = bisect_right(self._older, outer_step)

@@ -82,8 +82,8 @@ class RunState:
         self._slots: dict[int, SlotRecord] = {}
         self._recoveries = RecoveryTracker()
         self._waits = WaitTracker()
-        self._outer_steps = OuterSteps()
-        self.learning = Learning(self._outer_steps)
+        self.outer_steps = OuterSteps()
+        self.learning = Learning(self.outer_steps)
         self._step_tokens: int | None = None
         self._first_loss = MeanAtStep(sign=-1)
         self._last_loss = MeanAtStep(sign=+1)
@@ -113,7 +113,7 @@ class RunState:
     def losses(self) -> tuple[float, float] | None:
         """The mean loss of the first and the latest interval. Until a sync reports one, that of single steps."""
         first, last = self.first_loss, self.last_loss
-        return self._outer_steps.losses or (None if first is None or last is None else (first, last))
+        return self.outer_steps.losses or (None if first is None or last is None else (first, last))
 
     @property
     def waited(self) -> dict[str, Waited]:
@@ -123,12 +123,12 @@ class RunState:
     @property
     def tokens_committed(self) -> int:
         """Tokens of all replicas in this log's outer steps, without those that a restore superseded."""
-        return self._outer_steps.tokens
+        return self.outer_steps.tokens
 
     @property
     def tokens_per_s(self) -> float | None:
         """The committed tokens per second, from the beginning of training to the latest sync."""
-        began, synced = self.training_t, self._outer_steps.last_t
+        began, synced = self.training_t, self.outer_steps.last_t
         return None if began is None or synced is None or synced <= began else self.tokens_committed / (synced - began)
 
     @property
@@ -149,7 +149,7 @@ class RunState:
     @property
     def committed_step(self) -> int:
         """The inner step of the latest outer step."""
-        return self._outer_steps.inner_step
+        return self.outer_steps.inner_step
 
     def tokens_planned_until(self, step: int) -> int | None:
         """Return the part of `tokens_planned` up to a step of this log; None if unknown."""
@@ -159,11 +159,11 @@ class RunState:
 
     def tokens_of(self, outer_step: int) -> int:
         """Return the tokens that all replicas trained for that outer step."""
-        return self._outer_steps.tokens_of(outer_step)
+        return self.outer_steps.tokens_of(outer_step)
 
     def tokens_until(self, outer_step: int) -> int:
         """Return the part of `tokens_committed` up to an outer step."""
-        return self._outer_steps.tokens_until(outer_step)
+        return self.outer_steps.tokens_until(outer_step)
 
     def recovery(self, replica: int, incarnation: int) -> Recovery | None:
         """Return the recovery in which `incarnation` of `replica` replaced a failed one, if any."""
@@ -271,11 +271,11 @@ class RunState:
         self._progress = Progress()
         if self._last_loss.step is not None and self._last_loss.step > self.inner_step:
             self._last_loss = MeanAtStep(sign=+1)
-        if self.outer_step and not self._outer_steps:
+        if self.outer_step and not self.outer_steps:
             self.tokens_before = self.tokens_before or None
             self.first_step = self.inner_step
             self.resumed_from = CheckpointRecord.of(t, event)
-        self._outer_steps.rewind(self.outer_step, self.inner_step)
+        self.outer_steps.rewind(self.outer_step, self.inner_step)
         if self.checkpoint is not None:
             self.checkpoint = CheckpointRecord.of(t, event)
         self.learning.rewind(self.outer_step)
@@ -333,7 +333,7 @@ class RunState:
         sync = SyncRecord.of(t, event)
         self.outer_step = max(self.outer_step, sync.outer_step)
         self.inner_step = max(self.inner_step, sync.inner_step)
-        self._outer_steps.commit(sync, event)
+        self.outer_steps.commit(sync, event)
         if not current:
             return
         slot.committed(sync)
@@ -357,7 +357,7 @@ class RunState:
 
     def _on_caught_up(self, t: float, event: Record) -> None:
         slot, current = self._slot_of(event)
-        self._outer_steps.add(event["outer_step"], event.get("tokens", 0))
+        self.outer_steps.add(event["outer_step"], event.get("tokens", 0))
         if current:
             slot.view = replace(slot.view, outer_step=event["outer_step"])
 

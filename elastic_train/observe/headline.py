@@ -95,7 +95,7 @@ def subject(run_state: RunState) -> str:
         parts.append(f"{known.parameters:,} parameters")
     if known.weights:
         weights = "random weights" if known.weights == RANDOM_WEIGHTS else f"the weights in {known.weights}"
-        parts.append(f"{'begun from' if run_state.tokens_before else 'from'} {weights}")
+        parts.append(f"{'begun from' if run_state.tokens_before or run_state.resumed_from else 'from'} {weights}")
     if run_state.resumed_from is not None:
         parts.append(f"resumed at step {run_state.first_step}")
     data = [f"{role}: {name}" for role, name in (("data", known.data), ("held out", known.held_out_data)) if name]

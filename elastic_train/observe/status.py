@@ -63,7 +63,7 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     controller = read_controller(folder)
     now = lasts_until(run_state, controller, clock or SystemClock())
     if is_gone := is_abandoned(run_state, controller):
-        run_state.checkpoint = _last_checkpoint(folder, run_state.checkpoint)
+        run_state.checkpoint = _last_checkpoint(folder, run_state)
     if as_json:
         console.print(Text(json.dumps(as_dict(run_state, controller, now))), soft_wrap=True)
         return
@@ -86,15 +86,18 @@ def show(run_dir: Path, as_json: bool = False, *, console: Console | None = None
     console.print(Text("\n".join(lines)), soft_wrap=True)
 
 
-def _last_checkpoint(run_dir: Path, logged: CheckpointRecord | None) -> CheckpointRecord | None:
-    """Return the latest of `logged` and those in the segments, which go on after the controller's death."""
+def _last_checkpoint(run_dir: Path, run_state: RunState) -> CheckpointRecord | None:
+    """Return the newest checkpoint in the log or the segments, which go on after the controller's death."""
+    # Earlier incarnations may have written checkpoints that a restore superseded.
+    current = {(view.slot, view.incarnation) for view in run_state.replicas.values()}
     saved = [
         CheckpointRecord.of(event["t"], event)
         for segment in (run_dir / "segments").rglob("replica_*.events.jsonl")
         for event in last_events(segment, _SEGMENT_TAIL_BYTES)
         if event["event"] == "checkpoint_saved" and "outer_step" in event
+        if (event.get("replica"), event.get("incarnation")) in current
     ]
-    return max(filter(None, [logged, *saved]), key=lambda checkpoint: checkpoint.t, default=None)
+    return max(filter(None, [run_state.checkpoint, *saved]), key=lambda each: each.outer_step, default=None)
 
 
 def _what_is_written(run_state: RunState) -> str:

@@ -82,9 +82,8 @@ def condition(view: ReplicaView, run_state: RunState, *, is_abandoned: bool = Fa
 
 def _is_left_out(view: ReplicaView, run_state: RunState) -> bool:
     """Return whether the others have committed without it, and it has not caught up yet."""
-    is_member = run_state.quorum is None or view.slot in run_state.quorum.participants
-    # After a restore the quorum is that of the lost replicas, and the new ones have no outer step yet.
-    return not is_member and 0 < view.outer_step < run_state.outer_step
+    latest = run_state.outer_steps.latest
+    return latest is not None and view.outer_step < latest.outer_step and view.slot not in latest.participants
 
 
 def run_condition(run_state: RunState, *, is_abandoned: bool = False) -> str:

@@ -78,14 +78,15 @@ def test_the_checkpoint_that_replicas_wrote_without_their_controller_is_named(ru
     walkthrough.write(run_dir, upto=12.0)
     name_controller(run_dir, dead_pid())
 
-    def saved(after, step):
+    def saved(after, step, replica=1):
         fields = {"outer_step": step // 20, "inner_step": step, "path": f"/store/step-{step}", "resumable": True}
-        return json.dumps(walkthrough.event(after, "checkpoint_saved", 1, **fields))
+        return json.dumps(walkthrough.event(after, "checkpoint_saved", replica, **fields))
 
     segment = run_dir / "segments" / place / "replica_1.events.jsonl"
     segment.parent.mkdir(parents=True, exist_ok=True)
     damaged = ['{"t": 2000, "event": "checkpoint_saved"}', saved(14.0, 60)[:-9]]
-    segment.write_text("\n".join([*[saved(8.0, 20)] * 1000, saved(13.0, 40), *damaged]))
+    # The clock was set back before the last write. Replica 0 has been restarted since its own.
+    segment.write_text("\n".join([*[saved(8.0, 20)] * 1000, saved(9.0, 80, replica=0), saved(7.0, 40), *damaged]))
 
     assert "last checkpoint: /store/step-40 (step 40)" in shown(run_dir)
     assert json.loads(shown(run_dir, as_json=True))["checkpoint"]["inner_step"] == 40
@@ -98,7 +99,6 @@ def test_a_replica_that_the_others_have_left_out_does_not_take_part_until_it_has
             event(0.0, "run_started", replicas=3),
             *(each for slot in range(3) for each in walkthrough.states(1.0, slot, 0, "JOINING", "RUNNING")),
             *(sync(2.0, slot, 1, [0, 1, 2], 0.0) for slot in range(3)),
-            event(3.0, "quorum_changed", 0, quorum_id=2, participants=[0, 1]),
             *(sync(3.0, slot, 2, [0, 1], 0.0) for slot in range(2)),
         ]
     )
@@ -109,6 +109,10 @@ def test_a_replica_that_the_others_have_left_out_does_not_take_part_until_it_has
 
     assert told() == ([0, 1], ["training", "training", "left out"])
     run_state.apply(event(4.0, "caught_up", 2, outer_step=2))
+    assert told() == ([0, 1, 2], ["training"] * 3)
+    run_state.apply(sync(5.0, 0, 3, [0, 2], 0.0))
+    assert told() == ([0, 2], ["training", "left out", "training"])
+    run_state.apply(event(6.0, "run_restored", outer_step=1, inner_step=20))
     assert told() == ([0, 1, 2], ["training"] * 3)
 
 
