@@ -6,6 +6,7 @@ operation until it ends or the group aborts.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 from datetime import timedelta
@@ -16,6 +17,8 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import ErrorType
 
 from elastic_train.exchange.communicator import ExchangeError, Operation, Setup
+
+logger = logging.getLogger(__name__)
 
 Connect = Callable[[Setup], Any]
 """Returns one of torch's backends, connected to all members on the thread's current device."""
@@ -72,7 +75,12 @@ def can_reconfigure() -> bool:
     # Without a driver, the destructor of such a group aborts the process.
     if not hasattr(_c10d, "ProcessGroupNCCL2") or not torch.cuda.is_available():
         return False
-    return bool(_nccl2(dist.HashStore(), 0, 1, timedelta(seconds=1)).supports_reconfigure)
+    try:
+        return bool(_nccl2(dist.HashStore(), 0, 1, timedelta(seconds=1)).supports_reconfigure)
+    except Exception as refusal:
+        # A build without them, as that for ROCm, refuses in the constructor. torch promises no type for that.
+        logger.info("this torch refuses reconfigurable NCCL groups: %s", refusal)
+        return False
 
 
 def connect_reconfigurable(setup: Setup) -> Any:

@@ -7,6 +7,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -319,7 +320,23 @@ def test_this_torch_is_asked_whether_it_can_reconfigure():
     assert nccl.can_reconfigure() == (has_groups and torch.cuda.is_available())
 
 
+@pytest.mark.parametrize("refusal", [RuntimeError, ValueError])
+def test_a_torch_that_refuses_to_make_a_reconfigurable_group_gets_the_fallback(monkeypatch, refusal):
+    class Refusing:
+        Options = SimpleNamespace
+
+        def __init__(self, store, rank, world, options):
+            raise refusal("reconfigure is not supported with RCCL")
+
+    monkeypatch.setattr(nccl, "_c10d", SimpleNamespace(ProcessGroupNCCL2=Refusing))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    assert accelerator_library("rocm", CPU).func is IsolatedCommunicator
+    with pytest.raises(ConfigError, match="needs reconfigurable NCCL groups"):
+        accelerator_library("cuda", CPU)
+
+
 @pytest.mark.skipif(not hasattr(torch._C._distributed_c10d, "ProcessGroupNCCL2"), reason="this torch has no nccl2")
+@pytest.mark.skipif(bool(torch.version.hip), reason="torch for ROCm refuses these options")
 def test_nccl2_takes_the_options_that_it_is_given():
     # The process skips the group's destructor, which needs a driver.
     done = finished(
@@ -327,7 +344,7 @@ def test_nccl2_takes_the_options_that_it_is_given():
         "group = nccl._nccl2(dist.HashStore(), 0, 1, datetime.timedelta(seconds=1)); "
         "print(group.supports_reconfigure, flush=True); os._exit(0)"
     )
-    assert done.stdout.split() == [str(not torch.version.hip)], done.stderr
+    assert done.stdout.split() == ["True"], done.stderr
 
 
 @pytest.mark.parametrize(
