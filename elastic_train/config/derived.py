@@ -15,6 +15,9 @@ from elastic_train.config.schema import RunConfig
 _LONGEST_SAVE_S = 12 * 3600
 """SLURM signals a job at most 65,535 s before its time limit."""
 
+_MOST_LOSS_CHUNKS = 8
+"""torchtitan's default."""
+
 # Keys that change the training result or the data that replicas exchange. The others may differ between replicas:
 # hosts, folders, timeouts, memory use, faults.
 _AGREED: tuple[str, ...] = (
@@ -91,6 +94,15 @@ def checkpoint_bytes(config: RunConfig) -> int:
 def save_s(config: RunConfig) -> int:
     """Return the seconds that writing a resumable checkpoint takes at ``recovery.save_mb_per_s``."""
     return int(min(checkpoint_bytes(config) / 1e6 / config.recovery.save_mb_per_s, _LONGEST_SAVE_S))
+
+
+def loss_chunks(config: RunConfig) -> int:
+    """Return the parts of a sequence whose logits an accelerator holds one after the other. They must be equal."""
+    if config.parallelism.pipeline_parallel_degree > 1:
+        # A pipeline's loss runs inside its schedule and stays whole.
+        return 1
+    tokens = config.training.seq_len // config.parallelism.context_parallel_degree
+    return max(count for count in range(1, _MOST_LOSS_CHUNKS + 1) if tokens % count == 0)
 
 
 def tokens_of_step(config: RunConfig) -> int:

@@ -188,6 +188,7 @@ def _gpt_oss(shape: Shape) -> Any:
         num_experts=shape.experts,
         top_k=shape.top_k,
         load_balance_coeff=1e-3,
+        attn_backend="flex",
         moe_comm_backend="standard",
         rope=rope,
     )
@@ -196,6 +197,8 @@ def _gpt_oss(shape: Shape) -> Any:
         layer.attention = gpt_oss._make_gptoss_attn_config(
             dim=shape.dim,
             layer_id=number,
+            # Its default, varlen, needs FlashAttention 3 or 4 on an H100 or newer.
+            attn_backend="flex",
             n_heads=shape.heads,
             n_kv_heads=shape.kv_heads,
             head_dim=shape.head_dim,

@@ -23,6 +23,7 @@ from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunConfig
+from elastic_train.config.derived import loss_chunks
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.parallelism import lacking, microbatches, schedule_name, stage_count, stages
@@ -70,12 +71,11 @@ def translate(
     if on_cpu and training.mixed_precision_param != "float32":
         logger.info("training in float32: bfloat16 has no fast kernels on a CPU")
     loss = CrossEntropyLoss.Config(global_vocab_size=spec.model.vocab_size)
-    pipelined = parallelism.pipeline_parallel_degree > 1
+    chunks = 1 if on_cpu else loss_chunks(config)
     return Trainer.Config(
         model_spec=spec,
-        # The logits of a large vocabulary take more memory than the layers; in chunks they do not. A pipeline's
-        # loss runs inside its schedule and stays whole.
-        loss=loss if pipelined or on_cpu else ChunkedLossWrapper.Config(loss_fn=loss),
+        # The logits of a large vocabulary take more memory than the layers; in chunks they do not.
+        loss=ChunkedLossWrapper.Config(loss_fn=loss, num_chunks=chunks) if chunks > 1 else loss,
         hf_assets_path=str(_tokenizer(config, data)),
         dump_folder=str(run_dir),
         # Replicas number their ranks alike, so each needs folders of its own below the run's.

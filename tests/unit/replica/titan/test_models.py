@@ -50,7 +50,8 @@ def settings(model: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(("family", "flavor"), THEIR_FLAVORS)
 def test_a_flavor_is_torchtitans_own(monkeypatch: pytest.MonkeyPatch, family: str, flavor: str) -> None:
     monkeypatch.setattr(titan_fixes, "DEVICE", Device("cuda"))
-    theirs = PACKAGES[family].model_registry(flavor)
+    # gpt-oss defaults to varlen attention, which needs a library that nothing installs.
+    theirs = PACKAGES[family].model_registry(flavor, attn_backend="flex")
     if (family, flavor) in {("llama3", "1B"), ("llama3", "3B")}:
         for layer in theirs.model.layers:
             layer.attention.rope.scaling_factor = 32.0  # as in Llama 3.2

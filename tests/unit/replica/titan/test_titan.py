@@ -331,6 +331,13 @@ def test_on_a_gpu_it_is_as_the_config_says(on_gpu: None) -> None:
     }
 
 
+@pytest.mark.parametrize(("seq_len", "chunks"), [(64, 8), (60, 6), (49, 7), (61, 1)])
+def test_the_loss_takes_a_sequence_of_any_length(on_gpu: None, seq_len: int, chunks: int) -> None:
+    made = titan(training=TrainingConfig(seq_len=seq_len)).loss
+
+    assert (made.num_chunks if isinstance(made, ChunkedLossWrapper.Config) else 1) == chunks
+
+
 def test_a_pipelines_loss_is_whole(on_gpu: None) -> None:
     made = titan(parallelism=ParallelismConfig(pipeline_parallel_degree=2))
 
