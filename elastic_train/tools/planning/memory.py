@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from elastic_train.config import RunConfig
+from elastic_train.config.derived import loss_chunks
 from elastic_train.config.flavors import Shape
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parallelism import expert_ranks, kept_microbatches, modules_of_ranks
@@ -24,8 +25,6 @@ _BYTES = {"float32": 4, "bfloat16": 2}
 _OUTER_BYTES = 4
 """Anchor, momentum and everything else of the outer sync are float32."""
 
-_LOSS_CHUNKS = 8
-"""Parts of a sequence whose logits are in memory one after the other (``ChunkedLossWrapper`` of torchtitan)."""
 _LOSS_BYTES = 14
 """For each logit: itself in bfloat16, and in float32 its log-softmax and the gradients of both."""
 _NORMALIZER_BYTES = 4
@@ -233,8 +232,7 @@ def _loss(config: RunConfig, *, in_chunks: bool) -> int:
     sequences = config.parallelism.pipeline_parallel_microbatch_size if pipelined else config.training.local_batch_size
     tokens = _tokens(config, sequences)
     logits = tokens * shape_of(config.model).vocabulary // config.parallelism.tensor_parallel_degree
-    # A pipeline has the whole loss inside its schedule.
-    return _LOSS_BYTES * logits // (_LOSS_CHUNKS if in_chunks and not pipelined else 1)
+    return _LOSS_BYTES * logits // (loss_chunks(config) if in_chunks else 1)
 
 
 def _tokens(config: RunConfig, sequences: int) -> int:
