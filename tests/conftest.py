@@ -3,8 +3,9 @@
 import contextlib
 import os
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import hypothesis
 import psutil
@@ -12,6 +13,8 @@ import pytest
 
 from elastic_train.process_setup import limit_dns_timeout
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, host_network
+from scripts.testbed.simulated_device.machine import NoSimulatedDevice, SimulatedMachine, has_cpu_build
+from scripts.testbed.simulated_device.settings import Settings
 from tests.support.mutations import EXAMPLES_VARIABLE
 from tests.support.releases import FIRST, unpack_run
 from tests.support.skipping import skip_outside_ci
@@ -160,3 +163,20 @@ def network(request: pytest.FixtureRequest) -> Iterator[HostNetwork]:
             yield made
     except NoNamespaces as reason:
         skip_outside_ci(f"hosts are network namespaces here: {reason}")
+
+
+@pytest.fixture
+def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., SimulatedMachine]]:
+    """Makes machines with the simulated device, from the fields of ``Settings``. Any report fails the test."""
+    machines: list[SimulatedMachine] = []
+
+    def make(**settings: Any) -> SimulatedMachine:
+        try:
+            machines.append(SimulatedMachine(tmp_path_factory.mktemp("device") / "reports", Settings(**settings)))
+        except NoSimulatedDevice as reason:
+            (skip_outside_ci if has_cpu_build() else pytest.skip)(str(reason))
+        return machines[-1]
+
+    yield make
+    if reports := [line for machine in machines for line in machine.take_reports()]:
+        pytest.fail("\n".join(reports), pytrace=False)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import psutil
@@ -10,6 +11,7 @@ import pytest
 from elastic_train.orchestrator.fork_supervisor import ForkSupervisor
 from elastic_train.replica.rank_proxy import SERVER_VARIABLE
 from scripts.testbed.launched_run import LaunchedRun
+from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.support.waiting import wait_until
 
 # So that an assertion there says as much as one in a test.
@@ -21,10 +23,10 @@ LEISURELY = ("--diloco.sync_every", "3", "--debug.min_step_s", "0.4")
 """For runs that train while a test waits for something else: frequent syncs, and little use of the cores."""
 
 
-@pytest.fixture(scope="session")
-def fork_server(session_surroundings: Path) -> Iterator[psutil.Process]:
-    """One for all runs of this test process, ready."""
-    with ForkSupervisor({"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}, accelerators=False):
+@contextmanager
+def _ready_server(machine: SimulatedMachine | None) -> Iterator[psutil.Process]:
+    environment = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"} | (machine.environment if machine else {})
+    with ForkSupervisor(environment, accelerators=machine is not None):
         socket = os.environ.pop(SERVER_VARIABLE)
         wait_until(Path(socket).exists, within_s=240)
         yield next(
@@ -34,25 +36,58 @@ def fork_server(session_surroundings: Path) -> Iterator[psutil.Process]:
         )
 
 
+@pytest.fixture(scope="session")
+def fork_servers(session_surroundings: Path) -> Iterator[Callable[[SimulatedMachine | None], psutil.Process]]:
+    """Gives this test process's fork server for the CPU, or for the torch of a simulated machine."""
+    servers: dict[object, psutil.Process] = {}
+
+    def server_for(machine: SimulatedMachine | None) -> psutil.Process:
+        # The other settings are read after the fork.
+        build = machine and (machine.settings.rocm, machine.settings.nccl2, machine.settings.trace)
+        if build not in servers:
+            servers[build] = stack.enter_context(_ready_server(machine))
+        return servers[build]
+
+    with ExitStack() as stack:
+        yield server_for
+
+
+@pytest.fixture(scope="session")
+def fork_server(fork_servers: Callable[[None], psutil.Process]) -> psutil.Process:
+    """One for all runs of this test process on the CPU, ready."""
+    return fork_servers(None)
+
+
 @pytest.fixture
-def launch(tmp_path: Path, fork_server: psutil.Process) -> Iterator[Launch]:
+def launch(
+    tmp_path: Path, fork_server: psutil.Process, fork_servers: Callable[[SimulatedMachine | None], psutil.Process]
+) -> Iterator[Launch]:
     """Starts runs; at the end of the test none may have left a process.
 
     Their ranks are forks of the tests' server, unless a run is to have its ``own_server``, as a user's has.
     Without ``standby`` no time goes into processes that most tests never need.
+    A ``machine`` of the fixture ``simulated`` gives the ranks accelerators.
     """
     runs: list[LaunchedRun] = []
-    socket = next(word for word in fork_server.cmdline() if word.endswith(".sock"))
 
     def start(
-        config: str, *flags: str, name: str = "run", own_server: bool = False, standby: bool = False
+        config: str,
+        *flags: str,
+        name: str = "run",
+        own_server: bool = False,
+        standby: bool = False,
+        machine: SimulatedMachine | None = None,
     ) -> LaunchedRun:
-        shared = ("env", f"{SERVER_VARIABLE}={socket}")
+        prefix = machine.prefix if machine else ()
+        if not own_server:
+            server = fork_servers(machine) if machine else fork_server
+            socket = next(word for word in server.cmdline() if word.endswith(".sock"))
+            prefix += ("env", f"{SERVER_VARIABLE}={socket}")
         run = LaunchedRun(
             config,
             tmp_path / name,
             ["--recovery.standby", str(standby).lower(), *flags],
-            prefix=() if own_server else shared,
+            prefix=prefix,
         )
         runs.append(run)
         return run
