@@ -21,7 +21,6 @@ from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.trainer import Trainer
 
-from elastic_train.config import ConfigError
 from elastic_train.data.loader import DataError
 from elastic_train.data.sample_log import SampleLog
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind
@@ -34,7 +33,7 @@ from elastic_train.relay import RelayedLines
 from elastic_train.replica import rank_parent
 from elastic_train.replica.accelerator_checks import FREE_WITHIN_S, MemoryNeed, require_accelerator
 from elastic_train.replica.checkpoint.content import OuterContent, read
-from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due, warn_of_little_room
+from elastic_train.replica.checkpoint.writer import make_writer, save_checkpoint, save_if_due
 from elastic_train.replica.data_events import DataEvents
 from elastic_train.replica.data_gate import behind_gate
 from elastic_train.replica.drain_request import DrainNow, DrainRequest
@@ -46,6 +45,7 @@ from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.failure_detector import one_line
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd, TrainResult
+from elastic_train.replica.rank_setup import check_vocabulary, note_start, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
 from elastic_train.replica.titan.garbage import GarbageCollector
@@ -57,16 +57,6 @@ from elastic_train.replica.weights.loading import load_weights
 from elastic_train.store_path import Location, location
 
 logger = logging.getLogger(__name__)
-
-
-_ON_CPU = (
-    "on a CPU the model trains in float32 and attends across the borders of packed documents: "
-    "there is no fast bfloat16 and no attention kernel with a document mask"
-)
-_AUTO_IS_GLOO = (
-    'diloco.backend = "auto" means gloo between replicas, through host memory, on accelerators too: '
-    'set it to "nccl" for NCCL or RCCL'
-)
 
 
 class ElasticTrainer(Trainer):
@@ -93,11 +83,7 @@ class ElasticTrainer(Trainer):
         self._memory_need = MemoryNeed(incarnation.memory_need_file(int(os.environ["RANK"])))
         if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
             events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
-        if config.diloco.backend == "nccl":
-            # NCCL would connect replicas of one host by shared memory, which a death leaves broken.
-            os.environ.setdefault("NCCL_HOSTID", f"{incarnation.host}-replica-{incarnation.slot}")
-        # torchtitan warns unless the rank with the pipeline's loss keeps its log. All ranks keep theirs.
-        os.environ.setdefault("LOG_RANK", ",".join(map(str, range(config.orchestrator.procs_per_replica))))
+        set_environment(incarnation)
         # A donor, a checkpoint or a file will replace the initial weights.
         has_weights = incarnation.joining or incarnation.resume or config.checkpoint.initial_load_path
         super().__init__(
@@ -160,18 +146,8 @@ class ElasticTrainer(Trainer):
         self.has_stopped = False
         """Whether ``run`` has returned, with the state of the last commit."""
 
-        if self.tokenizer.get_vocab_size() > self.model_config.vocab_size:
-            raise ConfigError(
-                f"the tokenizer has {self.tokenizer.get_vocab_size()} tokens, the model {config.model.flavor} room for "
-                f"{self.model_config.vocab_size}: raise model.vocab_size, or set model.hf_assets_path to one that fits"
-            )
-        if (incarnation.slot, incarnation.number, self.rank) == (0, 0, 0):
-            if titan_fixes.DEVICE.kind == "cpu":
-                events.emit("note", text=_ON_CPU)
-            elif config.diloco.backend == "auto":
-                events.emit("note", text=_AUTO_IS_GLOO)
-        if (incarnation.slot, incarnation.number) == (0, 0):
-            warn_of_little_room(self)
+        check_vocabulary(self)
+        note_start(self)
         self._evaluation = Evaluation(self) if config.validation.enable else None
         self._lost_evaluation = 0
         """The controller's request (``MAKE_UP``), as all ranks know it."""
