@@ -216,12 +216,14 @@ def _fork_server(config: RunConfig, folder: run_folder.RunFolder, view: View) ->
         cores=usable_cores(),
         interface="lo",
     )
-    present = bool(visible_devices.find(os.environ).ids)
+    found = visible_devices.find(os.environ)
+    # torch may read it at its import.
+    environment |= found.allocator(os.environ)
     with folder.fork_server_log.open("ab") as file:
         log = Relay(file.fileno())
     with (
         closing(log),
-        ForkSupervisor(environment, accelerators=present, output=log.descriptor),
+        ForkSupervisor(environment, accelerators=bool(found.ids), output=log.descriptor),
     ):
         view.progress("importing PyTorch, torchtitan and torchft, once for all ranks")
         yield

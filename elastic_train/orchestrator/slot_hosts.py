@@ -79,7 +79,8 @@ class SlotHosts:
             cores=usable_cores(),
             interface="lo",
         )
-        environment |= find(os.environ).share(self.slot, settings.procs_per_replica)
+        accelerators = find(os.environ)
+        environment |= accelerators.share(self.slot, settings.procs_per_replica) | accelerators.allocator(os.environ)
         return tuple(environment.items())
 
     def ensure_actor_group(self, number: int, emit: EmitEvent) -> ReplicaActorGroup:

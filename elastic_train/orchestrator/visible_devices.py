@@ -14,6 +14,8 @@ from pathlib import Path
 from elastic_train.config import EnvironmentProblem
 
 _NVIDIA_DEVICES = "nvidia[0-9]*"
+_NVIDIA = "CUDA_VISIBLE_DEVICES"
+_ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 _ROCR = "ROCR_VISIBLE_DEVICES"
 _AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 
@@ -31,6 +33,15 @@ class Accelerators:
         if not self.ids:
             return {}
         return {self.variable: ",".join(self.ids[slot * procs : (slot + 1) * procs])}
+
+    def allocator(self, environ: Mapping[str, str]) -> dict[str, str]:
+        """Return the setting of torch's allocator for the ranks; empty if the user has one, under any of its names.
+
+        Expandable segments fragment less. On ROCm they are new, and reported to hang (pytorch/pytorch#192259).
+        """
+        is_nvidia = bool(self.ids) and self.variable == _NVIDIA
+        is_set = any(name in environ for name in _ALLOCATOR_VARIABLES)
+        return {_ALLOCATOR_VARIABLES[0]: "expandable_segments:True"} if is_nvidia and not is_set else {}
 
     def check(self, replicas: int, procs: int) -> None:
         """
@@ -58,11 +69,11 @@ def find(
         torch_version: None looks up what is installed.
     """
     amd = (devices / "kfd").exists()
-    variable = "HIP_VISIBLE_DEVICES" if amd else "CUDA_VISIBLE_DEVICES"
+    variable = "HIP_VISIBLE_DEVICES" if amd else _NVIDIA
     if (torch_version or version("torch")).endswith("+cpu"):
         return Accelerators(variable, ())
     # HIP reads CUDA's variable if its own is not set.
-    for name in (variable, "CUDA_VISIBLE_DEVICES"):
+    for name in (variable, _NVIDIA):
         if name in environ:
             ids = _listed(environ[name])
             if amd and _ROCR in environ:

@@ -112,7 +112,7 @@ def _serve(given: argparse.Namespace) -> int:
         return 1
     for name, value in host_environment(address, given.replicas, given.procs).items():
         os.environ.setdefault(name, value)
-    os.environ.update(accelerators.share(given.position, given.procs))
+    os.environ.update(accelerators.share(given.position, given.procs) | accelerators.allocator(os.environ))
     # Preemption sends SIGTERM to every process. The ranks handle it; the others must live until the ranks leave.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     # Adopt orphans, so that no process on the host escapes the cleanup.

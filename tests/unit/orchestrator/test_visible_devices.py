@@ -82,3 +82,21 @@ def test_hip_counts_among_what_rocr_leaves_visible(devices, visible, ids):
     (devices / "kfd").touch()
     environ = {f"{name}_VISIBLE_DEVICES": value for name, value in visible.items()}
     assert find(environ, devices=devices, nodes=devices, torch_version="2.13.0+rocm7.0").ids == ids
+
+
+def test_ranks_on_cuda_get_expandable_segments(devices: Path) -> None:
+    found = find({}, devices=devices, nodes=devices, torch_version=CUDA)
+    assert found.allocator({}) == {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}
+
+
+@pytest.mark.parametrize("name", ["PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF"])
+@pytest.mark.parametrize("value", ["max_split_size_mb:512", ""])
+def test_an_allocator_setting_of_the_user_holds(devices: Path, name: str, value: str) -> None:
+    assert find({}, devices=devices, nodes=devices, torch_version=CUDA).allocator({name: value}) == {}
+
+
+def test_the_allocator_is_left_alone_on_rocm_and_on_a_cpu(devices: Path) -> None:
+    assert find({}, devices=devices, nodes=devices, torch_version="2.13.0+cpu").allocator({}) == {}
+    (devices / "kfd").touch()
+    amd = find({"HIP_VISIBLE_DEVICES": "0"}, devices=devices, nodes=devices, torch_version="2.13.0+rocm7.2")
+    assert (amd.ids, amd.allocator({})) == (("0",), {})
