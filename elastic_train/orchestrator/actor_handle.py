@@ -19,6 +19,7 @@ from elastic_train.futures import Endpoint, P, T, cancel_all, first_of, result, 
 from elastic_train.orchestrator.scheduler import Host
 from elastic_train.orchestrator.serving_process import serving_command
 from elastic_train.replica.actor import ReplicaActor
+from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ProcessEnd, ReplicaFailure, of_process, of_status
 from elastic_train.replica.health.process_watch import ProcessId, kill_process
 from elastic_train.replica.incarnation_spec import Incarnation
@@ -262,10 +263,9 @@ class ReplicaActorHandle:
 
 def _loss_by(error: BaseException) -> ReplicaActorLost:
     """Return the loss that a call's error describes."""
-    text = str(error).strip()
     # An exit status in the actor's own answer is that of a rank.
-    end = None if isinstance(error, ActorError) else of_process(text)
-    return ReplicaActorLost(end, text.splitlines()[-1] if text else repr(error))
+    end = None if isinstance(error, ActorError) else of_process(str(error))
+    return ReplicaActorLost(end, one_line(error))
 
 
 class HostMonitor:

@@ -39,7 +39,7 @@ class Failure:
     step: int
     """The inner step at which it failed."""
     error: str
-    """Identifies the error: the last line of the traceback, or the signal's name."""
+    """Identifies the error: the exception's type and first line, or the signal's name."""
     t: float
     """When, in unix seconds."""
     healthy_s: float

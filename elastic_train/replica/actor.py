@@ -183,13 +183,15 @@ class ReplicaActor(Actor):
         await self._ask_rank(0, lambda procs: procs.drain_actor(0).make_up.call_one(outer_step))
 
     @concurrent_endpoint
-    async def report_training_error(self, slot: int, rank: int, incarnation: int, cause: str, traceback: str) -> None:
+    async def report_training_error(
+        self, slot: int, rank: int, incarnation: int, cause: str, error: str, traceback: str
+    ) -> None:
         """Record the exception that is about to end a rank."""
         current = self._ranks.incarnation
         if current is None or incarnation != current.number or self._ranks.detector is None:
             logger.warning("ignored a report of replica %d's incarnation %d: %s", slot, incarnation, cause)
             return
-        self._ranks.detector.report(rank, cause, traceback)
+        self._ranks.detector.report(rank, cause, error, traceback)
 
     @concurrent_endpoint
     async def inject(self, spec: FaultSpec) -> bool:

@@ -22,8 +22,9 @@ from elastic_train.lighthouse.mirror import RegistryMirror
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.health.error_text import first_line, one_line
 from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
-from elastic_train.replica.health.failure_detector import FailureDetector, one_line
+from elastic_train.replica.health.failure_detector import FailureDetector
 from elastic_train.replica.health.input_watch import InputWatch, input_folders
 from elastic_train.replica.health.process_watch import ProcessId, end_all
 from elastic_train.replica.health.stacks import RankProcess, needs_stack_dump, write_stacks
@@ -107,7 +108,7 @@ class RankSupervisor:
                 await prepare_in_subprocess(data, lambda text: waits.news(text.removeprefix("data: ")))
         except DataNotReady as error:
             failure = ReplicaFailure(
-                cause="data_error", rank=None, step=0, error=str(error), host=incarnation.host_name
+                cause="data_error", rank=None, step=0, error=first_line(str(error)), host=incarnation.host_name
             )
             if incarnation.is_whole:
                 events.emit("failure_detected", **failure.fields())

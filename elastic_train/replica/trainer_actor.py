@@ -32,6 +32,7 @@ from elastic_train.process_setup import redirect_output
 from elastic_train.replica import drain_request, fault_injection
 from elastic_train.replica.checkpoint.storage import NotWritten
 from elastic_train.replica.evaluation_turns import MAKE_UP
+from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.heartbeat import Heartbeat
 from elastic_train.replica.health.process_watch import ProcessId
 from elastic_train.replica.health.stacks import register_stack_dump
@@ -200,7 +201,7 @@ class TrainerActor(Actor):
             logger.error("this rank failed:\n%s", text)
             try:
                 self._replica_actor.report_training_error.call_one(
-                    self._incarnation.slot, self._rank, self._incarnation.number, cause, text
+                    self._incarnation.slot, self._rank, self._incarnation.number, cause, one_line(error), text
                 ).get(timeout=5)
             except Exception:
                 logger.exception("cannot report the error to the ReplicaActor")

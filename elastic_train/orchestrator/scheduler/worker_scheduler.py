@@ -28,9 +28,10 @@ from elastic_train.orchestrator.scheduler.interface import (
 )
 from elastic_train.orchestrator.scheduler.worker_link import WorkerLink
 from elastic_train.relay import Relay
+from elastic_train.replica.health.error_text import last_words
 from elastic_train.replica.health.process_watch import ProcessId
 
-_LOG_TAIL_BYTES = 400
+_LOG_TAIL_BYTES = 4000
 """Bytes at the end of the program's log that may explain its exit."""
 _LOG_WAIT_S = 3.0
 _LOG_BEGIN = b"starting a worker\n"
@@ -156,8 +157,8 @@ class RemoteWorker:
         if not await from_storage(relay.wait, _LOG_WAIT_S) or relay.has_failed:
             return ""
         tail = await from_storage(_tail, self._log)
-        lines = tail.rpartition(_LOG_BEGIN)[2].decode(errors="replace").strip().splitlines()
-        return f": {lines[-1]}" if lines else ""
+        reason = last_words(tail.rpartition(_LOG_BEGIN)[2].decode(errors="replace"))
+        return f": {reason}" if reason else ""
 
 
 def _tail(path: Path) -> bytes:

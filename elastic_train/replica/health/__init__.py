@@ -5,6 +5,7 @@
 - ``heartbeat``: a rank's progress in shared memory, and the hang timeouts
 - ``process_watch``: detects process exits and out-of-memory kills
 - ``causes``: maps exceptions to the causes of the event log
+- ``error_text``: names an error in one line
 - ``stacks``: stack dumps of hung ranks
 - ``input_watch``: whether the storage of the ranks' data and code answers
 - ``wait_log``: logs long waits and skipped data records

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_train.clock import SystemClock
+from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import (
     TOLD_S,
     ProcessEnd,
@@ -21,6 +22,8 @@ from elastic_train.replica.health.failure import (
 from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeouts, hang_reason
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
 from elastic_train.replica.incarnation_spec import Incarnation
+
+__all__ = ["FailureDetector", "one_line"]
 
 _CAUSE_POLL_S = 0.01
 _HANG_POLL_S = 0.5
@@ -51,10 +54,8 @@ class FailureDetector:
         """Watch these processes, given in rank order."""
         self._processes = processes
 
-    def report(self, rank: int, cause: str, traceback: str) -> None:
-        """Record the exception that is about to end a rank."""
-        lines = [line for line in traceback.splitlines() if line.strip()]
-        error = lines[-1] if lines else cause
+    def report(self, rank: int, cause: str, error: str, traceback: str) -> None:
+        """Record the exception that is about to end a rank. ``error`` is its ``one_line``."""
         self._reports.append(
             ReplicaFailure(cause=cause, rank=rank, step=self.last_step(), error=error, traceback=traceback)
         )
@@ -150,9 +151,3 @@ class FailureDetector:
         if end.signal == "SIGKILL" and self._memory.look():
             return replace(failure, error=f"{end.error} (out of memory)", out_of_memory=True)
         return failure
-
-
-def one_line(error: BaseException) -> str:
-    """Format an exception as one line for the log."""
-    lines = [line for line in str(error).splitlines() if line.strip()]
-    return f"{type(error).__name__}: {lines[-1].strip() if lines else ''}"

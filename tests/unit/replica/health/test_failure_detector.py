@@ -86,7 +86,7 @@ def test_a_signal_explains_why_the_other_rank_lost_its_peer(incarnation: Incarna
         incarnation,
         Process(),
         Process(signal.SIGSEGV),
-        tell=lambda detector: detector.report(2, "comm_error", "Traceback\nConnection closed by peer\n"),
+        tell=lambda detector: detector.report(2, "comm_error", "RuntimeError: Connection closed by peer", "Traceback"),
     )
     assert (failure.cause, failure.rank, failure.signal, failure.doubt) == ("signal", 3, "SIGSEGV", 0)
 
@@ -96,7 +96,7 @@ def test_an_exception_that_was_reported_explains_an_exit_of_unknown_status(incar
         incarnation,
         Process(ended=True),
         Process(),
-        tell=lambda detector: detector.report(2, "exception", "Traceback (most recent call last)\nValueError: odd\n"),
+        tell=lambda detector: detector.report(2, "exception", "ValueError: odd", "Traceback"),
     )
     assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "ValueError: odd")
     assert failure.traceback is not None
@@ -118,7 +118,7 @@ def test_supervision_is_not_believed_of_a_process_that_lives(incarnation: Incarn
         Process(),
         Process(),
         tell=lambda detector: detector.on_supervision_report("crashed_ranks=[1]: Killed(sig=9)"),
-        errors={2: RuntimeError("the mesh is gone")},
+        errors={2: RuntimeError("the mesh is gone\nSee the log.")},
     )
     assert (failure.cause, failure.rank, failure.error) == ("exception", 2, "RuntimeError: the mesh is gone")
     assert failure.doubt == 3
@@ -129,7 +129,7 @@ def test_a_lost_peer_is_the_cause_when_nothing_else_shows(incarnation: Incarnati
         incarnation,
         Process(),
         Process(),
-        tell=lambda detector: detector.report(3, "comm_error", "Connection reset\n"),
+        tell=lambda detector: detector.report(3, "comm_error", "RuntimeError: Connection reset", "Traceback"),
     )
     # Those of the other host may know better.
     assert (failure.cause, failure.rank, failure.doubt) == ("comm_error", 3, 2)
