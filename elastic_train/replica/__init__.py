@@ -6,6 +6,7 @@
 - ``procs``: the rank processes and their standbys
 - ``trainer_actor``: the actors inside a rank process
 - ``trainer``: the training loop
+- ``rank_setup``: the environment before torchtitan builds a rank, and the checks and notes after it
 - ``trainer_state``: the trainer's interface, and the state that a joiner loads from its donor
 - ``engines``: builds the outer sync engine and adapts the trainer to it
 - ``torchft_manager``: quorum membership through torchft's Manager
