@@ -121,6 +121,15 @@ _REPLICA = {
         "the standby has finished its imports and waits for a failure", {"duration_s": "from the request to here"}
     ),
     "replica_ready": EventType("its trainers are built"),
+    "compiled": EventType(
+        "a rank has compiled in a step or before it, and has packed its compile cache",
+        {
+            "duration_s": "of the compilations since its last such event, as torch counts",
+            "cached": "true if the rank began with an archive",
+            "archive": "name of its archive; missing if the run carries none",
+            "serial": "of two archives of one name, the one with the higher number is kept",
+        },
+    ),
     "first_step": EventType("an incarnation has done its first inner step", {"inner_step": ""}),
     "failure_detected": EventType(
         "an incarnation failed, before anything is done about it",

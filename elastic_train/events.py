@@ -316,7 +316,7 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     # A finite update may have a norm beyond the range of float32.
     _number(0, math.inf): "norm usual_norm",
     _is_count: "seq first_rank pid restarts live steps tokens tokens_before all_tokens bytes step_tokens "
-    "held_out_tokens parameters failures fences spikes",
+    "held_out_tokens parameters failures fences spikes serial",
     _number(0, 1e30): "accelerator_memory_used_bytes accelerator_memory_limit_bytes host_memory_used_bytes "
     "host_memory_limit_bytes host_load_ratio disk_free_bytes disk_size_bytes",
     # -1: there is none yet. A replica that never got hosts fails as incarnation -1.
@@ -327,10 +327,10 @@ _NAMES_BY_CHECK: Mapping[Check, str] = {
     _is_slot: "replica",
     _list_of(_is_slot): "participants donors rank_donors",
     lambda value: _whole(1, REPLICA_LIMIT)(value) or _list_of(_is_slot)(value): "replicas",
-    lambda value: isinstance(value, bool): "standby out_of_memory resumable",
+    lambda value: isinstance(value, bool): "standby out_of_memory resumable cached",
     _is_text: "event name run_dir text address cause signal error path request kind status from to traceback stacks "
     "host record what reason level outcome source point spec config_digest anchor_hash state_hash checkpoint "
-    "model data weights held_out_data held_out_key mixture",
+    "model data weights held_out_data held_out_key mixture archive",
     _list_of(_is_loss_point): "evaluations intervals",
     _list_of(_is_source): "sources",
     _number(0, 2**63): "epochs planned_epochs",

@@ -93,15 +93,20 @@ def owning_run(folder: Location) -> Path | None:
         return None
 
 
+def run_beside(checkpoint: Location) -> Path | None:
+    """Return the folder of the run that wrote a checkpoint; None if it is unknown or gone."""
+    above = checkpoint.parents if isinstance(checkpoint, Path) else ()
+    folders = filter(None, (owning_run(checkpoint.parent), *above))
+    return next((folder for folder in folders if os.path.isfile(folder / "events.jsonl")), None)
+
+
 def state_beside(checkpoint: Location, say: Callable[[str], None] = logger.warning) -> RunState | None:
     """Return the state after the events of the run that wrote a checkpoint; None if they cannot be read.
 
     Args:
         say: gets the reason if reading takes long.
     """
-    above = checkpoint.parents if isinstance(checkpoint, Path) else ()
-    folders = filter(None, (owning_run(checkpoint.parent), *above))
-    folder = next((folder for folder in folders if os.path.isfile(folder / "events.jsonl")), None)
+    folder = run_beside(checkpoint)
     if folder is None:
         return None
     try:

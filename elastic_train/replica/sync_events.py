@@ -16,6 +16,7 @@ from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.diloco.votes_and_weights import Excess
 from elastic_train.events import EventWriter
 from elastic_train.peer_ckpt.shards import combine_hashes
+from elastic_train.replica.health.error_text import first_line
 from elastic_train.replica.health.wait_log import WaitLog
 
 PROGRESS_S = 1.0
@@ -82,7 +83,7 @@ class SyncEvents:
             outer_step=outer_step,
             attempt=attempt,
             cause="comm_error",
-            error=cause,
+            error=first_line(cause),
             duration_s=round(duration_s, 4),
         )
 
@@ -162,7 +163,7 @@ class SyncEvents:
 
     def heal_failed(self, cause: str, error: str) -> None:
         """Log that a joiner (cause heal_failed), or a replica fenced for ``cause``, got no state."""
-        self.emit("heal_failed", cause=cause, error=error)
+        self.emit("heal_failed", cause=cause, error=first_line(error))
 
     def joined(self, outer_step: int, step: int) -> None:
         """Log the replica's first quorum after a heal."""

@@ -41,8 +41,8 @@ from elastic_train.replica.engines import largest_lr, make_engine, make_peer_gro
 from elastic_train.replica.evaluation import Evaluation
 from elastic_train.replica.evaluation_turns import MAKE_UP
 from elastic_train.replica.fault_injection import FaultPlan
+from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ReplicaFailure
-from elastic_train.replica.health.failure_detector import one_line
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd, TrainResult
 from elastic_train.replica.rank_setup import check_vocabulary, note_start, set_environment

@@ -23,8 +23,6 @@ from elastic_train.replica.health.heartbeat import HeartbeatReader, PhaseTimeout
 from elastic_train.replica.health.process_watch import OomWatch, ProcessWatch, until_exit
 from elastic_train.replica.incarnation_spec import Incarnation
 
-__all__ = ["FailureDetector", "one_line"]
-
 _CAUSE_POLL_S = 0.01
 _HANG_POLL_S = 0.5
 """The shortest timeouts are seconds, and an exit wakes the detector at once."""

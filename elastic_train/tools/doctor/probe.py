@@ -17,6 +17,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from elastic_train.replica.health.error_text import last_words
+
 _REST_S = 1.0
 """Timeout for reading the remaining output of a killed program."""
 
@@ -69,8 +71,7 @@ def run_program(words: Sequence[str], within_s: float, given: bytes = b"") -> Pr
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.communicate(timeout=_REST_S)
         raise NoAnswer(f"no answer within {within_s:g} s") from late
-    lines = complaints.decode(errors="replace").strip().splitlines()
-    last = lines[-1] if lines else ""
+    last = last_words(complaints.decode(errors="replace"))
     return ProgramResult(code=process.returncode, output=output.decode(errors="replace"), complaint=last)
 
 
