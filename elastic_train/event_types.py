@@ -263,8 +263,13 @@ _SYNC = {
 }
 
 _JOINER = {
+    "prefetch_started": EventType(
+        "the joiner begins to fetch while it builds its model; again for each newer state",
+        {"donors": "slots", "outer_step": ""},
+    ),
     "donor_selected": EventType(
-        "the joiner begins to fetch; again if it switches to another state", {"donors": "slots", "outer_step": ""}
+        "the joiner is built, and fetches what it still lacks; again if it switches to another state",
+        {"donors": "slots", "outer_step": ""},
     ),
     "heal_started": EventType("together with `donor_selected`"),
     "transfer_progress": EventType(
@@ -280,10 +285,10 @@ _JOINER = {
             "source": "`peers`, or `memory` of its own host",
             "donors": "slots; from memory: the peer that confirmed it",
             "donor_bytes": "by slot",
-            "rank_donors": "each rank's primary",
+            "rank_donors": "each rank's primary; its own slot if it kept its moments, and fetched the rest",
             "outer_step": "",
             "bytes": "0 from memory",
-            "duration_s": "",
+            "duration_s": "with the transfers that ran beside the build",
             "state_hash": "",
             "rank_hashes": "each equals the `state_hash` of the primary's same rank; from memory no donor writes one",
         },

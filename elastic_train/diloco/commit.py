@@ -263,7 +263,7 @@ class CommittedState:
         self.retired: tuple[int, ...] = ()
         """Permanently retired slots that all participants of a commit had on their lists."""
         self.recent = RecentSyncs(len(fragments))
-        self._hashes = [fragment.committed.hash() for fragment in fragments]
+        self._hashes = [0 if fragment.began_blank else fragment.committed.hash() for fragment in fragments]
         self._staged: list[int] = []
         self.state_hash = combine([row[0] for row in control.gather([self.rank_hash])])
         """Hash of the whole replica's current state, the same on all replicas."""

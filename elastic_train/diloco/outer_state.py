@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -118,6 +118,7 @@ class FlatFragment:
         pin_memory: bool,
         allocate: Allocate | None = None,
         blank: bool = False,
+        received: Sequence[torch.Tensor] = (),
         from_rounded: bool = False,
     ) -> None:
         """
@@ -125,7 +126,8 @@ class FlatFragment:
             device: where anchor and momentum live.
             pin_memory: page-lock them, if they live on the host of an accelerator.
             allocate: allocates them, if they live on the host. None: use ordinary memory.
-            blank: leave that memory unwritten, because it may hold the state of a joiner's previous incarnation.
+            blank: leave the committed state unwritten, because a peer's will replace it.
+            received: an anchor and a momentum that are on the host already. If they fit, they become the candidate.
             from_rounded: measure updates from the anchor as the parameters' type holds it. Otherwise the error of that
                 rounding counts as an update, and takes back the anchor's small steps.
         """
@@ -144,8 +146,12 @@ class FlatFragment:
         self._device = device
         self._from_rounded = from_rounded
         self._allocate = allocate if device.type == "cpu" else None
+        self.began_blank = blank
         self.committed = self.new_state()
-        self.candidate = self.new_state()
+        if [(each.device, each.dtype, each.shape) for each in received] == [(device, torch.float32, (self.numel,))] * 2:
+            self.candidate = OuterState(anchor=received[0], momentum=received[1])
+        else:
+            self.candidate = self.new_state()
         if not blank:
             self.read_parameters(self.committed.anchor)
             self.committed.momentum.zero_()
@@ -285,12 +291,24 @@ def flatten(
     pin_memory: bool,
     allocate: Allocate | None = None,
     blank: bool = False,
+    received: Mapping[str, torch.Tensor] | None = None,
     from_rounded: bool = False,
 ) -> list[FlatFragment]:
-    """Return a ``FlatFragment`` for each module, in the order in which they sync."""
+    """Return a ``FlatFragment`` for each module, in the order in which they sync.
+
+    Args:
+        received: the outer section of a snapshot, whose memory the candidates take over.
+    """
+    held = received or {}
     return [
         FlatFragment(
-            fragment, device=device, pin_memory=pin_memory, allocate=allocate, blank=blank, from_rounded=from_rounded
+            fragment,
+            device=device,
+            pin_memory=pin_memory,
+            allocate=allocate,
+            blank=blank,
+            received=[held[name] for name in (f"{index}.anchor", f"{index}.momentum") if name in held],
+            from_rounded=from_rounded,
         )
-        for fragment in fragments
+        for index, fragment in enumerate(fragments)
     ]

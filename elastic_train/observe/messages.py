@@ -328,6 +328,10 @@ def _standby_ready(event: Record, run_state: RunState) -> str:
     return f"replica {event['replica']} has a standby{took}"
 
 
+def _prefetch_started(event: Record, run_state: RunState) -> str:
+    return f"{_donor_selected(event, run_state)}, while it builds its model"
+
+
 def _donor_selected(event: Record, run_state: RunState) -> str:
     which = f" of outer step {event['outer_step']}" if "outer_step" in event else ""
     return f"replica {event['replica']} gets the state{which} from {slots(event['donors'])}"
@@ -445,6 +449,7 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "replica_retired": lambda e, _: f"replica {e['replica']} is given up: {cause(e['cause'])}",
     "procs_started": _procs_started,
     "standby_ready": _standby_ready,
+    "prefetch_started": _prefetch_started,
     "donor_selected": _donor_selected,
     "transfer_progress": _transfer_progress,
     "heal_finished": _heal_finished,
