@@ -7,9 +7,11 @@
 - ``sync_phases``: one sync of that engine: capture, quorum request, attempt, vote, commit
 - ``replica_group``: collectives between the ranks of one replica
 - ``quorum``: requests a quorum and waits for it
+- ``next_groups``: predicts the next quorum, and connects its group in advance
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
 - ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
 - ``recent_syncs``: the usual size of an update and the usual loss, from the last syncs
+- ``sync_alerts``: reports a spike of the loss, and updates that are large on all participants
 - ``reduce``: collectives between replicas, the weighted mean, error feedback
 - ``compress``: codecs for pseudo-gradients
 - ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers

@@ -28,6 +28,7 @@ from elastic_train.diloco.grace import EmptyInterval, Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
+from elastic_train.diloco.next_groups import NextGroups
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, PeerState
@@ -39,6 +40,7 @@ from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.diloco.sync_phases import SyncPhases
 from elastic_train.diloco.votes_and_weights import Excess, MemberReport, MemberStatus
 from elastic_train.exchange.group import Group
+from elastic_train.lighthouse.members import JoinStage
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
@@ -63,6 +65,7 @@ class ElasticEngine(OuterSync):
         memory: SharedMemory | None = None,
         recent: RecentSyncs | None = None,
         registry: RegistryClient | None = None,
+        next_groups: NextGroups | None = None,
     ) -> None:
         """
         Args:
@@ -72,6 +75,7 @@ class ElasticEngine(OuterSync):
             memory: holds ``fragments`` and the snapshots for the next incarnation. None: use ordinary memory.
             recent: the syncs before the checkpoint that it starts from.
             registry: this rank's client of ``identity.registry``; None: make one.
+            next_groups: prepares ``group``'s next set-ups, for a joiner since before its state; None: make one.
         """
         self._identity = identity
         self._config = config
@@ -84,6 +88,13 @@ class ElasticEngine(OuterSync):
         if recent is not None:
             self._committed_state.recent = recent
         registry = registry or RegistryClient(identity.registry, identity.token, tls=identity.tls)
+        self._next_groups = next_groups or NextGroups(
+            group.prepared,
+            registry,
+            member=(identity.slot, identity.incarnation),
+            rank=control.rank,
+            host=identity.host,
+        )
         attempt_log = AttemptLog()
         self._peers = Peers(
             identity.slot,
@@ -126,6 +137,7 @@ class ElasticEngine(OuterSync):
             committed_state=self._committed_state,
             control=control,
             group=group,
+            next_groups=self._next_groups,
             peers=self._peers,
             peer_endpoint=self._peer_endpoint,
             attempt_log=attempt_log,
@@ -184,12 +196,14 @@ class ElasticEngine(OuterSync):
 
     def join(self) -> Sync:
         # A replica that was late at the cold start is a member already. Its peers must not wait for its transfer.
-        self._phases.close()
+        self._phases.close(JoinStage.BUILDING)
         self._peer_endpoint.register_within(self._config.quorum_timeout_s, self._hooks.alive)
         healed = self._heal(0, None)
         if healed is None:
             raise NoPeerState(f"no donor delivered a state within {self._identity.transfers.timeout_s:g} s")
         if self.outer_step < self._interval.schedule.outer_steps:
+            # A quorum that included this replica now would set up its group inside the sync.
+            self._next_groups.await_group(self._control, self._config.timeout_s, self._hooks.alive)
             self.open_membership()
         return self._rejoin(healed)
 
@@ -265,6 +279,7 @@ class ElasticEngine(OuterSync):
         self._waiter.stop()
         self._peer_endpoint.close()
         self._phases.close()
+        self._next_groups.close()
 
     # -- the retry loop --------------------------------------------------------------------------------------------
 
@@ -424,6 +439,7 @@ class ElasticEngine(OuterSync):
         if self.outer_step < self._interval.schedule.outer_steps:
             # The donors may have formed groups without this replica.
             self._phases.request.rebuild_group(broken=True)
+            self._next_groups.enter(JoinStage.ANNOUNCED)
             if self._pacer is not None:
                 self._phases.set_voters(0)
                 self._pacer.rejoined(has_requested=self._phases.request.pending)

@@ -13,12 +13,10 @@ import logging
 import random
 import re
 import secrets
-import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 
 from torch.distributed import TCPStore
@@ -27,6 +25,8 @@ from torchft.manager import Manager
 from elastic_train.diloco.engine import COLD_START_STEP, SyncFailed
 from elastic_train.diloco.peers import NO_PEER, PeerState
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.exchange.prepared import PreparedGroups
+from elastic_train.exchange.store import connect_store
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +52,11 @@ _LAST_GROUP = "last_group"
 
 _NAMED_IDS = 4
 _ID_CHARACTERS = 80
+
+
+def name_of(slot: int) -> str:
+    """Return the part of torchft's replica id before its colon."""
+    return f"replica_{slot}"
 
 
 class QuorumFailed(RuntimeError):
@@ -356,10 +361,14 @@ def await_members(
     timeout_s: float,
     run: str = "",
     own_store: TCPStore | None = None,
+    prepared: PreparedGroups | None = None,
 ) -> None:
     """Wait until the same rank of every member has called, before the group is set up.
 
     If a member died after its request, the set-up would block a thread until its timeout and name no member.
+
+    The members also agree here on a prepared group. Each counts its offer before it counts itself as present, and
+    reads the offers once all are present. So all read the same: either all take that group, or none does.
 
     Args:
         store_address: ``host:port`` of the store in which the group will be set up. A member hosts it.
@@ -368,6 +377,7 @@ def await_members(
         timeout_s: the longest time in which no further member calls. So a wait that makes progress never fails.
         own_store: the replica's store. Rank 0 clears it of the keys of earlier groups.
         run: the end of every member's id; empty: any, as with torchft's own ids.
+        prepared: the caller's prepared groups.
 
     Raises:
         QuorumFailed: a member is of another run, has ended, or did not call in time.
@@ -377,11 +387,25 @@ def await_members(
         raise StrangerInQuorum(*strangers)
     if own_store is not None and rank == 0:
         _forget_groups(own_store, formed.key)
-    host, _, port = store_address.rpartition(":")
-    # torch would retry a refused connection until the timeout.
-    socket.create_connection((host, int(port)), timeout_s).close()
-    store = TCPStore(host, int(port), is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout_s))
-    counter, count = f"present/{formed.key}/{rank}", len(formed.replica_ids)
+    store = connect_store(store_address, timeout_s)
+    counter, agreed = f"present/{formed.key}/{rank}", None
+    offer = prepared.offer([member.partition(":")[0] for member in formed.replica_ids]) if prepared else None
+    try:
+        if offer is not None:
+            store.add(f"{counter}/offers/{offer}", 1)
+        _check_in(formed, store, counter, ended, timeout_s)
+        if offer is not None and store.add(f"{counter}/offers/{offer}", 0) == len(formed.replica_ids):
+            logger.info("quorum %d takes the group that was prepared at %s", formed.number, offer)
+            agreed = formed.key
+    finally:
+        if prepared is not None:
+            prepared.agree(agreed)
+
+
+def _check_in(
+    formed: Quorum, store: TCPStore, counter: str, ended: Callable[[Sequence[str]], Sequence[str]], timeout_s: float
+) -> None:
+    count = len(formed.replica_ids)
     store.set(f"{counter}/{formed.replica_ids[formed.rank]}", "")
     pause, pause_s = threading.Event(), _FIRST_PAUSE_S
     present, deadline = store.add(counter, 1), time.monotonic() + timeout_s

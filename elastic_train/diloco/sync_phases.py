@@ -5,13 +5,10 @@
 
 from __future__ import annotations
 
-import logging
 import math
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
 import torch
 import xxhash
@@ -30,32 +27,28 @@ from elastic_train.diloco.engine import Sync, SyncKind, SyncListener, TrainerHoo
 from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval
+from elastic_train.diloco.next_groups import NextGroups
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.peer_endpoint import PeerEndpoint
 from elastic_train.diloco.peers import EngineSettings, Peers
 from elastic_train.diloco.publisher import SnapshotPublisher
 from elastic_train.diloco.quorum import QuorumRequest
-from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.diloco.replica_group import ReplicaBroken, ReplicaGroup
+from elastic_train.diloco.sync_alerts import SyncAlerts
 from elastic_train.diloco.votes_and_weights import (
-    OUTLIER_RATIO,
     MemberReport,
     MemberStatus,
-    excess,
     float_bits,
     float_of,
-    is_excused,
     steps_until_sync,
     weighted_mean,
 )
 from elastic_train.exchange.group import Group
+from elastic_train.lighthouse.members import JoinStage
 from elastic_train.peer_ckpt.shards import combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
-from elastic_train.store_path import StoreRefused
-
-logger = logging.getLogger(__name__)
 
 _DEATH_DETECTION_S = 15.0
 """The longest time from the death of a process until its peers detect it."""
@@ -73,6 +66,7 @@ class SyncPhases:
         committed_state: CommittedState,
         control: ReplicaGroup,
         group: Group,
+        next_groups: NextGroups,
         peers: Peers,
         peer_endpoint: PeerEndpoint,
         attempt_log: AttemptLog,
@@ -89,6 +83,7 @@ class SyncPhases:
         self._committed_state = committed_state
         self._control = control
         self._group = group
+        self._next_groups = next_groups
         self._peers = peers
         self._peer_endpoint = peer_endpoint
         self._guard = guard
@@ -97,6 +92,7 @@ class SyncPhases:
         self._publisher = publisher
         self._hooks = hooks
         self._sync_events = sync_events
+        self._alerts = SyncAlerts(identity.slot, control.rank, interval, hooks, sync_events)
         fragments = committed_state.fragments
         self._wire = PeerGroup(group, pin_memory=fragments[0].pin_memory, on_operation=hooks.alive)
         self._feedback = [Feedback() if config.compression != "none" else None for _ in fragments]
@@ -141,6 +137,7 @@ class SyncPhases:
     def open(self, request: QuorumRequest) -> None:
         """Begin a membership that gets its quorums from ``request``."""
         self._request = request
+        self._next_groups.enter(JoinStage.ANNOUNCED)
         self._runner = AttemptRunner(
             quorum=self._request,
             count=self._committed_state.count,
@@ -155,7 +152,8 @@ class SyncPhases:
             on_quorum=self._on_quorum,
         )
 
-    def close(self) -> None:
+    def close(self, stage: JoinStage = JoinStage.ABSENT) -> None:
+        self._next_groups.enter(stage)
         if self._request is not None:
             self._request.shutdown()
             self._request = None
@@ -223,6 +221,7 @@ class SyncPhases:
         return self._contribution
 
     def request_quorum(self) -> None:
+        self._next_groups.sync_began()
         self.request.announce(self._interval.outer_step)
         self._peer_endpoint.set_at_sync(True)
 
@@ -270,8 +269,11 @@ class SyncPhases:
             self.set_voters(0)
         # A member that was left out may reach this outer step in another group, and so not notice that it has changed.
         has_all = len(attempted.counted) == len(attempted.rows)
-        is_intact = decided.unbroken and decided.commit_outcome is CommitOutcome.COMMITTED and has_all
-        self.request.rebuild_group(broken=not is_intact or self._control.any(self._group.is_worn))
+        is_committed = decided.commit_outcome is CommitOutcome.COMMITTED
+        is_intact = decided.unbroken and is_committed and has_all and not self._control.any(self._group.is_worn)
+        self.request.rebuild_group(broken=not is_intact)
+        if is_committed:
+            self._next_groups.committed([(row.slot, row.incarnation) for row in attempted.rows], is_intact=is_intact)
         return decided
 
     def commit(self, attempted: AttemptResult, decided: CommitResult) -> Sync:
@@ -289,7 +291,7 @@ class SyncPhases:
             state_hash=decided.candidate,
             members=[(row.slot, row.incarnation) for row in counted],
         )
-        self._record(outer_step, attempted)
+        self._alerts.record(outer_step, attempted, self._committed_state.recent)
         retired = self._retire(min(row.retired for row in counted))
         kept = self._config.merge_alpha if mine.stored is not None else 0.0
         self._committed_state.fragments[mine.fragment].write_parameters(kept)
@@ -380,67 +382,6 @@ class SyncPhases:
         """Return the norm and the largest magnitude of the replica's pseudo-gradient, the same on all ranks."""
         ranks = self._control.gather([float_bits(value) for value in fragment.update_size()])
         return math.hypot(*(float_of(rank[0]) for rank in ranks)), max(float_of(rank[1]) for rank in ranks)
-
-    def _record(self, outer_step: int, attempted: AttemptResult) -> None:
-        """Add a commit to the recent syncs. One participant reports what went wrong on all of them."""
-        counted, mine = attempted.counted, attempted.excess
-        logger.info("outer step %d: this replica's update is %.2f times the usual size", outer_step, mine.ratio)
-        recent = self._committed_state.recent
-        has_history = recent.knows(self._interval.fragment)
-        spike = recent.add(outer_step, counted)
-        if min(row.slot for row in counted) != self._identity.slot:
-            return
-        step = self._interval.schedule.start(outer_step)
-        if spike is not None:
-            # The state after the last usual interval is not proven, but the best if no earlier one is left.
-            good = (spike.good_outer_step, spike.good_outer_step + 1)
-            self._report(good, partial(self._tell_of_spike, outer_step, step, spike))
-            return
-        # Damage at the end of an interval shows in the loss only in the next one, if there is one.
-        least = min((excess(row, ()).ratio for row in counted if row.lr_sum), default=0.0)
-        if has_history and least > OUTLIER_RATIO:
-            large = f"all updates at step {step} were at least {least:.3g} times the usual size, and were averaged"
-            self._report([outer_step - 1], partial(self._note_large_updates, large))
-        elif excused := next((row for row in counted if is_excused(row, counted)), None):
-            large = (
-                f"the update of replica {excused.slot} at step {step} was {excess(excused, counted).ratio:.3g} times "
-                "the usual size, on the data that got it fenced. That data may be the cause, so it was averaged"
-            )
-            self._report([outer_step - 1], partial(self._note_large_updates, large))
-
-    def _tell_of_spike(self, outer_step: int, step: int, spike: LossSpike, checkpoint: str | None) -> None:
-        # First, since the disk may be slow.
-        self._sync_events.loss_spiked(outer_step, step, spike, checkpoint)
-        if checkpoint is None:
-            return
-        # The user may read of the spike only days later.
-        try:
-            self._hooks.spare_checkpoint(checkpoint, spike.usual_loss)
-        except (OSError, StoreRefused) as error:
-            self._sync_events.note(f"copy {checkpoint} elsewhere, as checkpoint.keep_latest_k may remove it: {error}")
-
-    def _note_large_updates(self, what: str, checkpoint: str | None) -> None:
-        remedy = "there is no checkpoint to go back to"
-        if checkpoint:
-            remedy = f"go back before checkpoint.keep_latest_k removes the checkpoint: --resume {checkpoint}"
-        self._sync_events.note(f"{what}. If the loss rises, {remedy}")
-
-    def _report(self, good_outer_steps: Sequence[int], tell: Callable[[str | None], None]) -> None:
-        """Call ``tell`` with the newest checkpoint up to the first of these outer steps that has one.
-
-        Rank 0 does it in a thread: no sync waits for a file system.
-        """
-
-        def look_up() -> None:
-            checkpoint = None
-            try:
-                checkpoint = next(filter(None, map(self._hooks.checkpoint_until, good_outer_steps)), None)
-            except (OSError, StoreRefused) as error:
-                logger.warning("the last good checkpoint is unknown: %s", error)
-            tell(checkpoint)
-
-        if self._control.rank == 0:
-            threading.Thread(target=look_up, name="last good checkpoint", daemon=True).start()
 
     def _on_quorum(self, number: int, rows: Sequence[MemberReport]) -> None:
         """Emit the events of a new quorum. The attempt's thread calls this before it exchanges data."""

@@ -8,36 +8,28 @@
    ones. They keep the failed operation's tensors, which the caller must not use again.
 5. No failure ends this process.
 
-Each set-up calls its libraries from its own thread, so the caller can abandon a call that hangs.
+Each set-up calls its libraries from its own thread (``session``), so the caller can abandon a call that hangs. A set-up
+may also be made in advance (``prepared``).
 """
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from queue import SimpleQueue
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from elastic_train.device import side_stream
-from elastic_train.exchange.communicator import (
-    Collective,
-    Communicator,
-    ExchangeError,
-    GlooCommunicator,
-    Library,
-    Operation,
-    Setup,
-)
+from elastic_train.exchange.communicator import Collective, ExchangeError, Library, Operation, Setup
+from elastic_train.exchange.libraries import with_spare
+from elastic_train.exchange.prepared import PreparedGroups
+from elastic_train.exchange.session import Pending, Session
+
+__all__ = ["Ended", "Group", "Pending", "none_ended"]
 
 _HOST = torch.device("cpu")
-_POLL_S = 0.1
-_DEATH_POLL_S = 0.5
-"""Seconds before each call of ``ended``. Most operations finish before the first."""
 _MOST_CHECKS = 200_000
 """Checks for closed connections in one set-up: 20 MB, after two hours or more of waiting in operations."""
 _PATIENCE = 4
@@ -65,20 +57,24 @@ class Group:
         library: Library | None = None,
         device: torch.device = _HOST,
         ended: Ended = none_ended,
+        spare: bool = False,
     ) -> None:
         """
         Args:
             library: carries the data, and connects within the first operation's timeout. None: use gloo.
             device: holds the operations' tensors.
             ended: names the members that have died.
+            spare: keep a communicator of ``library`` ready for a set-up that was not prepared.
         """
         self.device = device
         self._connect_s = connect_s
         self._timeout_s = timeout_s
         self._last_setup_s = 0.0
-        self._library = library
+        self._library = with_spare(library) if spare and library is not None else library
         self._ended = ended
-        self._session: _Session | None = None
+        self._session: Session | None = None
+        # They leave the spare alone. Otherwise a sync after a wrong prediction would wait for the next one to start.
+        self.prepared = PreparedGroups(lambda *place: Session(self._setup(*place), library, device))
 
     def configure(
         self,
@@ -93,14 +89,18 @@ class Group:
     ) -> None:
         """Abandon the last set-up, and connect to the members of the next. The arguments are torchft's.
 
+        If the members have agreed on a prepared group for ``quorum_id``, it takes the place of that set-up.
+
         Raises:
             ExchangeError: a member did not connect in time.
         """
         self.abort()
         slots = {number // group_world_size for number in global_ranks}
-        connect_s = max(self._connect_s, min(_PATIENCE * self._last_setup_s, self._timeout_s))
-        setup = Setup(address=store_addr, rank=rank, world=world_size, connect_s=connect_s, timeout_s=self._timeout_s)
-        self._session = _Session(setup, self._library, self.device, partial(self._ended, slots))
+        prepared = self.prepared.take(quorum_id)
+        self._session = prepared or Session(self._setup(store_addr, rank, world_size), self._library, self.device)
+        self._session.ended = partial(self._ended, slots)
+        if prepared is not None:
+            return
         began = time.monotonic()
         try:
             self._session.connect().wait()
@@ -140,20 +140,9 @@ class Group:
         staged = tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
         return _Sum(self.start(Operation(Collective.ALL_REDUCE, staged)), staged, tensor)
 
-
-class Pending:
-    """A set-up or an operation that was started."""
-
-    def __init__(self, session: _Session, name: str, timeout_s: float) -> None:
-        self._session = session
-        self.name = name
-        self.timeout_s = timeout_s
-        self.began = 0.0
-        self.is_complete = False
-
-    def wait(self) -> None:
-        """Return once it is complete, or raise :class:`ExchangeError`."""
-        self._session.wait_for(self)
+    def _setup(self, address: str, rank: int, world: int) -> Setup:
+        connect_s = max(self._connect_s, min(_PATIENCE * self._last_setup_s, self._timeout_s))
+        return Setup(address=address, rank=rank, world=world, connect_s=connect_s, timeout_s=self._timeout_s)
 
 
 class _Sum:
@@ -173,111 +162,3 @@ class _Sum:
 
     def get_future(self) -> torch.futures.Future[object]:
         return self._future
-
-
-class _Session:
-    """The connections and the thread of one set-up."""
-
-    def __init__(
-        self, setup: Setup, library: Library | None, device: torch.device, ended: Callable[[], Collection[int]]
-    ) -> None:
-        self.failure: str | None = None
-        self._setup = setup
-        self._library = library
-        self._ended = ended
-        self.gloo = GlooCommunicator()
-        self._data: Communicator | None = None
-        self._queue: SimpleQueue[tuple[Pending, Callable[[], None]] | None] = SimpleQueue()
-        self._changed = threading.Condition()
-        self._closing = threading.Lock()
-        self._running: Pending | None = None
-        self._death_check: threading.Thread | None = None
-        self._checked_at = 0.0
-        threading.Thread(target=self._work, args=(device,), name="exchange", daemon=True).start()
-
-    def connect(self) -> Pending:
-        return self._submit("set-up", partial(self.gloo.connect, self._setup), self._setup.connect_s)
-
-    def start(self, operation: Operation, metadata: bool) -> Pending:
-        run = self.gloo.run if metadata or self._library is None else self._run_on_library
-        return self._submit(operation.kind, partial(run, operation), self._setup.timeout_s)
-
-    def wait_for(self, pending: Pending) -> None:
-        while True:
-            with self._changed:
-                if self._changed.wait_for(lambda: pending.is_complete or self.failure is not None, _POLL_S):
-                    break
-            self._poll()
-        if not pending.is_complete:
-            raise ExchangeError(f"{pending.name} of rank {self._setup.rank} of {self._setup.world}: {self.failure}")
-
-    def fail(self, reason: str) -> None:
-        """Close all connections. Keep the reason of the first failure."""
-        with self._changed:
-            self.failure = self.failure or reason
-            self._changed.notify_all()
-        with self._closing:
-            self.gloo.abort()
-            if self._data is not None:
-                self._data.abort()
-        self._queue.put(None)
-
-    def _submit(self, name: str, act: Callable[[], None], timeout_s: float) -> Pending:
-        pending = Pending(self, name, timeout_s)
-        if self.failure is None:
-            self._queue.put((pending, act))
-        return pending
-
-    def _poll(self) -> None:
-        """Fail if the running call cannot complete any more."""
-        running, now = self._running, time.monotonic()
-        if running is None or now - running.began < _POLL_S:
-            return
-        if now - running.began > running.timeout_s:
-            self.fail(f"timed out after {running.timeout_s:g} s")
-        elif (peer := self.gloo.closed_peer()) is not None:
-            self.fail(f"rank {peer} has died or aborted")
-        elif now - max(running.began, self._checked_at) > _DEATH_POLL_S and not (
-            self._death_check and self._death_check.is_alive()
-        ):
-            self._checked_at = now
-            self._death_check = threading.Thread(target=self._check_deaths, name="exchange_deaths", daemon=True)
-            self._death_check.start()
-
-    def _check_deaths(self) -> None:
-        if dead := self._ended():
-            self.fail(f"replica {min(dead)} has ended")
-
-    def _work(self, device: torch.device) -> None:
-        try:
-            with side_stream(device, after_main=False):
-                while self._run_next():
-                    pass
-        except Exception as error:
-            self.fail(str(error) or type(error).__name__)
-        else:
-            # A connection that completed after the abort is still open.
-            self.fail("the group was aborted")
-
-    def _run_next(self) -> bool:
-        task = self._queue.get()
-        if task is None or self.failure is not None:
-            return False
-        pending, act = task
-        pending.began = time.monotonic()
-        self._running = pending
-        act()
-        with self._changed:
-            self._running = None
-            pending.is_complete = self.failure is None
-            self._changed.notify_all()
-        return True
-
-    def _run_on_library(self, operation: Operation) -> None:
-        if self._data is None:
-            assert self._library is not None
-            self._data = self._library()
-            if self.failure is not None:
-                return
-            self._data.connect(self._setup)
-        self._data.run(operation)

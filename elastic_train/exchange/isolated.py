@@ -18,21 +18,28 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
 
 import torch
+import torch.distributed as dist
 
 from elastic_train.device import page_lock, page_unlock, side_stream
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation, Setup
 from elastic_train.exchange.nccl import Connect, NcclCommunicator
 from elastic_train.system_calls import small_memory_file
 
+_FIRST_NUMEL = 1 << 22
+"""NCCL chooses its algorithm by the size, so the first operation is about as large as a bucket."""
+_ALONE_S = 60.0
+
 
 class IsolatedCommunicator:
-    """Starts its process at once. The process uses the device from ``connect`` on, and an abort kills it."""
+    """Starts its process at once, and an abort kills it.
+
+    A process that has to wait for ``connect`` makes its context and loads the library's kernels meanwhile.
+    """
 
     def __init__(self, connect: Connect, device: torch.device) -> None:
         """``connect`` is pickled, and called in the other process."""
-        self._connect = connect
-        self._device = device
         self._pipe, theirs = Pipe()
+        self._pipe.send((connect, device))
         self._staging = _Staging(small_memory_file("exchange"), device)
         watched, held = os.pipe()
         with theirs, open(watched, "rb") as lifeline:
@@ -47,7 +54,7 @@ class IsolatedCommunicator:
         threading.Thread(target=self.process.wait, name="exchange_reaper", daemon=True).start()
 
     def connect(self, setup: Setup) -> None:
-        self._request(self._connect, self._device, setup)
+        self._request(setup)
 
     def run(self, operation: Operation) -> None:
         dtype, shapes = operation.tensor.dtype, [t.shape for t in (operation.tensor, operation.out) if t is not None]
@@ -99,11 +106,29 @@ class _Staging:
                 weakref.finalize(memory, page_unlock, self._bytes.data_ptr())
 
 
+class _Alone(Setup):
+    """The set-up of a group of one, which needs no network."""
+
+    def store(self, name: str, timeout_s: float) -> dist.Store:
+        return dist.HashStore()
+
+
+def _connected(connect: Connect, setup: Setup, device: torch.device) -> NcclCommunicator:
+    """Connect, and run a first operation: NCCL loads a kernel and connects a ring only when one needs them."""
+    communicator = NcclCommunicator(connect)
+    communicator.connect(setup)
+    communicator.run(Operation(Collective.ALL_REDUCE, torch.zeros(_FIRST_NUMEL, device=device)))
+    return communicator
+
+
 def _serve(pipe: Connection, file: int) -> None:
-    connect, device, setup = pipe.recv()
-    communicator, staging = NcclCommunicator(connect), _Staging(file, device)
+    connect, device = pipe.recv()
+    staging = _Staging(file, device)
     with side_stream(device, after_main=False):
-        communicator.connect(setup)
+        alone = _Alone(address="", rank=0, world=1, connect_s=_ALONE_S, timeout_s=_ALONE_S)
+        # It is kept, because the library's destructors may hang.
+        _warm = None if pipe.poll() else _connected(connect, alone, device)
+        communicator = _connected(connect, pipe.recv()[0], device)
         while True:
             pipe.send(None)
             kind, peer, dtype, shapes = pipe.recv()

@@ -1,4 +1,4 @@
-"""Opens torch.distributed's rendezvous store on a single address.
+"""Opens torch.distributed's rendezvous store on a single address, and connects to one.
 
 By default a store listens on every address of its host, including networks that the run does not use.
 """
@@ -36,3 +36,16 @@ def open_store(host: str, timeout: timedelta = _TIMEOUT) -> TCPStore:
             # The store owns the socket from here on.
             master_listen_fd=listener.detach(),
         )
+
+
+def connect_store(address: str, timeout_s: float) -> TCPStore:
+    """Connect to the open store at ``host:port``.
+
+    Raises:
+        OSError, DistError: the store is gone.
+    """
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]")
+    # torch would retry a refused connection until the timeout.
+    socket.create_connection((host, int(port)), timeout_s).close()
+    return TCPStore(host, int(port), wait_for_workers=False, timeout=timedelta(seconds=timeout_s))

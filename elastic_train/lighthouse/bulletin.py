@@ -1,4 +1,4 @@
-"""The membership and each replica's progress, with versions, so that a reader gets only what has changed."""
+"""The membership and each replica's reports, with versions, so that a reader gets only what has changed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Mapping
 from itertools import takewhile
 
-from elastic_train.lighthouse.members import Changes, Membership, ReplicaProgress
+from elastic_train.lighthouse.members import Changes, Membership, Readiness, ReplicaProgress
 
 
 class Bulletin:
@@ -16,12 +16,14 @@ class Bulletin:
         self.membership = Membership()
         self.version = 0
         self.membership_version = 0
-        """The version of the membership's last change."""
+        """The version of the last change of the membership or of a replica's readiness. Both are rare, and urgent."""
         self.on_change: Callable[[], None] = lambda: None
         self._progress: dict[int, ReplicaProgress] = {}
+        self._readiness: dict[int, Readiness] = {}
         # By slot, the version of its last change; oldest first.
         self._member_versions: dict[int, int] = {}
         self._progress_versions: dict[int, int] = {}
+        self._readiness_versions: dict[int, int] = {}
         self._retired_version = 0
         self._guard = threading.Lock()
         self.apply(Changes(membership=membership or Membership()))
@@ -37,6 +39,13 @@ class Bulletin:
                 if slot in peers and peers[slot].incarnation == report.incarnation
             }
 
+    @property
+    def readiness(self) -> Mapping[int, Readiness]:
+        """By slot, the last report of an incarnation that is not known to be dead. It need not be registered."""
+        with self._guard:
+            is_dead = self.membership.is_dead
+            return {slot: report for slot, report in self._readiness.items() if not is_dead(slot, report.incarnation)}
+
     def apply(self, changes: Changes) -> None:
         """Merge changes in. What is dead stays dead."""
         with self._guard:
@@ -46,6 +55,11 @@ class Bulletin:
                 if report != self._progress.get(slot) and not self.membership.is_dead(slot, report.incarnation):
                     self._progress[slot], is_new = report, True
                     _stamp(self._progress_versions, slot, version)
+            for slot, news in changes.readiness.items():
+                last = self._readiness.get(slot)
+                if last is None or (news.incarnation, news.number) > (last.incarnation, last.number):
+                    self._readiness[slot], self.membership_version, is_new = news, version, True
+                    _stamp(self._readiness_versions, slot, version)
             if not is_new:
                 return
             self.version = version
@@ -61,7 +75,8 @@ class Bulletin:
                 retired=known.retired if self._retired_version > version else (),
             )
             progress = {slot: self._progress[slot] for slot in _after(self._progress_versions, version)}
-            return self.version, Changes(membership=membership, progress=progress)
+            readiness = {slot: self._readiness[slot] for slot in _after(self._readiness_versions, version)}
+            return self.version, Changes(membership=membership, progress=progress, readiness=readiness)
 
     def _merge(self, news: Membership, version: int) -> bool:
         before, after = self.membership, self.membership.merged(news)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
+from enum import IntEnum
 from functools import cache
 from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
@@ -14,7 +15,7 @@ from elastic_train.event_types import REPLICA_LIMIT
 
 logger = logging.getLogger(__name__)
 
-_Message = TypeVar("_Message", "Membership", "Changes", "DonorList")
+_Message = TypeVar("_Message", "Membership", "Changes", "DonorList", "Readiness")
 
 Member = tuple[int, int]
 """Slot and incarnation."""
@@ -101,15 +102,60 @@ class ReplicaProgress(NamedTuple):
     """With ``diloco.grace_s``, the number of the last commit's members, if it counts as one; else 0."""
 
 
+class JoinStage(IntEnum):
+    """How far a replica is on its way into the syncs."""
+
+    ABSENT = 0
+    BUILDING = 1
+    """A joiner builds its trainer or fetches its state."""
+    WAITING = 2
+    """A joiner has its state, and waits for its group."""
+    ANNOUNCED = 3
+    """It may be in the next quorum."""
+    MEMBER = 4
+    """Its state is from a commit of its own."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupPlan:
+    """A group that its members connect in advance."""
+
+    address: Annotated[str, Field(max_length=TEXT_LIMIT)]
+    """``host:port/prefix`` of its store. No two plans share one."""
+    members: tuple[tuple[_Slot, _Count], ...]
+    """In the order of the group's ranks."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Readiness:
+    """What a replica reports for the preparation of the next groups (``diloco/next_groups.py``)."""
+
+    incarnation: _Count
+    number: _Count
+    """Counts the incarnation's reports, so that one that is sent again replaces no later one."""
+    stage: JoinStage
+    plans: tuple[GroupPlan, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        return dict(_adapter(Readiness).dump_python(self, mode="json"))
+
+    @staticmethod
+    def from_json(value: Any) -> Readiness:
+        """Parse the output of ``to_json``. Raises ValueError."""
+        return _parse(Readiness, value)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Changes:
     """A part of what the registry knows."""
 
     membership: Membership = field(default_factory=Membership)
     progress: Mapping[_Slot, ReplicaProgress] = field(default_factory=dict)
+    readiness: Mapping[_Slot, Readiness] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
-        return {"membership": self.membership.to_json(), "progress": self.progress}
+        readiness = {slot: report.to_json() for slot, report in self.readiness.items()}
+        return {"membership": self.membership.to_json(), "progress": self.progress, "readiness": readiness}
 
     @staticmethod
     def from_json(value: Any) -> Changes:

@@ -29,6 +29,7 @@ from elastic_train.lighthouse.members import (
     Member,
     Membership,
     PeerEntry,
+    Readiness,
     ReplicaProgress,
 )
 from elastic_train.peer_ckpt.http_client import RequestRefused
@@ -37,7 +38,7 @@ from elastic_train.peer_ckpt.tls import Tls
 
 _HELD = 2
 """Outer steps that a replica serves at once."""
-_POSTS = ("/register", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/donors")
+_POSTS = ("/register", "/ended", "/retired", "/held", "/taken", "/heartbeat", "/progress", "/readiness", "/donors")
 
 
 class IncarnationEnded(ValueError):
@@ -106,6 +107,10 @@ class Registry:
     def progress(self, slot: int, report: ReplicaProgress) -> None:
         """Note how far a replica is, unless it has ended."""
         self.bulletin.apply(Changes(progress={slot: report}))
+
+    def readiness(self, slot: int, report: Readiness) -> None:
+        """Note a replica's stage and plans, unless a later report has come."""
+        self.bulletin.apply(Changes(readiness={slot: report}))
 
     def held(self, slot: int, incarnation: int, state: HeldState, *, host: str, load: int) -> None:
         """Note that a replica serves a state, as the newest of its last two.
@@ -184,7 +189,8 @@ class RegistryServer:
     """Serves a registry over HTTP, and over the links that ``GET /link`` opens (``link``).
 
     ``GET /roll`` and ``POST /register``, ``/ended``, ``/retired``, ``/held`` and ``/taken`` return the membership.
-    ``POST /donors`` returns the chosen donors. ``POST /heartbeat`` and ``/progress`` return an empty object.
+    ``POST /donors`` returns the chosen donors. ``POST /heartbeat``, ``/progress`` and ``/readiness`` return an empty
+    object.
     """
 
     def __init__(
@@ -275,6 +281,9 @@ class RegistryServer:
             case "/progress":
                 self._registry.progress(_slot(body), _progress(body))
                 return {}
+            case "/readiness":
+                self._registry.readiness(_slot(body), _readiness(body))
+                return {}
             case "/donors":
                 return self._registry.donors(_donor_request(body)).to_json()
             case _:
@@ -309,6 +318,13 @@ def _progress(body: dict[str, Any]) -> ReplicaProgress:
         raise BadRequest("at_sync and left must be true or false")
     voters = _number(body, "voters") if "voters" in body else 0
     return ReplicaProgress(_number(body, "incarnation"), _number(body, "outer_step", least=-1), at_sync, left, voters)
+
+
+def _readiness(body: dict[str, Any]) -> Readiness:
+    try:
+        return Readiness.from_json(body)
+    except ValueError as error:
+        raise BadRequest(str(error)) from error
 
 
 def _donor_request(body: dict[str, Any]) -> DonorRequest:

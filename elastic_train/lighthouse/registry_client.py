@@ -15,7 +15,7 @@ from typing import Any
 
 from elastic_train.lighthouse.bulletin import Bulletin
 from elastic_train.lighthouse.link import Call, Link
-from elastic_train.lighthouse.members import Changes, DonorList, Membership, PeerEntry, ReplicaProgress
+from elastic_train.lighthouse.members import Changes, DonorList, Membership, PeerEntry, Readiness, ReplicaProgress
 from elastic_train.lighthouse.outage import OutageLogger
 from elastic_train.peer_ckpt.http_client import RequestFailed, RequestRefused
 from elastic_train.peer_ckpt.tls import Tls
@@ -29,7 +29,7 @@ _DONORS_TIMEOUT_S = 5.0
 _REPORT_TIMEOUT_S = 10.0
 """Timeout of reports."""
 
-_STANDING = ("/register", "/progress")
+_STANDING = ("/register", "/progress", "/readiness")
 """The last of each of these reports is sent again on every new connection."""
 
 
@@ -112,6 +112,10 @@ class RegistryClient:
     def report_progress(self, slot: int, progress: ReplicaProgress) -> None:
         """Report how far a replica is, without waiting."""
         self.send("/progress", {"slot": slot, **progress._asdict()})
+
+    def report_readiness(self, slot: int, readiness: Readiness) -> None:
+        """Report a replica's stage and plans, without waiting."""
+        self.send("/readiness", {"slot": slot, **readiness.to_json()})
 
     def vacant(self, among: Collection[int]) -> set[int]:
         """Return those slots whose replica has ended and has no successor yet; none if the registry does not answer.

@@ -28,9 +28,9 @@ from torchft.manager import REPLICA_ID_KEY, Manager
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.device import Device
 from elastic_train.diloco.engine import COLD_START_STEP, FaultHook
-from elastic_train.diloco.quorum import StrangerInQuorum
+from elastic_train.diloco.quorum import StrangerInQuorum, name_of
 from elastic_train.exchange.group import Ended, Group, none_ended
-from elastic_train.exchange.libraries import accelerator_library, with_spare
+from elastic_train.exchange.libraries import accelerator_library
 from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT, MANAGER_HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.replica.incarnation_spec import Incarnation
@@ -72,10 +72,6 @@ def ended_among(registry: RegistryClient, replica_ids: Sequence[str]) -> list[st
     """Return the ids of the replicas that the registry lists as ended."""
     slots = {slot_of(replica_id): replica_id for replica_id in replica_ids}
     return [slots[slot] for slot in sorted(registry.vacant(slots))]
-
-
-def _name_of(slot: int) -> str:
-    return f"replica_{slot}"
 
 
 class _QuorumRecorder:
@@ -156,7 +152,7 @@ def make_group(config: DilocoConfig, device: Device, place: torch.device, ended:
     if config.backend != "nccl":
         return group()
     library = accelerator_library(device.kind, place, overlaps=config.overlap_steps > 0)
-    return group(library=with_spare(library), device=place)
+    return group(library=library, device=place, spare=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -176,7 +172,7 @@ class ManagerAddress:
     @property
     def replica_id(self) -> str:
         """torchft's id of the replica under the elastic engine, the same in all incarnations."""
-        return f"{_name_of(self.slot)}:{self.run}"
+        return f"{name_of(self.slot)}:{self.run}"
 
     @classmethod
     def of(cls, incarnation: Incarnation, *, rank: int, ranks: int) -> ManagerAddress:
@@ -290,7 +286,7 @@ def _common(
         "world_size": address.ranks,
         "store_addr": store.host,
         "store_port": store.port,
-        "replica_id": _name_of(address.slot),
+        "replica_id": name_of(address.slot),
         "hostname": address.host,
         "port": config.manager_port,
         "init_sync": False,

@@ -268,5 +268,7 @@ def make_quorum_request(spec: WorldSpec, place: Place, store: dist.TCPStore, gro
         client = LighthouseClient(place.lighthouse, connect_timeout=connect)
         client.heartbeat(address.replica_id, connect)
     ended = partial(ended_among, registry)
-    rendezvous = partial(await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s)
+    rendezvous = partial(
+        await_members, rank=place.rank, ended=ended, timeout_s=spec.diloco.timeout_s, prepared=group.prepared
+    )
     return QuorumRequest(manager, rendezvous, heartbeat.stop)

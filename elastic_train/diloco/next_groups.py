@@ -1,0 +1,234 @@
+"""Predicts the members of the next quorum, and connects their group while training goes on.
+
+Replicas report their stage to the registry. The *planner*, the lowest slot that is a member, posts a plan for each
+likely quorum, with a store of its own. Every rank connects to the plans that name it, and closes a group when its plan
+goes. Closing the store ends a set-up that still waits, and leaves no key behind.
+
+Nothing here decides which group a sync uses. Its members do that (``quorum.await_members``), so a wrong prediction, a
+stale report or two planners at once can cost time, but cannot split a quorum.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from torch.distributed import TCPStore
+
+from elastic_train.diloco.quorum import name_of
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.exchange.prepared import PreparedGroups, PreparedState
+from elastic_train.exchange.store import open_store
+from elastic_train.lighthouse.members import GroupPlan, JoinStage, Member, Readiness
+from elastic_train.lighthouse.registry_client import RegistryClient
+
+logger = logging.getLogger(__name__)
+
+Members = tuple[Member, ...]
+"""In the order of a group's ranks."""
+
+_UNPLANNED_S = 1.0
+"""How long a joiner waits for a plan to be posted."""
+_FIRST_PAUSE_S = 2.0
+_LONGEST_PAUSE_S = 300.0
+"""Between a group's failure and the next plan for its members."""
+_POLL_S = 0.005
+
+
+def planner_of(reports: Mapping[int, Readiness]) -> int | None:
+    return min((slot for slot, report in reports.items() if report.stage is JoinStage.MEMBER), default=None)
+
+
+def likely_quorums(reports: Mapping[int, Readiness], last: Collection[Member]) -> tuple[Members, Members, Members]:
+    """Return what is left of the ``last`` quorum, all that may be in the next, and those with the next joiners.
+
+    Joiners that have their state do not share a group with those that still build, which may take minutes.
+    """
+    announced = _from_stage(reports, JoinStage.ANNOUNCED)
+    waiting = _from_stage(reports, JoinStage.WAITING)
+    joined = waiting if waiting != announced else _from_stage(reports, JoinStage.BUILDING)
+    return _in_order(set(announced).intersection(last)), announced, joined
+
+
+def _from_stage(reports: Mapping[int, Readiness], stage: JoinStage) -> Members:
+    return _in_order((slot, report.incarnation) for slot, report in reports.items() if report.stage >= stage)
+
+
+def _in_order(members: Iterable[Member]) -> Members:
+    """The Lighthouse sorts ids as text."""
+    return tuple(sorted(members, key=lambda member: f"{name_of(member[0])}:"))
+
+
+class NextGroups:
+    """One rank's part in that, until ``close``. Rank 0 reports and plans for its replica."""
+
+    def __init__(
+        self, prepared: PreparedGroups, registry: RegistryClient, *, member: Member, rank: int, host: str
+    ) -> None:
+        """
+        Args:
+            member: this replica's slot and incarnation.
+            host: the name under which peers reach this rank.
+        """
+        self._prepared = prepared
+        self._registry = registry
+        self._member = member
+        self._rank = rank
+        self._host = host
+        self._report = Readiness(incarnation=member[1], number=0, stage=JoinStage.ABSENT)
+        self._stage = JoinStage.ABSENT
+        self._last: Members = ()
+        self._is_intact = False
+        self._is_syncing = False
+        self._stores: dict[GroupPlan, TCPStore] = {}
+        self._store_in_use: TCPStore | None = None
+        self._pauses: dict[Members, tuple[float, float]] = {}
+        """For members whose group has failed: when the pause ends (monotonic clock), and its seconds."""
+        self._is_closed = False
+        self._seen = 0
+        self._guard = threading.Lock()
+        self._changed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="next_groups", daemon=True)
+        registry.bulletin.on_change = self._on_news
+        self._thread.start()
+
+    def enter(self, stage: JoinStage) -> None:
+        with self._guard:
+            self._stage = stage
+        self._changed.set()
+
+    def sync_began(self) -> None:
+        """Until the commit, plan no group that the sync sets up itself, and withdraw none that a rank may yet offer."""
+        with self._guard:
+            self._is_syncing = True
+
+    def committed(self, members: Iterable[Member], *, is_intact: bool) -> None:
+        """Record the quorum of a commit, and whether its group can be used again."""
+        with self._guard:
+            self._stage, self._is_syncing = JoinStage.MEMBER, False
+            self._last, self._is_intact = _in_order(members), is_intact
+        self._changed.set()
+
+    def await_group(self, control: ReplicaGroup, timeout_s: float, alive: Callable[[], None]) -> None:
+        """Wait until this joiner's group is connected, has failed, or is not planned. Every rank must call this."""
+        self.enter(JoinStage.WAITING)
+        began = planned_at = time.monotonic()
+        pause = threading.Event()
+        while True:
+            now, reports = time.monotonic(), self._reports()
+            _, _, joined = likely_quorums(reports, ())
+            states = self._prepared.states
+            own = {states.get(self._part_of(plan)) for plan in _plans_in(reports) if plan.members == joined} - {None}
+            if own:
+                planned_at = now
+            is_expected = planner_of(reports) is not None and now < planned_at + _UNPLANNED_S
+            waits = own == {PreparedState.CONNECTING} if own else is_expected
+            if not control.any(waits and now < began + timeout_s):
+                return
+            alive()
+            pause.wait(_POLL_S)
+
+    def close(self) -> None:
+        """Close all prepared groups and stores. Idempotent."""
+        self._is_closed = True
+        self.enter(JoinStage.ABSENT)
+        self._thread.join()
+
+    def _on_news(self) -> None:
+        # Most news are of progress, and would wake every rank for every replica in every sync.
+        if self._registry.bulletin.membership_version != self._seen:
+            self._changed.set()
+
+    def _reports(self) -> dict[int, Readiness]:
+        """Return the replicas' reports. This replica's stage may not have come back from the registry yet."""
+        reports, (slot, incarnation) = dict(self._registry.bulletin.readiness), self._member
+        plans = reports[slot].plans if slot in reports else ()
+        return {**reports, slot: Readiness(incarnation=incarnation, number=0, stage=self._stage, plans=plans)}
+
+    def _part_of(self, plan: GroupPlan) -> str:
+        """Return the address of this rank's group."""
+        return f"{plan.address}/{self._rank}"
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            now = time.monotonic()
+            self._changed.wait(min((end - now for end, _ in self._pauses.values() if end > now), default=None))
+            self._changed.clear()
+            with self._guard:
+                is_last = self._is_closed
+                self._seen = self._registry.bulletin.membership_version
+                reports, last, is_syncing = self._reports(), self._last, self._is_syncing
+                present = last if self._is_intact else None
+            if self._rank == 0:
+                self._plan(reports, last, present, is_syncing=is_syncing)
+                self._post(reports[self._member[0]].stage)
+            self._follow({} if is_last else reports)
+        self._store_in_use = None
+
+    def _plan(
+        self, reports: Mapping[int, Readiness], last: Members, present: Members | None, *, is_syncing: bool
+    ) -> None:
+        """Open and close the stores of this replica's plans. ``present`` has a group that can be used again."""
+        left, announced, joined = likely_quorums(reports, last)
+        is_planner = planner_of(reports) == self._member[0] and not self._is_closed
+        wanted = {members for members in (left, announced, joined) if is_planner and members != present}
+        states, now = self._prepared.states, time.monotonic()
+        for plan in list(self._stores):
+            state = states.get(self._part_of(plan))
+            if state is PreparedState.SPENT and is_syncing and is_planner:
+                continue
+            if state is PreparedState.SPENT:
+                # A library may still use the store of the group that a quorum has taken.
+                self._store_in_use = self._stores.pop(plan)
+            elif plan.members not in wanted:
+                del self._stores[plan]
+            elif state is PreparedState.FAILED:
+                del self._stores[plan]
+                self._pause(plan.members, now)
+        self._pauses = {members: pause for members, pause in self._pauses.items() if members in wanted}
+        for members in wanted - {plan.members for plan in self._stores}:
+            if not (is_syncing and members in (left, announced)) and self._pauses.get(members, (now, 0.0))[0] <= now:
+                self._open(members, now)
+
+    def _open(self, members: Members, now: float) -> None:
+        try:
+            store = open_store(self._host)
+        except (OSError, RuntimeError) as error:
+            logger.warning("no group is prepared, since its store cannot be opened: %s", error)
+            self._pause(members, now)
+            return
+        address = f"{self._host}:{store.port}/{secrets.token_hex(8)}"
+        self._stores[GroupPlan(address=address, members=members)] = store
+
+    def _pause(self, members: Members, now: float) -> None:
+        pause_s = min(2 * self._pauses[members][1], _LONGEST_PAUSE_S) if members in self._pauses else _FIRST_PAUSE_S
+        self._pauses[members] = now + pause_s, pause_s
+
+    def _post(self, stage: JoinStage) -> None:
+        plans, last = tuple(self._stores), self._report
+        if (stage, plans) != (last.stage, last.plans):
+            self._report = Readiness(incarnation=last.incarnation, number=last.number + 1, stage=stage, plans=plans)
+            self._registry.report_readiness(self._member[0], self._report)
+
+    def _follow(self, reports: Mapping[int, Readiness]) -> None:
+        """Hold a group for each plan that names this replica and no dead one."""
+        is_dead = self._registry.known.is_dead
+        plans = {
+            self._part_of(plan): plan.members
+            for plan in _plans_in(reports)
+            if self._member in plan.members and not any(is_dead(*member) for member in plan.members)
+        }
+        known = self._prepared.states.keys()
+        for address in known - plans.keys():
+            self._prepared.abandon(address)
+        for address in plans.keys() - known:
+            names = [name_of(slot) for slot, _ in plans[address]]
+            self._prepared.start(address, names, plans[address].index(self._member), self._changed.set)
+
+
+def _plans_in(reports: Mapping[int, Readiness]) -> list[GroupPlan]:
+    return [plan for report in reports.values() for plan in report.plans]
