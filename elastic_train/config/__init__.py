@@ -32,6 +32,7 @@ This package does not import torch, so that config errors appear at once.
 - ``model_checks``: checks of [model]
 - ``model_layouts``: layouts in which a model with experts cannot train
 - ``parallelism``: the split into pipeline stages; checks of the degrees
+- ``accelerator_limits``: what only an accelerator refuses
 - ``optimizer_checks``: checks of [optimizer] and [lr_scheduler]
 - ``source_checks``: checks of [[training.sources]]
 - ``validation_checks``: checks of [validation], and which data it evaluates

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
 
+from elastic_train.config.accelerator_limits import asks_for_accelerators, refused_by_accelerators
 from elastic_train.config.errors import ConfigError
 from elastic_train.config.fault_spec import FaultSpec, check_kind
 from elastic_train.config.key_conditions import misplaced, unsupported
@@ -65,8 +66,9 @@ def check(config: RunConfig) -> list[Problem]:
 
 
 def _layout(config: RunConfig) -> list[Problem]:
-    reason = unsupported_layout(config)
-    return [Problem(("orchestrator.procs_per_replica", "model.name"), reason)] if reason else []
+    if reason := unsupported_layout(config):
+        return [Problem(("orchestrator.procs_per_replica", "model.name"), reason)]
+    return list(refused_by_accelerators(config)) if asks_for_accelerators(config) else []
 
 
 def _outer_sync(config: RunConfig) -> Iterator[Problem]:

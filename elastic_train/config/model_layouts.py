@@ -27,6 +27,11 @@ def unsupported_layout(config: RunConfig) -> str:
             f"{setting('diloco.compression')} would give the ranks of {setting('parallelism.tensor_parallel_degree')} "
             'different routers: use "bf16" or "none"'
         )
+    if degrees.tensor_parallel_degree > 1 and config.debug.moe_force_load_balance:
+        return (
+            f"{setting('debug.moe_force_load_balance')} fails in torchtitan with "
+            f"{setting('parallelism.tensor_parallel_degree')}: leave one of them out"
+        )
     has_whole_experts = degrees.expert_parallel_degree > 1
     tensor = 1 if has_whole_experts else degrees.tensor_parallel_degree
     if shape.expert_hidden % tensor:

@@ -12,6 +12,7 @@ from itertools import islice
 from math import lcm, prod
 from pathlib import Path
 
+from elastic_train.config.accelerator_limits import refused_by_accelerators
 from elastic_train.config.keys import Problem, setting_text
 from elastic_train.config.model_schema import has_own_sizes, shape_of
 from elastic_train.config.schema import RunConfig
@@ -230,12 +231,14 @@ def _experts(config: RunConfig) -> Iterator[Problem]:
 
 
 def lacking(config: RunConfig, *, accelerated: bool) -> str:
-    """Return why this machine cannot run the config's parallelism; empty if it can.
+    """Return why this machine cannot run the config's model in its layout; empty if it can.
 
     Args:
         accelerated: whether it has accelerators.
     """
     degrees = config.parallelism
+    if accelerated and (problems := [problem.text for problem in refused_by_accelerators(config)]):
+        return "; ".join(problems)
     if not accelerated and degrees.context_parallel_degree > 1:
         return (
             f"{setting_text(config, 'parallelism.context_parallel_degree')} needs accelerators: torch has "

@@ -36,3 +36,12 @@ def test_a_config_is_refused_whose_quantization_would_split_the_router(tmp_path)
     load_config(tmp_path / "run.toml", {}, {})
     with pytest.raises(ConfigError, match="different routers"):
         load_config(tmp_path / "run.toml", {"parallelism.tensor_parallel_degree": "2"}, {})
+
+
+def test_torchtitans_even_load_of_experts_is_refused_with_tensor_parallelism(tmp_path) -> None:
+    (tmp_path / "run.toml").write_text('[model]\nname = "gpt_oss"\nflavor = "tiny"\n')
+    even = {"debug.moe_force_load_balance": "true"}
+
+    load_config(tmp_path / "run.toml", even, {})
+    with pytest.raises(ConfigError, match="moe_force_load_balance = true fails in torchtitan"):
+        load_config(tmp_path / "run.toml", even | {"parallelism.tensor_parallel_degree": "2"}, {})

@@ -1,0 +1,123 @@
+"""What only an accelerator refuses, found before a job waits in a queue.
+
+A CPU trains with other kernels, which have none of these limits. So they hold for a config that asks for accelerators,
+and for any config on a machine that has some.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import partial
+
+from elastic_train.config.errors import EnvironmentProblem
+from elastic_train.config.keys import Problem, setting_text
+from elastic_train.config.model_schema import shape_of
+from elastic_train.config.schema import RunConfig
+
+_SMALLEST_HEAD = 16
+"""Triton, in which flex attention is written, multiplies no narrower matrices."""
+_ROW_MULTIPLE = 8
+"""The grouped matmul of experts takes rows of whole 16 bytes, in bfloat16."""
+_MOST_EXPERTS = 1023
+"""Of one rank: the grouped matmul prepares them in one block of threads."""
+_FLEX_COMPILERS = ("inductor", "aot_eager")
+_CUDA_WITHOUT_RECONFIGURE = re.compile(r"2\.13\.\d+(\+cu\d+)?")
+"""PyPI's build, which names no platform, is for CUDA."""
+
+
+def asks_for_accelerators(config: RunConfig) -> str:
+    """Return the key by which the config asks for accelerators; empty if it may train on CPUs."""
+    scheduler = config.scheduler
+    asks = {
+        "diloco.backend": config.diloco.backend == "nccl",
+        "scheduler.slurm.gpus_per_node": scheduler.kind == "slurm" and scheduler.slurm.gpus_per_node > 0,
+        "scheduler.slurm.gres": scheduler.kind == "slurm" and "gpu" in scheduler.slurm.gres,
+        "scheduler.skypilot.accelerators": scheduler.kind == "skypilot" and bool(scheduler.skypilot.accelerators),
+        "scheduler.kubernetes.resources": scheduler.kind == "kubernetes"
+        and any("gpu" in name for name in scheduler.kubernetes.resources),
+    }
+    return next((key for key, does in asks.items() if does), "")
+
+
+def refused_by_accelerators(config: RunConfig) -> Iterator[Problem]:
+    """Yield the settings with which a rank fails on an accelerator. The degrees must fit the model."""
+    yield from _attention(config)
+    if shape_of(config.model).experts:
+        yield from _experts(config)
+    degrees, orchestrator = config.parallelism, config.orchestrator
+    tensor, on_host = degrees.tensor_parallel_degree, orchestrator.procs_per_replica // orchestrator.hosts_per_replica
+    if degrees.enable_async_tensor_parallel and on_host % tensor:
+        keys = ("parallelism.enable_async_tensor_parallel", "parallelism.tensor_parallel_degree")
+        yield Problem(
+            (*keys, "orchestrator.hosts_per_replica"),
+            f"{setting_text(config, keys[0])} shares memory among the accelerators of one host, but "
+            f"{setting_text(config, keys[1])} does not divide a host's {on_host} ranks: change one of them",
+        )
+
+
+def check_shared_torch(config: RunConfig, version: str) -> None:
+    """Check this environment's torch, if SLURM's hosts will train with it.
+
+    Raises:
+        EnvironmentProblem: their ranks would refuse to start.
+    """
+    scheduler, key = config.scheduler, asks_for_accelerators(config)
+    if scheduler.kind != "slurm" or scheduler.python or scheduler.slurm.container_image or not key:
+        return
+    here = f"the hosts will use this environment's torch {version}"
+    other = "or name the hosts' own environment in scheduler.python"
+    if version.endswith("+cpu"):
+        raise EnvironmentProblem(
+            f"{setting_text(config, key)} asks for accelerators, but {here}: install a build for them, {other}"
+        )
+    if config.diloco.backend == "nccl" and _CUDA_WITHOUT_RECONFIGURE.fullmatch(version):
+        raise EnvironmentProblem(
+            f'diloco.backend = "nccl" needs torch 2.14 or newer with CUDA, but {here}: install that, use "gloo", '
+            f"{other}"
+        )
+
+
+def _attention(config: RunConfig) -> Iterator[Problem]:
+    shape = shape_of(config.model)
+    widths = {"model.head_dim": shape.head_dim}
+    if shape.family == "deepseek_v3":
+        widths = {
+            "model.head_dim + model.qk_rope_head_dim": shape.head_dim + shape.rope_head_dim,
+            "model.v_head_dim": shape.v_head_dim,
+        }
+    for keys, width in widths.items():
+        if width < _SMALLEST_HEAD:
+            yield Problem(
+                (*keys.split(" + "), "model.n_heads", "model.dim"),
+                f"{keys} = {width} is too small for an accelerator's attention: make it {_SMALLEST_HEAD} at least",
+            )
+    compiler = config.compile
+    if compiler.enable and "model" in compiler.components and compiler.backend not in _FLEX_COMPILERS:
+        yield Problem(
+            ("compile.backend",),
+            f"{setting_text(config, 'compile.backend')} cannot compile an accelerator's attention: use "
+            + " or ".join(f'"{name}"' for name in _FLEX_COMPILERS),
+        )
+
+
+def _experts(config: RunConfig) -> Iterator[Problem]:
+    setting = partial(setting_text, config)
+    shape, degrees = shape_of(config.model), config.parallelism
+    needs = "which the experts need on an accelerator"
+    if shape.dim % _ROW_MULTIPLE:
+        yield Problem(("model.dim",), f"model.dim = {shape.dim} is not divisible by {_ROW_MULTIPLE}, {needs}")
+    # Expert parallelism keeps each expert whole.
+    parts = 1 if degrees.expert_parallel_degree > 1 else degrees.tensor_parallel_degree
+    if shape.expert_hidden % (_ROW_MULTIPLE * parts):
+        split = f" with {setting('parallelism.tensor_parallel_degree')}" if parts > 1 else ""
+        yield Problem(
+            ("model.moe_hidden_dim", "parallelism.tensor_parallel_degree"),
+            f"model.moe_hidden_dim = {shape.expert_hidden} is not divisible by {_ROW_MULTIPLE * parts}, {needs}{split}",
+        )
+    if (each := shape.experts // degrees.expert_parallel_degree) > _MOST_EXPERTS:
+        yield Problem(
+            ("model.num_experts", "parallelism.expert_parallel_degree"),
+            f"model.num_experts = {shape.experts} gives a rank {each} experts, and an accelerator computes "
+            f"{_MOST_EXPERTS} at most: raise parallelism.expert_parallel_degree",
+        )

@@ -1,0 +1,90 @@
+"""What only an accelerator refuses is refused before the start, and never on a CPU."""
+
+from pathlib import Path
+
+import pytest
+
+from elastic_train.config import ConfigError, EnvironmentProblem, RunConfig, load_config
+from elastic_train.config.accelerator_limits import check_shared_torch, refused_by_accelerators
+from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.parallelism import lacking
+
+CONFIGS = Path(__file__).parents[3] / "configs"
+EXPERTS = {"model.name": "qwen3", "model.flavor": "tiny_moe"}
+TENSOR = {"orchestrator.procs_per_replica": "2", "parallelism.tensor_parallel_degree": "2"}
+SLURM = {"scheduler.kind": "slurm", "scheduler.slurm.gpus_per_node": "1"}
+ASYNCHRONOUS = TENSOR | {"parallelism.enable_async_tensor_parallel": "true", "compile.enable": "true"}
+
+
+def loaded(flags: dict[str, str]) -> RunConfig:
+    return load_config(CONFIGS / "llama3_tiny.toml", flags, {}).config
+
+
+@pytest.mark.parametrize(
+    ("flags", "reason"),
+    [
+        ({"model.n_heads": "8", "model.n_kv_heads": "8"}, "model.head_dim = 8 is too small"),
+        ({"model.name": "deepseek_v3", "model.v_head_dim": "8"}, "model.v_head_dim = 8 is too small"),
+        ({"model.name": "deepseek_v3", "model.head_dim": "6"}, "qk_rope_head_dim = 14 is too small"),
+        ({"compile.enable": "true", "compile.backend": "eager"}, 'compile.backend = "eager" cannot compile'),
+        (EXPERTS | {"model.dim": "68", "model.head_dim": "16"}, "model.dim = 68 is not divisible by 8"),
+        (EXPERTS | {"model.moe_hidden_dim": "60"}, "model.moe_hidden_dim = 60 is not divisible by 8"),
+        (EXPERTS | TENSOR | {"model.moe_hidden_dim": "24"}, "model.moe_hidden_dim = 24 is not divisible by 16"),
+        (EXPERTS | {"model.num_experts": "1024"}, "gives a rank 1024 experts"),
+    ],
+)
+def test_it_is_refused_only_where_accelerators_train(flags: dict[str, str], reason: str) -> None:
+    config = loaded(flags)
+
+    assert lacking(config, accelerated=False) == ""
+    assert reason in lacking(config, accelerated=True)
+    with pytest.raises(ConfigError, match=reason):
+        loaded(flags | {"diloco.backend": "nccl"})
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"model.name": "deepseek_v3", "model.head_dim": "8"},
+        {"compile.enable": "true", "compile.backend": "eager", "compile.components": '["loss"]'},
+        EXPERTS | TENSOR | {"model.moe_hidden_dim": "24", "parallelism.expert_parallel_degree": "2"},
+        EXPERTS | TENSOR | {"model.num_experts": "1024", "parallelism.expert_parallel_degree": "2"},
+        ASYNCHRONOUS,
+    ],
+)
+def test_what_is_just_inside_the_limits_is_accepted(flags: dict[str, str]) -> None:
+    assert lacking(loaded(flags | {"diloco.backend": "nccl"}), accelerated=True) == ""
+
+
+def test_every_flavor_fits_an_accelerator() -> None:
+    for family, flavors in FLAVORS.items():
+        for flavor in flavors:
+            assert not list(refused_by_accelerators(loaded({"model.name": family, "model.flavor": flavor}))), flavor
+
+
+def test_asynchronous_tensor_parallelism_stays_on_one_host() -> None:
+    with pytest.raises(ConfigError, match="does not divide a host's 1 ranks"):
+        loaded(ASYNCHRONOUS | SLURM | {"orchestrator.hosts_per_replica": "2"})
+
+
+@pytest.mark.parametrize(
+    ("flags", "version", "reason"),
+    [
+        (SLURM, "2.14.1+cpu", "gpus_per_node = 1 asks for accelerators"),
+        (SLURM | {"diloco.backend": "nccl"}, "2.13.0", "needs torch 2.14"),
+        (SLURM | {"diloco.backend": "nccl"}, "2.13.0+cu130", "needs torch 2.14"),
+        (SLURM | {"diloco.backend": "nccl"}, "2.13.0+rocm7.0", ""),
+        (SLURM | {"diloco.backend": "nccl"}, "2.14.1", ""),
+        (SLURM, "2.13.0", ""),
+        (SLURM | {"scheduler.python": "/other/python"}, "2.13.0+cpu", ""),
+        (SLURM | {"scheduler.slurm.container_image": "/train.sif"}, "2.13.0+cpu", ""),
+        ({"scheduler.kind": "slurm"}, "2.13.0+cpu", ""),
+    ],
+)
+def test_the_torch_that_slurms_hosts_share_must_fit(flags: dict[str, str], version: str, reason: str) -> None:
+    config = loaded(flags)
+    if reason:
+        with pytest.raises(EnvironmentProblem, match=reason):
+            check_shared_torch(config, version)
+    else:
+        check_shared_torch(config, version)
