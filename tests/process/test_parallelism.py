@@ -4,11 +4,13 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from elastic_train.observe.invariants import violations
 from scripts.testbed.launched_run import LaunchedRun
+from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
 
 END_S = 240
@@ -47,23 +49,58 @@ MODELS = {
 }
 
 
-@pytest.mark.parametrize(("family", "flavor"), MODELS)
-def test_every_layout_trains_as_one_rank_does(family: str, flavor: str) -> None:
-    layouts, model = MODELS[family, flavor], {"model.name": family, "model.flavor": flavor}
+# The ranks are forks, so the imports may not start the driver.
+RANKS = """
+from elastic_train.device import unasked
+with unasked({}):
+    from tests.support.training_ranks import main
+main()
+"""
+
+
+def trained(
+    layouts: list[tuple[int, dict[str, str]]], machine: SimulatedMachine | None = None
+) -> tuple[list[dict[str, Any]], str]:
+    """What each layout logged, and the end of the ranks' output."""
     done = subprocess.run(
-        [sys.executable, "-m", "tests.support.training_ranks"],
-        input=json.dumps([(ranks, flags | model) for ranks, flags in layouts.values()]),
+        [*(machine.prefix if machine else ()), sys.executable, "-c", RANKS.format(machine is not None)],
+        input=json.dumps(layouts),
         capture_output=True,
         text=True,
         check=False,
     )
     assert done.returncode == 0, done.stderr
+    return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")], done.stderr[-3000:]
 
-    expected, *others = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+
+@pytest.mark.parametrize(("family", "flavor"), MODELS)
+def test_every_layout_trains_as_one_rank_does(family: str, flavor: str) -> None:
+    layouts, model = MODELS[family, flavor], {"model.name": family, "model.flavor": flavor}
+
+    (expected, *others), output = trained([(ranks, flags | model) for ranks, flags in layouts.values()])
+
     assert (len(expected["losses"]), len(expected["evaluated"])) == (3, 1)
     for name, logged in zip(list(layouts)[1:], others, strict=True):
         for figure, values in expected.items():
-            assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {done.stderr[-3000:]}"
+            assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {output}"
+
+
+def test_a_throw_away_step_loads_experts_evenly_and_compiles_what_the_next_steps_need(simulated) -> None:
+    # The routing of Qwen 3 30B-A3B.
+    routed = {"model.name": "qwen3", "model.flavor": "tiny_moe", "model.num_experts": "128", "model.top_k": "8"}
+    # Its attention and its length of sequences are those that only an accelerator has refused.
+    compiled = {"model.name": "gpt_oss", "model.n_layers": "1", "training.seq_len": "60", "compile.enable": "true"}
+
+    (spread,), _ = trained([(2, routed | EXPERTS | {"training.seq_len": "512"})])
+    (traced,), output = trained([(1, compiled)], simulated(trace=True))
+
+    assert len(spread["expert_loads"]) == 2
+    for loads in spread["expert_loads"]:
+        of_ranks = [sum(loads[first : first + 16]) for first in range(0, 128, 16)]
+        assert min(loads) > 0
+        assert max(of_ranks) < 1.25 * sum(loads) / 8
+    # The ranks fail if an inner step compiles.
+    assert len(traced.get("losses", ())) == 3, output
 
 
 RUN = (

@@ -1,7 +1,8 @@
 """The ranks of one replica, which train a few steps in one layout after another: no supervision, no other replicas.
 
 The layouts come as JSON on the standard input, ``[[ranks, flags], ...]``. A line of JSON comes back for each: losses
-and gradient norms of the inner steps, and the loss of an evaluation between them.
+and gradient norms of the inner steps, and the loss of an evaluation between them. Ranks that begin with a joiner's
+throw-away step also give the tokens of each expert in it, and fail if an inner step compiles again.
 """
 
 from __future__ import annotations
@@ -12,14 +13,18 @@ import os
 import sys
 import tempfile
 from collections.abc import Mapping
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (must come before the rest of torchtitan)
+from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
+import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
+from torchtitan.models.common.moe import MoE
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import load_config
@@ -33,32 +38,47 @@ CONFIG = Path(__file__).parents[2] / "configs" / "llama3_tiny.toml"
 STEPS = 3
 
 
-def warm_up_as_a_joiner(trainer: Trainer) -> None:
-    """A throw-away step on weights that are NaN, and then the state of the start: it must leave no trace."""
+def warm_up_as_a_joiner(trainer: Trainer) -> list[list[float]]:
+    """A throw-away step on weights that are NaN, and then the state of the start: it must leave no trace.
+
+    Returns the tokens that this rank sent to each expert, by layer.
+    """
+    layers = [module for part in trainer.model_parts for module in part.modules() if isinstance(module, MoE)]
+    loads: list[list[float]] = []
+    step = trainer.optimizers.step
+
+    def count_and_step() -> None:
+        loads.extend(local(layer.tokens_per_expert_E).tolist() for layer in layers)
+        step()
+
     shards = [local(p.detach()) for part in trainer.model_parts for p in part.parameters()]
     weights = [shard.clone() for shard in shards]
     for shard in shards:
         shard.fill_(float("nan"))
-    throw_away_step(trainer)
+    with mock.patch.object(trainer.optimizers, "step", count_and_step):
+        throw_away_step(trainer)
+    assert all(shard.isnan().all() for shard in shards)
     assert moments(trainer)
     load_moments(trainer, {name: tensor.new_zeros(tensor.shape) for name, tensor in moments(trainer).items()})
     for shard, weight in zip(shards, weights, strict=True):
         shard.copy_(weight)
+    return loads
 
 
 def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: Any) -> None:
     """One rank. The one that logs puts what it logged into ``results``."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks))
-    dist.init_process_group(
-        "gloo", store=dist.FileStore(store, ranks), rank=rank, world_size=ranks, timeout=timedelta(seconds=60)
-    )
+    titan_fixes.DEVICE.module.set_device(rank)
+    meeting, timeout = dist.FileStore(store, ranks), timedelta(seconds=180)
+    dist.init_process_group(titan_fixes.DEVICE.backend, store=meeting, rank=rank, world_size=ranks, timeout=timeout)
     given = {"orchestrator.replicas": "1", "orchestrator.procs_per_replica": str(ranks), "debug.seed": "7"}
     validation = {"validation.enable": "true", "validation.dataset": "stdlib", "validation.steps": "1"}
     config = load_config(CONFIG, given | validation | flags, {}).config
     trainer = Trainer(translate(config, slot=0, run_dir=Path(store).parent))
-    if ranks > 1:
-        warm_up_as_a_joiner(trainer)
-    logged: dict[str, list[float]] = {"losses": [], "grad_norms": [], "evaluated": []}
+    logged: dict[str, list[Any]] = {"losses": [], "grad_norms": [], "evaluated": []}
+    joins = ranks > 1 or config.compile.enable
+    if joins:
+        logged["expert_loads"] = warm_up_as_a_joiner(trainer)
 
     def log(step: int, loss: float, max_loss: float, grad_norm: float, extra_metrics: object = None) -> None:
         logged["losses"].append(loss)
@@ -70,7 +90,8 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     batches = trainer.batch_generator(trainer.dataloader)
     for step in range(1, STEPS + 1):
         trainer.step = step
-        trainer.train_step(batches)
+        with torch.compiler.set_stance("fail_on_recompile") if joins else nullcontext():
+            trainer.train_step(batches)
         if step == STEPS - 1:
             trainer.validator.validate(trainer.model_parts, step)
             for part in trainer.model_parts:
@@ -101,7 +122,3 @@ def main() -> None:
                 process.join()
             failed = [process.exitcode for process in processes if process.exitcode]
             sys.stdout.write(json.dumps({"failed": failed} if failed else results.get()) + "\n")
-
-
-if __name__ == "__main__":
-    main()

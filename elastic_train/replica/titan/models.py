@@ -12,8 +12,9 @@ import dataclasses
 import inspect
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -26,6 +27,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.models.common.moe import TokenChoiceTopKRouter
 from torchtitan.models.common.param_init import skip_param_init
 from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.protocols.module import Module
@@ -109,6 +111,29 @@ def leave_unset(model: nn.Module) -> None:
     That takes no time, and a parameter that is forgotten cannot train unnoticed.
     """
     _set_initialisers(model, lambda *_: _fill_with_nan)
+
+
+@contextmanager
+def routing_evenly(parts: Sequence[nn.Module]) -> Iterator[None]:
+    """Give a model weights that spread different tokens evenly over its experts, and NaN afterwards.
+
+    Only embeddings and routers are drawn. The layers add nothing, so each router sees the random embeddings.
+    """
+    for part in parts:
+        for parameter in part.parameters():
+            local(parameter.detach()).zero_()
+        for path, module in part.named_modules():
+            if isinstance(module, nn.RMSNorm):
+                local(module.weight.detach()).fill_(1.0)
+            elif isinstance(module, nn.Embedding | TokenChoiceTopKRouter):
+                weight = module.weight if isinstance(module, nn.Embedding) else module.gate.weight
+                # Scores of about 1: larger ones would saturate and tie.
+                distribution = Normal(mean=0.0, std=weight.shape[1] ** -0.5)
+                _fill_by_place(distribution, (0, xxhash.xxh3_64_intdigest(path.encode())), weight)
+    yield
+    for part in parts:
+        for parameter in part.parameters():
+            _fill_with_nan(parameter)
 
 
 def normal_part(distribution: Normal, key: Sequence[int], offset: Sequence[int], size: Sequence[int]) -> np.ndarray:

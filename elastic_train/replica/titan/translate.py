@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from elastic_train import titan_fixes  # isort: skip  (must come before the rest of torchtitan)
 
-import csv
 import dataclasses
 import logging
 from pathlib import Path
 from typing import Any
 
-from torch.distributed.pipelining.schedules import _Action, _validate_schedule
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
 from torchtitan.components.validate import Validator
@@ -26,7 +24,7 @@ from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunCon
 from elastic_train.config.derived import loss_chunks
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
-from elastic_train.config.parallelism import lacking, microbatches, schedule_name, stage_count, stages
+from elastic_train.config.parallelism import lacking, schedule_name, stages
 from elastic_train.data.corpus import tokenizer_folder
 from elastic_train.data.loader import held_out_loader, training_loader
 from elastic_train.data.preparation import ensure_tokenizer
@@ -64,10 +62,10 @@ def translate(
     Raises:
         ConfigError: this rank's device does not support a setting.
     """
-    spec = model_spec(shape_of(config.model), seed=(config.debug.seed or 0) if new_weights else None)
     training, parallelism, on_cpu = config.training, config.parallelism, titan_fixes.DEVICE.kind == "cpu"
     if problem := lacking(config, accelerated=not on_cpu):
         raise ConfigError(problem)
+    spec = model_spec(shape_of(config.model), seed=(config.debug.seed or 0) if new_weights else None)
     if on_cpu and training.mixed_precision_param != "float32":
         logger.info("training in float32: bfloat16 has no fast kernels on a CPU")
     loss = CrossEntropyLoss.Config(global_vocab_size=spec.model.vocab_size)
@@ -144,36 +142,14 @@ def _parallelism(config: RunConfig) -> ParallelismConfig:
     settings = {key: value for key, value in _fields(ours).items() if key in known}
     settings["context_parallel_load_balancer"] = ours.context_parallel_load_balancer or None
     if ours.pipeline_parallel_degree > 1:
-        if ours.pipeline_parallel_schedule_csv:
-            check_schedule_file(config)
+        from elastic_train.replica.titan.pipelines import prepare_pipeline
+
+        prepare_pipeline(config)
         # torchtitan looks for some schedules by their exact names.
         settings["pipeline_parallel_schedule"] = schedule_name(config)
         if ours.module_fqns_per_model_part is not None:
             settings["module_fqns_per_model_part"] = stages(config)
     return ParallelismConfig(**settings, spmd_backend="partial_dtensor")
-
-
-def check_schedule_file(config: RunConfig) -> None:
-    """Check the pipeline schedule's CSV file before a model is built for it.
-
-    Raises:
-        ConfigError: the file cannot be read, or has no schedule for this pipeline.
-    """
-    path = Path(config.parallelism.pipeline_parallel_schedule_csv)
-    ranks, stages, count = config.parallelism.pipeline_parallel_degree, stage_count(config), microbatches(config)
-    try:
-        with path.open(newline="", encoding="utf-8-sig") as file:
-            actions = {rank: [_Action.from_str(cell) for cell in row] for rank, row in enumerate(csv.reader(file))}
-        places = _validate_schedule(actions, ranks, stages, count)
-        strays = [stage for stage, rank in places.items() if rank != stage % ranks]
-        if strays:
-            raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
-    except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
-        reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        raise ConfigError(
-            f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '
-            f"{stages} stages on {ranks} ranks ({reason})"
-        ) from error
 
 
 def _of_replica(file: str | None, slot: int) -> str | None:

@@ -1,0 +1,101 @@
+"""Patches and checks for pipelines. They use private parts of torch, so only a run with a pipeline imports them."""
+
+from __future__ import annotations
+
+import csv
+import functools
+import inspect
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from torch.distributed.pipelining import schedules, stage
+
+from elastic_train.config import ConfigError, RunConfig
+from elastic_train.config.parallelism import SCHEDULES, microbatches, schedule_name, stage_count
+
+
+def prepare_pipeline(config: RunConfig) -> None:
+    """Patch what this config's pipeline needs, before a model is built for it.
+
+    Raises:
+        ConfigError: the schedule's file cannot be read, or has no schedule for this pipeline.
+    """
+    if config.parallelism.pipeline_parallel_schedule_csv:
+        _check_schedule_file(config)
+    _accept_microbatches()
+    if SCHEDULES[schedule_name(config)].turns and config.validation.enable:
+        _evaluate_in_a_v()
+
+
+@functools.cache
+def _accept_microbatches() -> None:
+    kinds: tuple[Any, ...] = (schedules.PipelineScheduleSingle, schedules.PipelineScheduleMulti)
+    for kind in kinds:
+        if "arg_mbs" not in inspect.signature(kind.step).parameters:
+            kind.step = _takes_microbatches(kind.step)
+
+
+@functools.cache
+def _evaluate_in_a_v() -> None:
+    """Schedules in which a rank has neighbouring stages cannot evaluate without this."""
+    base: Any = stage._PipelineStageBase
+    base.get_local_bwd_output = _only_with_backward(base.get_local_bwd_output)
+    base.set_local_bwd_input = _only_with_backward(base.set_local_bwd_input)
+
+
+def _takes_microbatches(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a schedule's ``step`` to accept a batch that is already split, as torch does from 2.14 on."""
+
+    @functools.wraps(step)
+    def stepped(
+        schedule: Any,
+        *args: Any,
+        arg_mbs: list[Any] | None = None,
+        kwarg_mbs: list[Any] | None = None,
+        target_mbs: list[Any] | None = None,
+        losses: list[Any] | None = None,
+        return_outputs: bool = True,
+        loss_kwargs: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        if kwarg_mbs is None:
+            return step(
+                schedule, *args, losses=losses, return_outputs=return_outputs, loss_kwargs=loss_kwargs, **kwargs
+            )
+        for own in [schedule._stage] if isinstance(schedule, schedules.PipelineScheduleSingle) else schedule._stages:
+            own.has_backward = schedule._has_backward
+            own.clear_runtime_states()
+        schedule._step_microbatches(arg_mbs, kwarg_mbs, target_mbs, losses, return_outputs, loss_kwargs=loss_kwargs)
+        return None
+
+    return stepped
+
+
+def _only_with_backward(pass_on: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method that passes gradients between local stages, to skip it in evaluations, which have none."""
+
+    @functools.wraps(pass_on)
+    def passed_on(own: Any, *args: Any) -> Any:
+        return pass_on(own, *args) if own.has_backward else None
+
+    return passed_on
+
+
+def _check_schedule_file(config: RunConfig) -> None:
+    path = Path(config.parallelism.pipeline_parallel_schedule_csv)
+    ranks, stages, count = config.parallelism.pipeline_parallel_degree, stage_count(config), microbatches(config)
+    try:
+        with path.open(newline="", encoding="utf-8-sig") as file:
+            rows = list(csv.reader(file))
+        actions = {rank: [schedules._Action.from_str(cell) for cell in row] for rank, row in enumerate(rows)}
+        places = schedules._validate_schedule(actions, ranks, stages, count)
+        strays = [number for number, rank in places.items() if rank != number % ranks]
+        if strays:
+            raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
+    except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        raise ConfigError(
+            f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '
+            f"{stages} stages on {ranks} ranks ({reason})"
+        ) from error
