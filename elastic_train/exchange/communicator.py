@@ -18,6 +18,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, AllToAllOptions
 
+from elastic_train.exchange.store import connect_store
+
 _UNUSED_TAG = 1 << 20
 """No message has this tag or a higher one."""
 _INSTANT = timedelta(milliseconds=1)
@@ -53,11 +55,7 @@ class Setup:
     def store(self, name: str, timeout_s: float) -> dist.Store:
         """Connect to the part of the store that belongs to one library."""
         place, _, prefix = self.address.partition("/")
-        host, _, port = place.rpartition(":")
-        client = dist.TCPStore(
-            host.strip("[]"), int(port), wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
-        )
-        return dist.PrefixStore(f"{prefix}/{name}", client)
+        return dist.PrefixStore(f"{prefix}/{name}", connect_store(place, timeout_s))
 
 
 class Collective(StrEnum):

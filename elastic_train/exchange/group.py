@@ -27,8 +27,6 @@ from elastic_train.exchange.libraries import with_spare
 from elastic_train.exchange.prepared import PreparedGroups
 from elastic_train.exchange.session import Pending, Session
 
-__all__ = ["Ended", "Group", "Pending", "none_ended"]
-
 _HOST = torch.device("cpu")
 _MOST_CHECKS = 200_000
 """Checks for closed connections in one set-up: 20 MB, after two hours or more of waiting in operations."""

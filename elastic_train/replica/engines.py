@@ -27,12 +27,14 @@ from elastic_train.data.position import PositionTable
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
+from elastic_train.diloco.next_groups import NextGroups
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.peers import EngineSettings, Transfers
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.store import open_store
+from elastic_train.lighthouse.members import JoinStage
 from elastic_train.lighthouse.outage import OutageLogger
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.shared_memory import open_memory
@@ -86,7 +88,19 @@ def make_peer_group(trainer: RankTrainer) -> Group:
     if config.diloco.engine == "torchft":
         # This engine's replicas do not register, so the registry cannot see that one has returned.
         return make_group(config.diloco, titan_fixes.DEVICE, trainer.device)
-    return make_group(config.diloco, titan_fixes.DEVICE, trainer.device, _registry_of(trainer).vacant)
+    group = make_group(config.diloco, titan_fixes.DEVICE, trainer.device, _registry_of(trainer).vacant)
+    if trainer.incarnation.joining:
+        # Its group then connects beside the throw-away step and the transfer.
+        _next_groups_of(trainer, group).enter(JoinStage.BUILDING)
+    return group
+
+
+@lru_cache(maxsize=1)
+def _next_groups_of(trainer: RankTrainer, group: Group) -> NextGroups:
+    """Return this process's one preparer of groups."""
+    incarnation = trainer.incarnation
+    member = incarnation.slot, incarnation.number
+    return NextGroups(group.prepared, _registry_of(trainer), member=member, rank=trainer.rank, host=incarnation.host)
 
 
 def _registry_of(trainer: RankTrainer) -> RegistryClient:
@@ -223,6 +237,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         memory=memory,
         recent=None if trainer.restored is None else trainer.restored.recent,
         registry=_registry_of(trainer),
+        next_groups=_next_groups_of(trainer, group),
     )
 
 
@@ -256,6 +271,7 @@ def _make_quorum_request(
             timeout_s=config.diloco.connect_timeout_s,
             run=address.run,
             own_store=store,
+            prepared=group.prepared,
         ),
         heartbeat.stop,
     )
