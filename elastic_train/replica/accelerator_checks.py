@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 
 from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.device import Device
 
 FREE_WITHIN_S = 30.0
@@ -31,19 +32,12 @@ def require_accelerator(config: RunConfig, device: Device, environ: Mapping[str,
 
 
 def _required_by(config: RunConfig, environ: Mapping[str, str]) -> str:
-    scheduler = config.scheduler
-    asks = {
-        "diloco.backend": config.diloco.backend == "nccl",
-        "scheduler.slurm.gpus_per_node": scheduler.kind == "slurm" and scheduler.slurm.gpus_per_node > 0,
-        "scheduler.slurm.gres": scheduler.kind == "slurm" and "gpu" in scheduler.slurm.gres,
-        "scheduler.skypilot.accelerators": scheduler.kind == "skypilot" and bool(scheduler.skypilot.accelerators),
-        "scheduler.kubernetes.resources": scheduler.kind == "kubernetes"
-        and any("gpu" in name for name in scheduler.kubernetes.resources),
-    }
+    if key := asks_for_accelerators(config):
+        return key
     # The launcher sets the variable when the kernel shows accelerators that this build of torch is made for.
-    for variable, build in (("CUDA_VISIBLE_DEVICES", torch.version.cuda), ("HIP_VISIBLE_DEVICES", torch.version.hip)):
-        asks[variable] = bool(build) and environ.get(variable, "").strip() not in ("", "-1")
-    return next((source for source, does in asks.items() if does), "")
+    builds = {"CUDA_VISIBLE_DEVICES": torch.version.cuda, "HIP_VISIBLE_DEVICES": torch.version.hip}
+    named = (variable for variable, build in builds.items() if build)
+    return next((variable for variable in named if environ.get(variable, "").strip() not in ("", "-1")), "")
 
 
 def rounding_of(config: DilocoConfig, device: Device) -> str:

@@ -32,9 +32,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from importlib.metadata import version
 from pathlib import Path
 
 from elastic_train.config import RunConfig
+from elastic_train.config.accelerator_limits import check_shared_torch
 from elastic_train.config.derived import save_s
 from elastic_train.orchestrator.scheduler import slurm_commands
 from elastic_train.orchestrator.scheduler.interface import Allocation, Host, Scheduler
@@ -73,11 +75,12 @@ def make_scheduler(config: RunConfig, logs: Path, note: Callable[[str], object])
 def check_scheduler(config: RunConfig) -> None:
     """
     Raises:
-        EnvironmentProblem: the scheduler's tools are missing or do not work.
+        EnvironmentProblem: the scheduler's tools are missing or do not work, or its hosts would get an unfit torch.
     """
     match config.scheduler.kind:
         case "slurm":
             slurm_commands.check()
+            check_shared_torch(config, version("torch"))
         case "kubernetes":
             from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 
