@@ -30,6 +30,7 @@
 - ``lineage``: the run that owns a checkpoint folder, and the runs that led to a checkpoint
 - ``timeline``: where a replica's time goes, and the time left
 - ``device``: access to the CPU or accelerator
+- ``host_kernels``: the outer sync's fused loops over host memory
 - ``titan_fixes``: patches torchtitan for the installed torch and device; import it first
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints

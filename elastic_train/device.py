@@ -20,9 +20,6 @@ from elastic_train.machine_limits import usable_memory
 
 Kind = Literal["cpu", "cuda", "rocm"]
 
-_CACHED_NUMEL = 1 << 19
-"""Elements per thread. With smaller pieces, Python's overhead outweighs the cache's gain."""
-
 
 @dataclass(frozen=True)
 class Device:
@@ -112,16 +109,6 @@ def page_lock(address: int, size: int) -> None:
 def page_unlock(address: int) -> None:
     """Undo ``page_lock``, before the memory is unmapped."""
     torch.cuda.cudart().cudaHostUnregister(address)  # type: ignore[no-untyped-call]
-
-
-def cache_spans(tensor: torch.Tensor) -> list[slice]:
-    """Cut a flat float32 tensor so that each piece stays in the cores' caches through a chain of operations.
-
-    An accelerator takes it whole.
-    """
-    numel = tensor.numel()
-    size = _CACHED_NUMEL * torch.get_num_threads() if tensor.is_cpu else max(numel, 1)
-    return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
 
 
 def new_stream(device: torch.device) -> torch.cuda.Stream | None:

@@ -13,11 +13,11 @@ import click
 from rich.table import Table
 
 from elastic_train.machine_limits import usable_cores, usable_memory
-from elastic_train.tools.planning.traffic import Rates, sent_bytes, sync_seconds
+from elastic_train.tools.planning.traffic import Rates, sync_seconds
 from scripts.testbed.command_line import CONTEXT, FAILED, JSON, PASSED, main, show_table
 
 if TYPE_CHECKING:
-    from scripts.benchmarks.sync_replica import Replicas, TimedSync
+    from scripts.benchmarks.sync_replica import Replicas, TimedSync, Way
 
 MIB = 1 << 20
 
@@ -60,6 +60,14 @@ _MARGIN_BYTES = 1 << 30
     help=f"Syncs over which memory must not grow, of a small model; more than {_LONG_FIRST}, or 0 for none.",
 )
 @click.option("--only_long", is_flag=True, help="Run only the memory check of --long_syncs.")
+@click.option(
+    "--connection_mbit",
+    default=1000,
+    show_default=True,
+    type=click.IntRange(min=0, max=16_000),
+    metavar="N",
+    help="The limit of each connection, when one is compared with four; 0 leaves that out.",
+)
 @JSON
 def bench_sync(
     millions: tuple[float, ...],
@@ -68,6 +76,7 @@ def bench_sync(
     bucket_mb: int,
     long_syncs: int,
     only_long: bool,
+    connection_mbit: int,
     as_json: bool,
 ) -> int:
     """Measure the data part of outer syncs: pseudo-gradient, exchange, outer step, hash, new parameters. Each replica
@@ -94,8 +103,10 @@ def bench_sync(
     With --json the last line has: cases (each with millions, replicas, methods, growth_mib), long (null if left out),
     rounds, bucket_mb, cores, load (of the machine before, 1 minute), failed (why the figures cannot be trusted, empty
     if they can), rates.
-    It ends with two figures of the largest case with two replicas: ratio (a sync without compression
-    against plain sockets that carry its bytes each way at once, plain_s of the case) and int8_ratio (against none).
+    connections_ratio is a sync of the smallest model over four limited connections against one.
+    It ends with three figures of the largest case with two replicas: ratio (a sync without compression against plain
+    sockets that carry its bytes each way at once, plain_s of the case), int8_ratio (against none) and torchft_ratio
+    (against torchft's DiLoCo, torchft_s of the case, which runs right after it in processes of its own).
 
     Exit code 0: measured; 1: a case failed, or memory grew; 2: wrong use; 130: interrupted.
     """
@@ -130,6 +141,14 @@ def bench_sync(
             figures["failed"] += grown(name, figures["long"]["growth_mib"], _LONG_BUCKET_BYTES)
         except (ReplicaFailed, MemoryError) as error:
             figures["failed"].append(f"{name}: {error}")
+    figures["connections_ratio"] = None
+    if connection_mbit and not only_long:
+        try:
+            figures["connections_ratio"] = connections_ratio(
+                round(min(millions) * 1e6), rounds, bucket_mb * MIB, connection_mbit
+            )
+        except (ReplicaFailed, MemoryError) as error:
+            figures["failed"].append(f"limited connections: {error}")
     figures["rates"] = None
     if pairs := [case for case in figures["cases"] if case["replicas"] == 2]:
         rates = rates_of(pairs[len(pairs) // 2]["stages_ns"])
@@ -150,7 +169,7 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
         ReplicaFailed: a replica failed.
         MemoryError: not enough free memory.
     """
-    from scripts.benchmarks.sync_replica import METHODS
+    from scripts.benchmarks.sync_replica import METHODS, Way
 
     with _replicas(count, numel, bucket_bytes) as replicas:
         errors = {method: replicas.check(method) for method in METHODS}
@@ -162,23 +181,42 @@ def measure(numel: int, count: int, rounds: int, bucket_bytes: int) -> dict[str,
             stages += replicas.stages()
             for method in in_turn(METHODS, turn):
                 syncs[method].append(replicas.sync(method))
+    with _replicas(count, numel, bucket_bytes, Way(by_torchft=True)) as replicas:
+        torchft_s = [replicas.torchft_s() for _ in range(rounds + 1)][1:]
     measured = [sync for method in METHODS for sync in syncs[method]]
     return {
         "plain_s": statistics.median(plain_s),
+        "torchft_s": statistics.median(torchft_s),
         "stages_ns": {stage: round(statistics.median(row[stage] for row in stages), 2) for stage in stages[0]},
         "methods": compare({method: method_figures(syncs[method], errors[method]) for method in METHODS}),
         "growth_mib": growth([[s.peak_rss for s in sync] for sync in (*warm, *measured)], since=len(warm) - 1),
     }
 
 
+def connections_ratio(numel: int, rounds: int, bucket_bytes: int, mbit: int) -> float:
+    """Return the time of two replicas' sync over four connections against one, if each carries at most ``mbit``."""
+    from scripts.benchmarks.sync_replica import Way
+
+    seconds = []
+    for connections in (1, 4):
+        with _replicas(2, numel, bucket_bytes, Way(connections=connections, connection_mbit=mbit)) as replicas:
+            syncs = [replicas.sync("none") for _ in range(rounds + 1)][1:]
+        seconds.append(statistics.median(max(sync.seconds for sync in one) for one in syncs))
+    return round(seconds[1] / seconds[0], 2)
+
+
 def rates_of(stages_ns: Mapping[str, float]) -> Rates:
-    """Split the reductions of two replicas into the shares of gloo and of the codec."""
+    """Return the dry run's rates. A codec's is what it adds to the first and the last stage."""
     from scripts.benchmarks.sync_replica import METHODS
 
-    took = dict(stages_ns)
-    gloo = took["none"]
-    codecs = {method: round(took.pop(method) - gloo * sent_bytes(method, 2) / 4, 2) for method in METHODS}
-    return Rates(gloo=gloo, codecs=codecs, **took)
+    work = {method: stages_ns[f"fill {method}"] + stages_ns[f"step {method}"] for method in METHODS}
+    return Rates(
+        pseudo_gradient=stages_ns["fill none"],
+        gloo=stages_ns["exchange none"],
+        codecs={method: round(max(work[method] - work["none"], 0.0), 2) for method in METHODS},
+        outer_step=stages_ns["step none"],
+        new_parameters=stages_ns["new_parameters"],
+    )
 
 
 def predict(cases: Sequence[Mapping[str, Any]], rates: Rates, cores: int) -> None:
@@ -196,11 +234,12 @@ def headline(cases: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
     """Return the ratios of the largest case with two replicas; None without one."""
     case = max((case for case in cases if case["replicas"] == 2), key=lambda case: case["millions"], default=None)
     if case is None:
-        return {"ratio": None, "int8_ratio": None}
+        return {"ratio": None, "int8_ratio": None, "torchft_ratio": None}
     methods = case["methods"]
     return {
         "ratio": round(methods["none"]["seconds"] / case["plain_s"], 2),
         "int8_ratio": methods["int8"]["seconds_ratio"],
+        "torchft_ratio": round(methods["none"]["seconds"] / case["torchft_s"], 2),
     }
 
 
@@ -272,13 +311,13 @@ def grown(name: str, growth_mib: float, bucket_bytes: int) -> list[str]:
     return [f"{name}: a process grew by {growth_mib:.0f} MiB"]
 
 
-def _replicas(count: int, numel: int, bucket_bytes: int) -> Replicas:
+def _replicas(count: int, numel: int, bucket_bytes: int, way: Way | None = None) -> Replicas:
     from scripts.benchmarks.sync_replica import Replicas, needed_bytes
 
     needed, free = needed_bytes(numel, count, bucket_bytes), usable_memory().available
     if needed + _MARGIN_BYTES > free:
         raise MemoryError(f"not measured: it takes {needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free")
-    return Replicas(count, numel, bucket_bytes)
+    return Replicas(count, numel, bucket_bytes, way)
 
 
 def _show(figures: Mapping[str, Any]) -> None:
@@ -309,7 +348,12 @@ def _show(figures: Mapping[str, Any]) -> None:
             table.add_section()
         show_table(table)
     if figures["ratio"] is not None:
-        click.echo(f"The largest sync of two replicas takes {figures['ratio']:.2f} times as long as plain sockets.")
+        click.echo(
+            f"The largest sync of two replicas takes {figures['ratio']:.2f} times as long as plain sockets, and "
+            f"{figures['torchft_ratio']:.2f} times as long as torchft's DiLoCo."
+        )
+    if figures["connections_ratio"] is not None:
+        click.echo(f"Over four limited connections a sync takes {figures['connections_ratio']:.2f} times that of one.")
     if figures["rates"] is not None:
         ratios = [row["estimate_ratio"] for case in figures["cases"] for row in case["methods"].values()]
         click.echo(f"Nanoseconds a parameter: {json.dumps(figures['rates'])}")

@@ -9,10 +9,12 @@
 - ``quorum``: requests a quorum and waits for it
 - ``next_groups``: predicts the next quorum, and connects its group in advance
 - ``attempt``: one attempt, from the quorum to the candidate for the next anchor
+- ``buckets``: the three stages through which a fragment passes, bucket by bucket
 - ``votes_and_weights``: pure decisions: participants, votes, weights, step quotas
 - ``recent_syncs``: the usual size of an update and the usual loss, from the last syncs
 - ``sync_alerts``: reports a spike of the loss, and updates that are large on all participants
 - ``reduce``: collectives between replicas, the weighted mean, error feedback
+- ``arithmetic``: encoding, sum and outer step with the same bits on every device, and a probe of them
 - ``compress``: codecs for pseudo-gradients
 - ``model_tensors``: the tensors that replicas keep equal: parameters and persistent buffers
 - ``outer_state``: fragments, anchor and momentum

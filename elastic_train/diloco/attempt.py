@@ -2,27 +2,22 @@
 
 An attempt exchanges data only with peers, never within the replica, so it can overlap with inner steps. It records
 errors in its result, and never changes parameters, anchor or momentum.
-
-The data passes through a pipeline of three stages. While one bucket is reduced, the next is filled with its
-pseudo-gradient. The previous one gets its outer step, finite check and hash on the anchor's device. The first sync
-allocates all buffers.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import cache
 
 import torch
 
-from elastic_train.device import cache_spans, new_stream, side_stream
+from elastic_train.device import side_stream
+from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.engine import FaultHook, IncompatibleReplica
-from elastic_train.diloco.outer_optimizer import PLAIN_MEAN, OuterOptimizer
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
@@ -34,16 +29,9 @@ from elastic_train.diloco.votes_and_weights import (
     classify,
     excess,
 )
-from elastic_train.peer_ckpt.shards import BLOCK_BYTES, combine
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 
 logger = logging.getLogger(__name__)
-
-Stage = Callable[[torch.Tensor, int], None]
-"""Works on a bucket, float32 ``[n]``, given its offset in the fragment."""
-
-_BUFFERS = 3
-_BLOCK = BLOCK_BYTES // 4
 
 
 class LiveMemberMissing(RuntimeError):
@@ -147,11 +135,10 @@ class AttemptRunner:
         self._quorum = quorum
         self._count = count
         self._wire = wire
-        self._reducer = reducer
         self._outer = outer
         self._fragments = fragments
         self._weighting = weighting
-        self._bucket_numel = max(bucket_bytes // 4, 1)
+        self._averager = Averager(reducer, bucket_bytes)
         self._at_point = at_point
         self._guard = guard
         self._on_quorum = on_quorum
@@ -189,8 +176,8 @@ class AttemptRunner:
         if mine.row.slot in foreign:
             raise IncompatibleReplica(
                 f"replica {mine.row.slot} has another config or other parameter shapes than most of its peers "
-                f"({sorted({row.slot for row in attempted.rows} - set(foreign))}), or another kind of device or "
-                "version of torch (see its log): start all replicas from one config and one installation"
+                f"({sorted({row.slot for row in attempted.rows} - set(foreign))}), or its device rounds otherwise "
+                "or has another NCCL (compare `arithmetic` in the ranks' logs): start all replicas from one config"
             )
         if foreign:
             raise RuntimeError(f"replicas {foreign} run another config or model and are kept out")
@@ -206,120 +193,19 @@ class AttemptRunner:
         total = mine.progress.clone() if counts else torch.zeros_like(mine.progress)
         self._wire.all_reduce(total, metadata=True)
         attempted.progress = total
-        writer = CandidateWriter(self._outer.after(attempted.newest // len(self._fragments)), fragment)
-
-        def fill(bucket: torch.Tensor, start: int) -> None:
-            if not counts:
-                bucket.zero_()
-            elif mine.stored is not None:
-                bucket.copy_(mine.stored[start : start + bucket.numel()])
-            else:
-                fragment.pseudo_gradient(bucket, start)
-
-        def reduce(bucket: torch.Tensor, start: int) -> None:
-            self._reducer.reduce(bucket, weights, feedback=feedback, at=start)
-            if start == 0:
-                self._at_point("reduce")
-
-        step = writer.step if counts else lambda bucket, start: None
-        run_stages(self._wire, fragment, self._bucket_numel, fill, reduce, step)
-        if fragment.buffers_start == 0:
-            self._at_point("reduce")
-        if (start := fragment.buffers_start) < fragment.numel:
-            # Every rank holds the buffers whole. Reduced apart and uncompressed, they get the same bits on all ranks.
-            bucket = self._wire.buffer("model buffers", fragment.numel - start, torch.float32)
-            fill(bucket, start)
-            Reducer(self._wire, None).reduce(bucket, weights)
-            step(bucket, start)
-        if not writer.is_finite:
+        candidate = self._averager.run(
+            fragment,
+            self._outer.after(attempted.newest // len(self._fragments)) if counts else None,
+            weights,
+            stored=mine.stored,
+            feedback=feedback,
+            after_first=lambda: self._at_point("reduce"),
+        )
+        if not candidate.is_finite:
             # This replica or a peer reported finite data, and then sent non-finite data.
             raise NonFiniteMean("the average of the pseudo-gradients is not finite")
         if counts:
-            attempted.candidate = writer.hash
-
-
-def run_stages(
-    wire: PeerGroup, fragment: FlatFragment, bucket_numel: int, fill: Stage, reduce: Stage, step: Stage
-) -> None:
-    """Pass a fragment's parameters through the stages. ``reduce`` runs in this thread. No stage outlives this call."""
-    numel = fragment.buffers_start
-    starts = range(0, numel, bucket_numel)
-    size = min(bucket_numel, numel)
-    ring = [wire.buffer(f"bucket {number}", size, torch.float32) for number in range(min(_BUFFERS, len(starts)))]
-    if len(starts) <= 1:
-        for stage in (fill, reduce, step) if ring else ():
-            stage(ring[0], 0)
-        return
-    places = (wire.device, fragment.committed.anchor.device, fragment.parameter_device)
-    device = next((place for place in places if place.type != "cpu"), wire.device)
-    if device.type != "cpu":
-        torch.cuda.current_stream(device).synchronize()
-
-    def run(stage: Stage, number: int, after: Future[None] | None = None) -> None:
-        if after is not None:
-            after.result()
-        with side_stream(device, after_main=False, stream=streams[stage]):
-            stage(ring[number % _BUFFERS][: numel - starts[number]], starts[number])
-
-    streams = dict(zip((fill, reduce, step), _streams(device), strict=True))
-    with ThreadPoolExecutor(1, "sync_fill") as filler, ThreadPoolExecutor(1, "sync_step") as stepper:
-        filled = [filler.submit(run, fill, number) for number in range(len(ring))]
-        stepped = []
-        for number in range(len(starts)):
-            run(reduce, number, filled[number])
-            stepped.append(stepper.submit(run, step, number))
-            if number + _BUFFERS < len(starts):
-                filled.append(filler.submit(run, fill, number + _BUFFERS, stepped[number]))
-        for each in stepped:
-            each.result()
-
-
-@cache
-def _streams(device: torch.device) -> list[torch.cuda.Stream | None]:
-    """Return one stream per stage, the same in every sync. torch caches freed memory per stream."""
-    return [new_stream(device) for _ in range(_BUFFERS)]
-
-
-class CandidateWriter:
-    """The last stage: writes a fragment's candidate from the buckets of the mean, which come in order.
-
-    A bucket holds either parameters or buffers.
-    """
-
-    def __init__(self, outer: OuterOptimizer, fragment: FlatFragment) -> None:
-        self._outer = outer
-        self._committed, self._candidate = fragment.committed, fragment.candidate
-        self._numel, self._buffers_start = fragment.numel, fragment.buffers_start
-        self._hashes: list[int] = []
-        self._hashed = 0
-        self.is_finite = True
-
-    @property
-    def hash(self) -> int:
-        """``OuterState.hash`` of the candidate, valid after the last bucket."""
-        return combine(self._hashes)
-
-    def step(self, bucket: torch.Tensor, start: int) -> None:
-        for span in cache_spans(self._candidate.anchor[start : start + bucket.numel()]):
-            self._step(bucket[span], start + span.start)
-
-    def _step(self, mean: torch.Tensor, start: int) -> None:
-        span = slice(start, start + mean.numel())
-        anchor, momentum = self._candidate.anchor[span], self._candidate.momentum[span]
-        outer = self._outer if start < self._buffers_start else PLAIN_MEAN
-        outer.step(
-            mean if mean.device == anchor.device else anchor.copy_(mean),
-            self._committed.anchor[span],
-            self._committed.momentum[span],
-            anchor_out=anchor,
-            momentum_out=momentum,
-        )
-        # A momentum that is not finite shows in the anchor.
-        self.is_finite &= math.isfinite(anchor.sum())
-        whole = span.stop if span.stop == self._numel else span.stop - span.stop % _BLOCK
-        if whole > self._hashed:
-            self._hashes += self._candidate.hashes(slice(self._hashed, whole))
-            self._hashed = whole
+            attempted.candidate = candidate.hash
 
 
 class StoredGradient:
@@ -361,7 +247,11 @@ class BackgroundAttempt:
 
     _POLL_S = 0.05
 
-    def __init__(self, quorum: QuorumRequest, wire: PeerGroup, attempt: Callable[[], AttemptResult]) -> None:
+    def __init__(
+        self, quorum: QuorumRequest, wire: PeerGroup, attempt: Callable[[], AttemptResult], device: torch.device
+    ) -> None:
+        """The thread selects ``device``. Otherwise it would page-lock memory through the first accelerator."""
+        self._device = device
         self._quorum = quorum
         self._wire = wire
         self._attempt = attempt
@@ -405,7 +295,7 @@ class BackgroundAttempt:
                 if self._cancelled.is_set():
                     return
                 self.began = True
-            with side_stream(self._wire.device):
+            with side_stream(self._device):
                 self._attempted = self._attempt()
         except BaseException as error:
             self._error = error

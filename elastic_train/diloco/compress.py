@@ -11,11 +11,9 @@ from abc import ABC, abstractmethod
 
 import torch
 
-from elastic_train.device import cache_spans
+from elastic_train import host_kernels
 
-BLOCK = 128
-"""Numbers that share one scale. Offsets that are multiples of it fall between encoded bytes for every codec."""
-
+BLOCK = host_kernels.BLOCK
 _ALIGNMENT = 4
 
 
@@ -37,6 +35,8 @@ class Codec(ABC):
     """Encodes flat float32 tensors of any size, on any device. Not thread-safe."""
 
     name: str
+    kernel_bits: int | None = None
+    """Bits a number, if ``host_kernels`` has this format. In host memory a sync then uses those, not the methods."""
 
     @abstractmethod
     def encoded_size(self, numel: int) -> int:
@@ -66,10 +66,32 @@ class Codec(ABC):
         self.decode(encoded[: self.encoded_size(total)], out)
 
 
+class Float32(Codec):
+    """No compression."""
+
+    name = "none"
+    kernel_bits = 32
+
+    def encoded_size(self, numel: int) -> int:
+        return 4 * numel
+
+    @torch.no_grad()
+    def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+        out.view(torch.float32).copy_(values)
+
+    @torch.no_grad()
+    def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
+        out.copy_(encoded.view(torch.float32))
+
+
+FLOAT32 = Float32()
+
+
 class Bfloat16(Codec):
     """Two bytes a number, rounded to nearest even; the range of float32."""
 
     name = "bf16"
+    kernel_bits = 16
 
     def encoded_size(self, numel: int) -> int:
         return _aligned(2 * numel)
@@ -92,6 +114,7 @@ class BlockQuantizer(Codec):
 
     def __init__(self, name: str, *, bits: int) -> None:
         self.name = name
+        self.kernel_bits = bits
         self._largest = 2 ** (bits - 1) - 1
         self._per_byte = 8 // bits
         self._values = Scratch(torch.float32)
@@ -107,9 +130,6 @@ class BlockQuantizer(Codec):
     def decode(self, encoded: torch.Tensor, out: torch.Tensor) -> None:
         self.decode_span(encoded, out, 0, out.numel())
 
-    def spans(self, values: torch.Tensor) -> list[slice]:
-        return cache_spans(values)
-
     @torch.no_grad()
     def encode_span(self, values: torch.Tensor, out: torch.Tensor, span: slice) -> None:
         total, values = values.numel(), values[span]
@@ -124,7 +144,8 @@ class BlockQuantizer(Codec):
         given, blocks = values.view(count, BLOCK), padded.view(count, BLOCK)
         # Magnitudes are ordered as their bits are, NaN last, and a CPU compares integers faster.
         torch.amax(torch.abs(given, out=blocks).view(torch.int32), dim=1, out=scales.view(torch.int32))
-        scales.div_(self._largest)
+        # An accelerator would multiply by the reciprocal of a Python number.
+        scales.div_(scales.new_full((1,), self._largest))
         # A block of zeros is divided by 1; the clamp is for scales so small that they are rounded themselves.
         torch.div(given, (scales + (scales == 0)).unsqueeze(1), out=blocks)
         blocks.round_().clamp_(-self._largest, self._largest)

@@ -11,7 +11,7 @@ from elastic_train.config import DilocoConfig
 
 @dataclass(frozen=True, kw_only=True)
 class OuterOptimizer:
-    """SGD with (Nesterov) momentum on the averaged pseudo-gradient. It matches ``torch.optim.SGD`` step by step."""
+    """SGD with (Nesterov) momentum on the averaged pseudo-gradient. It is ``torch.optim.SGD`` up to rounding."""
 
     lr: float
     momentum: float
@@ -52,7 +52,7 @@ class OuterOptimizer:
         anchor_out: torch.Tensor,
         momentum_out: torch.Tensor,
     ) -> None:
-        """Compute the candidate for the next outer step; nothing of the tensors' size is allocated.
+        """Compute the candidate for the next outer step. Each product and each sum rounds by itself.
 
         With g = d + weight_decay * anchor and mu the momentum factor: m' = mu m + g, and anchor' = anchor - lr * x,
         where x is g + mu m' with Nesterov (as Sutskever and torch write it) and m' without.
@@ -67,11 +67,11 @@ class OuterOptimizer:
         All are flat float32 tensors of one size, on one device.
         """
         if self.weight_decay:
-            d.add_(anchor, alpha=self.weight_decay)
+            d.add_(anchor * self.weight_decay)
         torch.mul(momentum, self.momentum, out=momentum_out)
         momentum_out.add_(d)
-        direction = d.add_(momentum_out, alpha=self.momentum) if self.nesterov else momentum_out
-        torch.add(anchor, direction, alpha=-self.lr, out=anchor_out)
+        direction = d.add_(momentum_out * self.momentum) if self.nesterov else momentum_out
+        torch.sub(anchor, torch.mul(direction, self.lr, out=d), out=anchor_out)
 
 
 PLAIN_MEAN = OuterOptimizer(lr=1.0, momentum=0.0, nesterov=False, weight_decay=0.0)

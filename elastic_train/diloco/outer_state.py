@@ -9,16 +9,22 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import nn
 
+from elastic_train import host_kernels
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
+from elastic_train.host_kernels import BLOCK, Floats, in_parallel
 from elastic_train.peer_ckpt.client import Allocate
-from elastic_train.peer_ckpt.shards import BlockHash, StateMismatch, combine, device_blocks, host_blocks, local
+from elastic_train.peer_ckpt.shards import StateMismatch, combine, local
+from elastic_train.peer_ckpt.tensor_hash import hash_sum
+
+T = TypeVar("T")
 
 _HOST_PIECE = 1 << 17
 """Numbers that stay in a core's cache while they are measured."""
@@ -91,17 +97,32 @@ class OuterState:
 
     anchor: torch.Tensor
     momentum: torch.Tensor
-    hash_blocks: BlockHash = host_blocks
-    """The hash function for the device that holds the run's anchors."""
 
     def hash(self) -> int:
         """Return the signed 64-bit hash of both tensors."""
-        return combine(self.hashes(slice(None)))
+        return state_hash(int(hash_sum(self.anchor)), int(hash_sum(self.momentum)))
 
-    def hashes(self, span: slice) -> list[int]:
-        """Return the part of the hash that a range contributes. The range begins at a block."""
-        pairs = zip(self.hash_blocks(self.anchor[span]), self.hash_blocks(self.momentum[span]), strict=True)
-        return [value for pair in pairs for value in pair]
+    def piece(self, span: slice, device: torch.device | None = None) -> OuterState:
+        """Return a range: as views, or as copies that are queued on the current stream if ``device`` is another."""
+        anchor, momentum = (each[span].to(device, non_blocking=True) for each in (self.anchor, self.momentum))
+        return OuterState(anchor=anchor, momentum=momentum)
+
+
+def state_hash(anchor_sum: int, momentum_sum: int) -> int:
+    """Return ``OuterState.hash``, given the ``hash_sum`` of each tensor."""
+    return combine([anchor_sum, momentum_sum])
+
+
+class Difference(NamedTuple):
+    """A range of a pseudo-gradient, which a kernel subtracts as it reads it. Both tensors are float32 ``[n]``."""
+
+    minuend: torch.Tensor
+    subtrahend: torch.Tensor | None = None
+    """None: the minuend is the pseudo-gradient."""
+
+    @property
+    def numel(self) -> int:
+        return self.minuend.numel()
 
 
 class FlatFragment:
@@ -166,7 +187,7 @@ class FlatFragment:
             pin = self.pin_memory and on_host
             return torch.zeros(self.numel, dtype=torch.float32, device=self._device, pin_memory=pin)
 
-        return OuterState(anchor=flat(), momentum=flat(), hash_blocks=host_blocks if on_host else device_blocks)
+        return OuterState(anchor=flat(), momentum=flat())
 
     @torch.no_grad()
     def read_parameters(self, out: torch.Tensor, start: int = 0) -> None:
@@ -175,19 +196,51 @@ class FlatFragment:
             out[at : at + piece.stop - piece.start].copy_(view[piece])
 
     @torch.no_grad()
-    def pseudo_gradient(self, out: torch.Tensor, start: int = 0) -> None:
-        """Write anchor minus parameters into ``out``, float32 ``[n]``, for the range that begins at ``start``."""
+    def pseudo_gradient(self, out: torch.Tensor, start: int = 0, *, anchor: torch.Tensor | None = None) -> None:
+        """Write anchor minus parameters into ``out``, float32 ``[n]``, for the range that begins at ``start``.
+
+        Args:
+            anchor: a copy of that range of the anchor, if the caller has one on the device of ``out``.
+        """
+        anchor = self.committed.anchor[start : start + out.numel()] if anchor is None else anchor
         for view, at, piece in self._pieces(start, start + out.numel()):
             part, parameters = out[at : at + piece.stop - piece.start], view[piece]
-            anchor = self._origin(self.committed.anchor[start + at : start + at + part.numel()], view)
-            # An operand of another device or type passes through ``out``, so that it needs no memory of its own.
-            if anchor.device == part.device:
-                is_alike = (parameters.device, parameters.dtype) == (part.device, part.dtype)
-                torch.sub(anchor, parameters if is_alike else part.copy_(parameters), out=part)
-            elif parameters.device == part.device:
-                part.copy_(anchor).sub_(parameters)
+            origin = anchor[at : at + part.numel()]
+            if parameters.device == part.device != origin.device:
+                origin = part.copy_(origin)
+            origin = self._origin(origin, view)
+            if origin.device != part.device:
+                part.copy_(origin - parameters)
+            elif parameters.device != part.device:
+                # They pass through ``out``, so that they need no memory of their own.
+                torch.sub(origin, part.copy_(parameters), out=part)
             else:
-                part.copy_(anchor - parameters)
+                torch.sub(origin, parameters, out=part)
+
+    def differences(self, scratch: torch.Tensor, start: int) -> list[Difference]:
+        """Return ``pseudo_gradient(scratch, start)`` in pieces that begin at blocks, and compute as little as possible.
+
+        Only what no kernel can read in place is computed into ``scratch``: blocks that span two parameters, and
+        parameters of another type.
+        """
+        found: list[Difference] = []
+        done, numel = 0, scratch.numel()
+
+        def compute_until(end: int) -> None:
+            if end > done:
+                self.pseudo_gradient(scratch[done:end], start + done)
+                found.append(Difference(scratch[done:end]))
+
+        for view, at, piece in self._pieces(start, start + numel):
+            end = at + piece.stop - piece.start
+            first, last = at + -at % BLOCK, end if end == numel else end - end % BLOCK
+            if last > first and self._suits_kernels(view):
+                compute_until(first)
+                anchor = self.committed.anchor[start + first : start + last]
+                found.append(Difference(anchor, view[piece][first - at : last - at]))
+                done = last
+        compute_until(numel)
+        return found
 
     @torch.no_grad()
     def update_size(self) -> tuple[float, float]:
@@ -201,7 +254,7 @@ class FlatFragment:
         pieces = [
             (piece, start + number * size)
             for view, start in zip(self._views, self._starts, strict=True)
-            if view.numel()
+            if view.numel() and not self._suits_kernels(view)
             for number, piece in enumerate(torch.split(view.view(-1), size))
         ]
 
@@ -218,14 +271,21 @@ class FlatFragment:
             return torch.stack([torch.dot(values, values), values.amax()])
 
         measured = torch.stack([measure(*piece) for piece in pieces]).tolist() if pieces else []
-        if not all(math.isfinite(largest) for _, largest in measured):
+        on_host = [
+            size
+            for view, at, _ in self._pieces(0, self.numel)
+            if self._suits_kernels(view)
+            for size in _with_kernel(host_kernels.difference_size, self.committed.anchor[at:], view)
+        ]
+        if not all(math.isfinite(largest) for _, largest in measured + on_host):
             return math.inf, math.inf
         # The square of a finite float32 may overflow.
         norms = [
             math.sqrt(squares) if math.isfinite(squares) else float(magnitudes(*piece).double().norm())
             for piece, (squares, _) in zip(pieces, measured, strict=True)
         ]
-        return math.hypot(*norms), max((largest for _, largest in measured), default=0.0)
+        norms += [math.sqrt(squares) for squares, _ in on_host]
+        return math.hypot(*norms), max((largest for _, largest in measured + on_host), default=0.0)
 
     @torch.no_grad()
     def write_parameters(self, keep: float = 0.0) -> None:
@@ -234,6 +294,8 @@ class FlatFragment:
             anchor = self.committed.anchor[at : at + piece.stop - piece.start]
             if keep:
                 view[piece].lerp_(anchor.to(view.device, view.dtype), 1 - keep)
+            elif self._suits_kernels(view):
+                _with_kernel(host_kernels.copy, anchor, view)
             else:
                 view[piece].copy_(anchor)
 
@@ -267,6 +329,9 @@ class FlatFragment:
         """Make the candidate the committed state."""
         self.committed, self.candidate = self.candidate, self.committed
 
+    def _suits_kernels(self, view: torch.Tensor) -> bool:
+        return view.is_cpu and view.dtype == torch.float32 and self._device.type == "cpu"
+
     def _origin(self, anchor: torch.Tensor, view: torch.Tensor) -> torch.Tensor:
         """Return the values that a parameter's updates are measured from, for its range of an anchor."""
         return anchor.to(view.dtype) if self._from_rounded else anchor
@@ -282,6 +347,12 @@ class FlatFragment:
                 pieces.append((view.view(-1), begin + piece.start - start, piece))
             index += 1
         return pieces
+
+
+def _with_kernel(kernel: Callable[[Floats, Floats], T], anchor: torch.Tensor, parameters: torch.Tensor) -> list[T]:
+    """Run a kernel on flat parameters and the anchor that begins with them."""
+    left, right = anchor.numpy(), parameters.numpy()
+    return in_parallel(lambda span: kernel(left[span], right[span]), right.size)
 
 
 def flatten(

@@ -8,11 +8,16 @@ A failed collective raises ``ExchangeError``, and its tensors must not be reused
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from copy import deepcopy
+from typing import NamedTuple
 
 import torch
 
-from elastic_train.diloco.compress import BLOCK, Codec, Scratch
+from elastic_train.diloco.arithmetic import WeightedSum, encode
+from elastic_train.diloco.compress import BLOCK, FLOAT32, Codec
+from elastic_train.diloco.outer_state import Difference
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
 from elastic_train.exchange.group import Group
 
@@ -55,6 +60,10 @@ class PeerGroup:
         if name not in self._buffers or self._buffers[name].numel() < numel:
             self._buffers[name] = torch.empty(numel, dtype=dtype, device=self.device, pin_memory=self.pin_memory)
         return self._buffers[name][:numel]
+
+    def new_floats(self, numel: int) -> torch.Tensor:
+        """Return float32 ``[numel]`` with undefined contents, in the same kind of memory as the buffers."""
+        return torch.empty(numel, dtype=torch.float32, device=self.device, pin_memory=self.pin_memory)
 
     def all_reduce(self, tensor: torch.Tensor, *, metadata: bool = False) -> None:
         """Replace ``tensor`` by the sum over the members. Metadata lies on the host."""
@@ -151,10 +160,10 @@ class Residual:
         """Return the last committed sync's error for the bucket at offset ``at``."""
         return self._kept.get(at)
 
-    def held(self, at: int, like: torch.Tensor) -> torch.Tensor:
+    def held(self, at: int, allocate: Callable[[], torch.Tensor]) -> torch.Tensor:
         """Return the buffer for this sync's error for that bucket. It takes effect with ``commit``."""
         if at not in self._held:
-            self._held[at] = self._free.pop(at) if at in self._free else torch.empty_like(like)
+            self._held[at] = self._free.pop(at) if at in self._free else allocate()
         return self._held[at]
 
     def commit(self) -> None:
@@ -178,101 +187,187 @@ class Residual:
 
 
 class Reducer:
-    """Reduces buckets over a peer group. All members use the same codec and bucket sizes."""
+    """Averages buckets over a peer group. All members use the same codec and bucket sizes.
+
+    Two members exchange whole buckets. More use an all-reduce. With a codec each of them sums one part instead: an
+    all-to-all, then an all-gather of the re-encoded sums. So a rank's traffic does not grow with the number of members.
+    A single member encodes nothing, and its feedback stays unchanged.
+    """
 
     def __init__(self, wire: PeerGroup, codec: Codec | None) -> None:
-        """``codec`` must not be shared. None sends float32."""
-        self._wire = wire
-        self._codec = codec
-        self._decoded = Scratch(torch.float32)
+        """``codec`` None sends float32."""
+        self.wire = wire
+        # The stages run in different threads, and a codec is not thread-safe.
+        self._codecs = None if codec is None else _Codecs(codec, deepcopy(codec), deepcopy(codec))
 
-    @torch.no_grad()
-    def reduce(
-        self, bucket: torch.Tensor, weights: Sequence[float], *, feedback: Feedback | None = None, at: int = 0
-    ) -> None:
-        """Replace ``bucket`` by sum_i w_i d_i over the members, bitwise the same on all.
-
-        Two members exchange whole buckets. With more, each sums one part: an all-to-all, then an all-gather of the
-        re-encoded sums. So a rank's traffic does not grow with the number of members. A single member encodes
-        nothing, and its feedback stays unchanged.
+    def bucket(
+        self, span: slice, weights: Sequence[float], *, feedback: Feedback | None = None, place: int = 0
+    ) -> Bucket:
+        """Return the bucket for a range of a fragment.
 
         Args:
-            bucket: this rank's unweighted pseudo-gradient d, float32 ``[n]``, contiguous, on the wire's device. With
-                weight 0 it may hold anything.
             weights: w_i >= 0 in rank order, the same on all members. With weight 0, a member's data is ignored and its
                 feedback stays unchanged.
             feedback: errors of the fragment; must be committed or aborted when the sync is decided. None: they are
                 lost. Without a codec there are none.
-            at: the bucket's offset in the fragment.
+            place: buckets with the same place share their buffers.
 
         Raises:
             ValueError: the number of weights is not that of the members.
-            ExchangeError: a peer failed; what ``bucket`` holds is undefined.
         """
-        wire = self._wire
+        wire = self.wire
         if len(weights) != wire.world:
             raise ValueError(f"{len(weights)} weights for {wire.world} members")
         if feedback is not None:
             feedback.take_place(wire.rank, wire.world, wire.names)
-        own = weights[wire.rank]
-        if own == 0:
-            # 0 times NaN would not be 0.
-            bucket.zero_()
-            feedback = None
-        if self._codec is None or wire.world == 1:
-            bucket.mul_(own)
-            if wire.world > 1:
-                wire.all_reduce(bucket)
-            return
-        sent, summed = (feedback.sent, feedback.summed) if feedback is not None else (None, None)
-        if wire.world == 2:
-            outgoing, incoming = self._buffers(self._codec.encoded_size(bucket.numel()), 1)
-            self._encode(self._codec, bucket, bucket.numel(), outgoing, sent, at)
-            wire.all_gather(outgoing[0], out=incoming)
-            self._add_up(self._codec, incoming, weights, bucket)
-            return
-        # Every part begins at a block. The last ones may be short or empty.
-        size = -(-bucket.numel() // (wire.world * BLOCK)) * BLOCK
-        parts = [bucket[rank * size : (rank + 1) * size] for rank in range(wire.world)]
-        outgoing, incoming = self._buffers(self._codec.encoded_size(size), wire.world)
-        self._encode(self._codec, bucket, size, outgoing, sent, at)
-        wire.all_to_all(outgoing.view(-1), out=incoming.view(-1))
-        self._add_up(self._codec, incoming, weights, parts[wire.rank])
-        self._encode(self._codec, parts[wire.rank], size, outgoing[:1], summed, at)
-        wire.all_gather(outgoing[0], out=incoming)
-        for part, encoded in zip(parts, incoming, strict=True):
-            for span in self._codec.spans(part):
-                self._codec.decode_span(encoded, part[span], span.start, part.numel())
+        if self._codecs is None or wire.world == 1:
+            return (_Pair if wire.world == 2 else _AllReduced)(wire, _UNCOMPRESSED, span, weights, None, place)
+        feedback = feedback if weights[wire.rank] else None
+        return (_Pair if wire.world == 2 else _InParts)(wire, self._codecs, span, weights, feedback, place)
 
-    def _buffers(self, size: int, sent: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return rows of ``size`` bytes: ``sent`` outgoing ones, and an incoming one for each member."""
-        wire = self._wire
-        outgoing = wire.buffer("outgoing", sent * size, torch.uint8).view(sent, size)
-        return outgoing, wire.buffer("incoming", wire.world * size, torch.uint8).view(wire.world, size)
 
-    def _encode(
-        self, codec: Codec, values: torch.Tensor, size: int, rows: torch.Tensor, residual: Residual | None, at: int
+class _Codecs(NamedTuple):
+    """The codec of each stage."""
+
+    fill: Codec
+    exchange: Codec
+    mean: Codec
+
+
+_UNCOMPRESSED = _Codecs(FLOAT32, FLOAT32, FLOAT32)
+
+
+class Bucket(ABC):
+    """A range of a fragment on its way from this rank's pseudo-gradient d to sum_i w_i d_i over the members.
+
+    Call ``fill``, ``exchange`` and ``mean`` in this order, each in any thread. The mean is bitwise the same on all.
+    """
+
+    _outgoing: torch.Tensor
+
+    def __init__(
+        self,
+        wire: PeerGroup,
+        codecs: _Codecs,
+        span: slice,
+        weights: Sequence[float],
+        feedback: Feedback | None,
+        place: int,
     ) -> None:
-        """Encode ``size`` of ``values`` into each row, with the errors of the last sync, and hold back the new ones."""
-        kept, held = (residual.kept(at), residual.held(at, values)) if residual is not None else (None, None)
-        for number, row in enumerate(rows):
-            part = values[number * size : (number + 1) * size]
-            for span in codec.spans(part):
-                piece, place = part[span], slice(number * size + span.start, number * size + span.stop)
-                if kept is not None:
-                    piece.add_(kept[place])
-                codec.encode_span(part, row, span)
-                if held is not None:
-                    lost = held[place]
-                    codec.decode_span(row, lost, span.start, part.numel())
-                    torch.sub(piece, lost, out=lost)
+        self.span = span
+        self.place = place
+        self._wire = wire
+        self._codecs = codecs
+        self._numel: int = span.stop - span.start
+        self._weights = weights
+        self._sent: Residual | None = feedback.sent if feedback else None
+        self._summed: Residual | None = feedback.summed if feedback else None
+        self._take_buffers()
 
-    def _add_up(self, codec: Codec, encoded: torch.Tensor, weights: Sequence[float], out: torch.Tensor) -> None:
-        """Write the weighted sum of the decoded rows of ``encoded`` into ``out``."""
-        rows = [(row, weight) for row, weight in zip(encoded, weights, strict=True) if weight > 0]
-        for span in codec.spans(out):
-            total = out[span].zero_()
-            decoded = self._decoded.take(total.numel(), out.device)
-            for row, weight in rows:
-                codec.decode_span(row, decoded, span.start, out.numel())
-                total.add_(decoded, alpha=weight)
+    def fill(self, differences: Sequence[Difference] = ()) -> None:
+        """Encode this rank's unweighted pseudo-gradient. With weight 0 it is not read, and may be left out."""
+        if self._weights[self._wire.rank]:
+            self._encode(differences)
+        else:
+            self._outgoing.zero_()
+
+    @abstractmethod
+    def exchange(self) -> None:
+        """Exchange it with all members, or raise ``ExchangeError``."""
+
+    @abstractmethod
+    def mean(self) -> list[WeightedSum]:
+        """Return the pieces of the mean, in order. They are valid until the next bucket in this place is filled."""
+
+    @abstractmethod
+    def _take_buffers(self) -> None: ...
+
+    @abstractmethod
+    def _encode(self, differences: Sequence[Difference]) -> None: ...
+
+    def _rows(self, name: str, count: int, numel: int) -> torch.Tensor:
+        """Return room for ``count`` messages of ``numel`` numbers."""
+        size = self._codecs.fill.encoded_size(numel)
+        return self._wire.buffer(f"{name} {self.place}", count * size, torch.uint8).view(count, size)
+
+    def _errors(self, residual: Residual | None, numel: int) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+        """Return the errors of the last sync, and room for those of this one."""
+        if residual is None:
+            return None, None
+        return residual.kept(self.span.start), residual.held(self.span.start, lambda: self._wire.new_floats(numel))
+
+
+class _AllReduced(Bucket):
+    def exchange(self) -> None:
+        if self._wire.world > 1:
+            self._wire.all_reduce(self._outgoing[0].view(torch.float32))
+
+    def mean(self) -> list[WeightedSum]:
+        return [WeightedSum(FLOAT32, self._outgoing, [1.0], self._numel)]
+
+    def _take_buffers(self) -> None:
+        self._outgoing = self._rows("incoming", 1, self._numel)
+
+    def _encode(self, differences: Sequence[Difference]) -> None:
+        encode(FLOAT32, differences, self._outgoing[0], factor=self._weights[self._wire.rank])
+
+
+class _Pair(Bucket):
+    def exchange(self) -> None:
+        self._wire.all_gather(self._outgoing, out=self._incoming)
+
+    def mean(self) -> list[WeightedSum]:
+        return [WeightedSum(self._codecs.mean, self._incoming, self._weights, self._numel)]
+
+    def _take_buffers(self) -> None:
+        self._incoming = self._rows("incoming", 2, self._numel)
+        self._outgoing = self._incoming[self._wire.rank]
+
+    def _encode(self, differences: Sequence[Difference]) -> None:
+        kept, held = self._errors(self._sent, self._numel)
+        encode(self._codecs.fill, differences, self._outgoing, kept=kept, held=held)
+
+
+class _InParts(Bucket):
+    def exchange(self) -> None:
+        wire, codec, own = self._wire, self._codecs.exchange, self._parts[self._wire.rank]
+        wire.all_to_all(self._outgoing.view(-1), out=self._incoming.view(-1))
+        if numel := own.stop - own.start:
+            total = self._total[:numel]
+            WeightedSum(codec, self._incoming, self._weights, numel).write(total)
+            kept, held = self._errors(self._summed, numel)
+            encode(codec, [Difference(total)], self._outgoing[0], kept=kept, held=held)
+        wire.all_gather(self._outgoing[0], out=self._incoming)
+
+    def mean(self) -> list[WeightedSum]:
+        return [
+            WeightedSum(self._codecs.mean, self._incoming[rank : rank + 1], [1.0], part.stop - part.start)
+            for rank, part in enumerate(self._parts)
+            if part.stop > part.start
+        ]
+
+    def _take_buffers(self) -> None:
+        world, numel = self._wire.world, self._numel
+        # Every part begins at a block. The last ones may be short or empty.
+        size = -(-numel // (world * BLOCK)) * BLOCK
+        self._parts = [slice(min(rank * size, numel), min((rank + 1) * size, numel)) for rank in range(world)]
+        self._outgoing, self._incoming = self._rows("outgoing", world, size), self._rows("incoming", world, size)
+        self._total = self._wire.buffer("total", size, torch.float32)
+
+    def _encode(self, differences: Sequence[Difference]) -> None:
+        errors = self._errors(self._sent, self._numel)
+        for part, message in zip(self._parts, self._outgoing, strict=True):
+            kept, held = (None if each is None else each[part] for each in errors)
+            encode(self._codecs.fill, _within(differences, part), message, kept=kept, held=held)
+
+
+def _within(differences: Sequence[Difference], span: slice) -> list[Difference]:
+    """Return a range of consecutive differences."""
+    found, at = [], 0
+    for difference in differences:
+        own = slice(max(span.start - at, 0), min(span.stop - at, difference.numel))
+        if own.stop > own.start:
+            minuend, subtrahend = difference
+            found.append(Difference(minuend[own], None if subtrahend is None else subtrahend[own]))
+        at += difference.numel
+    return found

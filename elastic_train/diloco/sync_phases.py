@@ -21,6 +21,7 @@ from elastic_train.diloco.attempt import (
     Contribution,
     StoredGradient,
 )
+from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.commit import CommitOutcome, CommitProtocol, CommitResult, CommittedState, MemberGuard
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.engine import Sync, SyncKind, SyncListener, TrainerHooks
@@ -231,7 +232,7 @@ class SyncPhases:
             return
         mine = self.capture(store=True)
         self.request_quorum()
-        self._background = BackgroundAttempt(self.request, self._wire, lambda: self._attempt(mine))
+        self._background = self._in_background(mine)
 
     def start(self) -> None:
         """Capture the contribution and request a quorum, unless that is already done."""
@@ -342,7 +343,7 @@ class SyncPhases:
             return True
         if background is not None and cancelled:
             assert mine is not None
-            self._background = BackgroundAttempt(self.request, self._wire, lambda: self._attempt(mine))
+            self._background = self._in_background(mine)
         return False
 
     def abandon(self) -> None:
@@ -366,6 +367,10 @@ class SyncPhases:
         for feedback in self._feedback:
             if feedback is not None:
                 feedback.reset()
+
+    def _in_background(self, mine: Contribution) -> BackgroundAttempt:
+        device = working_device(self._wire.device, self._committed_state.fragments[mine.fragment])
+        return BackgroundAttempt(self.request, self._wire, lambda: self._attempt(mine), device)
 
     def _attempt(self, mine: Contribution) -> AttemptResult:
         assert self._runner is not None

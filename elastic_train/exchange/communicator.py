@@ -1,14 +1,15 @@
 """The interface of a collective library (connect, run, abort), and its gloo implementation.
 
-``GlooCommunicator`` adds to torch's backend: a working abort, a check for closed connections, and a tree for small
-operations among many members.
+``GlooCommunicator`` adds to torch's backend: a working abort, a check for closed connections, a tree for small
+operations among many members, and several connections for large ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
 from itertools import cycle, islice
@@ -24,6 +25,9 @@ _UNUSED_TAG = 1 << 20
 """No message has this tag or a higher one."""
 _INSTANT = timedelta(milliseconds=1)
 _LARGE_BYTES = 1 << 16
+_MOST_CONNECTIONS = 4
+_MOST_SOCKETS = 256
+"""Of one group in one rank. The set-up takes longer with each."""
 _CHECKED = 3
 _FEW_MEMBERS = 8
 _SMALL_PART_BYTES = 1 << 14
@@ -122,9 +126,13 @@ Library = Callable[[], Communicator]
 class GlooCommunicator:
     """Works in place, on host memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, carries_data: bool = True) -> None:
+        """Without ``carries_data`` all operations are small, and one connection to each peer is enough."""
+        self._carries_data = carries_data
         self._backend: Any = None
         self._peers: list[int] = []
+        self.connections = 1
+        """To each peer, each with a thread of its own."""
         self.checks = 0
         """Receives that ``closed_peer`` has posted. gloo keeps about 100 bytes of each until the connections close."""
 
@@ -133,7 +141,21 @@ class GlooCommunicator:
         self._peers = [(setup.rank + step) % setup.world for step in range(1, setup.world)]
         self._to_check = cycle(self._peers)
         store = setup.store("gloo", setup.connect_s)
-        self._backend = dist.ProcessGroupGloo(store, setup.rank, setup.world, timedelta(seconds=setup.connect_s))
+        interfaces = [name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]
+        if self._carries_data and self._peers:
+            # Hosts may differ, and all must open the same number.
+            if setup.rank == 0:
+                store.set("connections", str(connections_for(setup.world, torch.get_num_threads(), len(interfaces))))
+            self.connections = int(store.get("connections"))
+        gloo: Any = dist.ProcessGroupGloo
+        options = gloo._Options()
+        options._timeout, options._threads = timedelta(seconds=setup.connect_s), self.connections
+        with _without_preemption():
+            options._devices = [
+                gloo.create_device(interface=name) if name else gloo.create_default_device()
+                for name in islice(cycle(interfaces or [""]), self.connections)
+            ]
+        self._backend = gloo(store, setup.rank, setup.world, options)
 
     def run(self, operation: Operation) -> None:
         backend, timeout = self._backend, self._setup.backstop
@@ -141,15 +163,35 @@ class GlooCommunicator:
             raise ExchangeError("the group was aborted")
         if _suits_a_tree(operation, self._setup.world):
             works = _through_tree(operation, backend, self._setup)
-        elif operation.kind is Collective.ALL_GATHER and operation.tensor.nbytes >= _LARGE_BYTES:
-            # torch's all-gather would allocate the whole result once more.
-            works = [backend.recv([operation.result[peer]], peer, 0) for peer in self._peers]
-            works += [backend.send([operation.tensor], peer, 0) for peer in self._peers]
-            operation.result[self._setup.rank].copy_(operation.tensor)
+        elif operation.tensor.nbytes >= _LARGE_BYTES:
+            works = self._over_all_connections(operation, backend)
         else:
             works = [operation.start(backend, timeout)]
         for work in works:
             work.wait(timeout)
+
+    def _over_all_connections(self, operation: Operation, backend: Any) -> list[Any]:
+        """Start a large operation in one piece for each connection. A message's tag chooses its connection."""
+        rank, world = self._setup.rank, self._setup.world
+
+        def pieces(tensor: torch.Tensor) -> Iterable[tuple[int, torch.Tensor]]:
+            return enumerate(tensor.view(-1).chunk(self.connections))
+
+        if operation.kind is Collective.ALL_REDUCE:
+            # Consecutive collectives take the connections in turn.
+            reduces = [replace(operation, tensor=piece) for _, piece in pieces(operation.tensor)]
+            return [each.start(backend, self._setup.backstop) for each in reduces]
+        if operation.kind in (Collective.SEND, Collective.RECEIVE):
+            transfer = backend.send if operation.kind is Collective.SEND else backend.recv
+            return [transfer([piece], operation.peer, tag) for tag, piece in pieces(operation.tensor)]
+        # torch's own all-gather would allocate the whole result once more.
+        incoming, whole = operation.result.view(world, -1), operation.tensor.view(-1)
+        outgoing = whole.expand(world, -1) if operation.kind is Collective.ALL_GATHER else whole.view(world, -1)
+        works = [backend.recv([piece], peer, tag) for peer in self._peers for tag, piece in pieces(incoming[peer])]
+        works += [backend.send([piece], peer, tag) for peer in self._peers for tag, piece in pieces(outgoing[peer])]
+        if incoming[rank].data_ptr() != outgoing[rank].data_ptr():
+            incoming[rank].copy_(outgoing[rank])
+        return works
 
     def closed_peer(self) -> int | None:
         """Return a member that has died or aborted, of the next few. gloo refuses a receive from it at once.
@@ -169,12 +211,38 @@ class GlooCommunicator:
         backend, self._backend = self._backend, None
         if backend is None:
             return
-        # The backend's own abort does nothing. But a receive that times out closes all connections of its network
-        # interface, and the tag chooses the interface.
-        for interface in range(len(backend.options._devices)):
+        # The backend's own abort does nothing. But a receive that times out closes all connections of its thread,
+        # and the tag chooses the thread.
+        for connection in range(self.connections):
             for peer in self._peers:
                 with suppress(RuntimeError):
-                    backend.recv([torch.empty(1)], peer, _UNUSED_TAG + interface).wait(_INSTANT)
+                    backend.recv([torch.empty(1)], peer, _UNUSED_TAG + connection).wait(_INSTANT)
+
+
+def connections_for(world: int, cores: int, interfaces: int) -> int:
+    """Return how many connections a rank with ``cores`` cores opens to each peer: at least one for each interface.
+
+    One thread copies all of a connection's bytes, and TCP limits those in flight. Half the cores stay for the rest.
+    """
+    return max(1, interfaces, min(cores // 2, _MOST_CONNECTIONS, _MOST_SOCKETS // world))
+
+
+@contextmanager
+def _without_preemption() -> Iterator[None]:
+    """Threads that start inside the context do not interrupt a running thread when they wake.
+
+    gloo's thread spins while another holds a connection's lock. It would interrupt just that one, for a time slice.
+    """
+    is_usual = os.sched_getscheduler(0) == os.SCHED_OTHER
+    with suppress(OSError):
+        if is_usual:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            if is_usual:
+                os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
 def _suits_a_tree(operation: Operation, world: int) -> bool:

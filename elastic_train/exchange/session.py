@@ -42,7 +42,7 @@ class Session:
         """Returns the slots of the members that are known to be dead. It may block."""
         self._setup = setup
         self._library = library
-        self.gloo = GlooCommunicator()
+        self.gloo = GlooCommunicator(carries_data=library is None)
         self._data: Communicator | None = None
         self._queue: SimpleQueue[tuple[Pending, Callable[[], None]] | None] = SimpleQueue()
         self._changed = threading.Condition()

@@ -8,6 +8,7 @@
 - ``chunk_stream``: receives and verifies chunks from one donor
 - ``channel``: sends chunks over a process group instead of HTTP
 - ``shards``: exports, loads and hashes a rank's tensors
+- ``tensor_hash``: a hash that every device computes alike
 - ``shared_memory``: keeps a snapshot in memory across a restart
 - ``http_server``: HTTP server that requires the run's token
 - ``http_client``: HTTP client with deadlines

@@ -2,36 +2,20 @@
 
 Everything is local (``DTensor.to_local``). ``Module.state_dict`` is avoided because its hooks may run collectives.
 Exports are clones on the host, so training may keep mutating its tensors.
-
-Tensors are hashed in parallel blocks. The value does not depend on the number of threads.
 """
 
 from __future__ import annotations
 
-import hashlib
-import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import cache
-from itertools import chain
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 import xxhash
 from torch.distributed.tensor import DTensor
 
-from elastic_train.machine_limits import usable_cores
+from elastic_train.peer_ckpt.tensor_hash import hash_sum
 
 Tensors = dict[str, torch.Tensor]
-
-
-BLOCK_BYTES = 1 << 19
-_WORTH_A_THREAD = 4
-_AT_ONCE = 64
-"""Blocks that are copied from an accelerator, or multiplied on it, in one operation."""
-
-BlockHash = Callable[[torch.Tensor], list[int]]
-"""Returns a signed 64-bit hash for each block of a contiguous tensor. The last block may be short."""
 
 
 class StateMismatch(ValueError):
@@ -144,10 +128,10 @@ def raw_bytes(tensor: torch.Tensor) -> memoryview:
 
 
 def combine(hashes: Iterable[int]) -> int:
-    """One signed 64-bit hash of several, in their order (xxh3)."""
+    """One signed 64-bit hash of several, in their order (xxh3). Each counts modulo 2^64."""
     digest = xxhash.xxh3_64()
     for value in hashes:
-        digest.update(value.to_bytes(8, "big", signed=True))
+        digest.update((value % 2**64).to_bytes(8, "big"))
     return int.from_bytes(digest.digest(), "big", signed=True)
 
 
@@ -161,63 +145,13 @@ def hash_text(value: int) -> str:
     return f"{value & (2**64 - 1):016x}"
 
 
-def host_blocks(tensor: torch.Tensor) -> list[int]:
-    """xxh3 of a host tensor, on this rank's cores; of a large one, on all that the process may use."""
-    content = raw_bytes(tensor)
-    blocks = [content[start : start + BLOCK_BYTES] for start in range(0, len(content), BLOCK_BYTES)]
-    threads = min(torch.get_num_threads(), len(blocks))
-    if len(blocks) > threads:
-        threads = max(threads, min(_cores(os.getpid()), len(blocks) // _WORTH_A_THREAD))
-    if threads < 2:
-        return _hash_each(blocks)
-    share = -(-len(blocks) // threads)
-    shares = [blocks[start : start + share] for start in range(0, len(blocks), share)]
-    return list(chain.from_iterable(_pool(os.getpid()).map(_hash_each, shares)))
-
-
-def device_blocks(tensor: torch.Tensor) -> list[int]:
-    """Compute a multilinear hash of 32-bit words on their device. Integer sums are the same on every device.
-
-    It finds every change of one number, and misses any other change with a chance of 2^-32 at most.
-    """
-    keys, words = _keys(tensor.device), tensor.view(-1).view(torch.int32)
-    whole = words.numel() - words.numel() % keys.numel()
-    blocks, rest = words[:whole].view(-1, keys.numel()), words[whole:]
-    sums = [(blocks[start : start + _AT_ONCE] * keys).sum(dim=1) for start in range(0, len(blocks), _AT_ONCE)]
-    if rest.numel():
-        sums.append((rest * keys[: rest.numel()]).sum().view(1))
-    return torch.cat(sums).tolist() if sums else []
-
-
 def hash_tensors(tensors: Mapping[str, torch.Tensor]) -> int:
-    """Signed 64-bit hash of the names and the bytes of this rank's part of tensors, on any device."""
-    return combine(chain.from_iterable(_hash_named(name, tensors[name]) for name in sorted(tensors)))
-
-
-def _hash_named(name: str, tensor: torch.Tensor) -> Iterable[int]:
-    yield from _hash_each([memoryview(name.encode())])
-    flat, step = local(tensor.detach()).reshape(-1), _AT_ONCE * BLOCK_BYTES // tensor.itemsize
-    for start in range(0, flat.numel(), step):
-        yield from host_blocks(flat[start : start + step].cpu())
-
-
-def _hash_each(blocks: Sequence[memoryview]) -> list[int]:
-    return [int.from_bytes(xxhash.xxh3_64_digest(block), "big", signed=True) for block in blocks]
-
-
-@cache
-def _cores(pid: int) -> int:
-    """Once for each process: reading the cgroups would take longer than hashing a tensor."""
-    return usable_cores()
-
-
-@cache
-def _pool(pid: int) -> ThreadPoolExecutor:
-    """One for each process: a fork has none of its parent's threads."""
-    return ThreadPoolExecutor(_cores(pid), thread_name_prefix="hash")
-
-
-@cache
-def _keys(device: torch.device) -> torch.Tensor:
-    drawn = bytearray(hashlib.shake_128(b"elastic_train").digest(2 * BLOCK_BYTES))
-    return (torch.frombuffer(drawn, dtype=torch.int64) | 1).to(device)
+    """Signed 64-bit hash of the names and the bytes of this rank's part of tensors, the same on every device."""
+    parts = {name: local(tensors[name].detach()) for name in sorted(tensors)}
+    # All are queued before an accelerator is waited for.
+    sums = [hash_sum(part) for part in parts.values()]
+    return combine(
+        value
+        for (name, part), total in zip(parts.items(), sums, strict=True)
+        for value in (xxhash.xxh3_64_intdigest(name.encode()), part.nbytes, int(total))
+    )

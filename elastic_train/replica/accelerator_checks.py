@@ -13,6 +13,8 @@ import torch
 from elastic_train.config import DilocoConfig, RunConfig
 from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.device import Device
+from elastic_train.diloco.arithmetic import probe
+from elastic_train.peer_ckpt.shards import hash_text
 
 FREE_WITHIN_S = 30.0
 _POLL_S = 0.1
@@ -40,17 +42,13 @@ def _required_by(config: RunConfig, environ: Mapping[str, str]) -> str:
     return next((variable for variable in named if environ.get(variable, "").strip() not in ("", "-1")), "")
 
 
-def rounding_of(config: DilocoConfig, device: Device) -> str:
-    """Describe the hardware and versions that affect an outer step's rounding. Quorum members compare this."""
-    parts = [device.kind, platform.machine(), f"torch {torch.__version__}"]
-    if device.kind != "cpu" and (config.anchor_device == "device" or config.backend == "nccl"):
-        parts += [
-            f"capability {torch.cuda.get_device_capability()}",
-            f"runtime {torch.version.hip or torch.version.cuda}",
-        ]
-        if config.backend == "nccl":
-            parts.append(f"nccl {torch.cuda.nccl.version()}")  # type: ignore[no-untyped-call]
-    return ", ".join(parts)
+def rounding_of(config: DilocoConfig, device: Device, working: torch.device) -> str:
+    """Describe what quorum members must share: the arithmetic of ``working``, which computes the outer step."""
+    arithmetic = f"arithmetic {hash_text(probe(working))}"
+    if config.backend != "nccl":
+        return arithmetic
+    # NCCL and RCCL connect neither to each other nor to another version.
+    return f"{arithmetic}, {device.kind} with nccl {torch.cuda.nccl.version()}"  # type: ignore[no-untyped-call]
 
 
 class MemoryNeed:

@@ -25,6 +25,7 @@ from elastic_train.config import digest
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.data.position import PositionTable
 from elastic_train.device import numa_node_of
+from elastic_train.diloco.buckets import working_device
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
 from elastic_train.diloco.next_groups import NextGroups
@@ -201,8 +202,9 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
     )
     if trainer.restored is not None:
         _fill(fragments, trainer, trainer.restored)
-    rounding = rounding_of(config.diloco, titan_fixes.DEVICE)
-    logger.info("all replicas must have the same device and versions; this one has %s", rounding)
+    working = working_device(group.device, fragments[0])
+    rounding = rounding_of(config.diloco, titan_fixes.DEVICE, working)
+    logger.info("this rank computes the outer step on %s; all replicas must have %s", working, rounding)
     hooks = ElasticAdapter(trainer)
 
     return ElasticEngine(

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 from elastic_train.device import detect, side_stream
+from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import BLOCK, make_codec
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
@@ -115,9 +116,6 @@ def check_reduce_nccl(device: torch.device) -> dict[str, Any]:
         _same(wire.all_to_all(numbers), numbers, "all-to-all")
         if wire.gather_rows([3, -(2**62), 5]) != [[3, -(2**62), 5]]:
             raise CheckFailed("gather_rows gave other numbers")
-        bucket = numbers.clone()
-        Reducer(wire, make_codec("int8")).reduce(bucket, [1.0], feedback=Feedback())
-        _same(bucket, numbers, "reduce of a rank that is alone")
         # Use a side stream, as a background attempt does.
         with ThreadPoolExecutor(1) as pool:
             pool.submit(_reduce_beside, wire, total).result(_TIMEOUT_S)
@@ -394,23 +392,12 @@ def _synced(wires: Sequence[PeerGroup], method: str, device: torch.device) -> li
     def sync(rank: int) -> torch.Tensor:
         parameters = _model(device)
         fragment = FlatFragment(parameters, device=_CPU, pin_memory=device.type == "cuda")
-        reducer, feedback = Reducer(wires[rank], make_codec(method)), Feedback()
+        averager, feedback = Averager(Reducer(wires[rank], make_codec(method)), 4 * _BUCKET), Feedback()
         for _ in range(2):
             with torch.no_grad():
                 for parameter, move in zip(parameters, _moves(rank), strict=True):
                     parameter.sub_(move.to(device))
-            for start in range(0, fragment.numel, _BUCKET):
-                stop = min(start + _BUCKET, fragment.numel)
-                bucket = torch.empty(stop - start)
-                fragment.pseudo_gradient(bucket, start)
-                reducer.reduce(bucket, _WEIGHTS, feedback=None if method == "none" else feedback, at=start)
-                _OUTER.step(
-                    bucket,
-                    fragment.committed.anchor[start:stop],
-                    fragment.committed.momentum[start:stop],
-                    anchor_out=fragment.candidate.anchor[start:stop],
-                    momentum_out=fragment.candidate.momentum[start:stop],
-                )
+            averager.run(fragment, _OUTER, _WEIGHTS, feedback=feedback)
             fragment.swap()
             fragment.write_parameters()
             feedback.commit()

@@ -27,9 +27,11 @@ import psutil
 import torch
 import torch.distributed as dist
 from torch import nn
+from torchft.coordination import LighthouseServer
 
-from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, CandidateWriter, Contribution
-from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.attempt import AttemptResult, AttemptRunner, Contribution
+from elastic_train.diloco.buckets import CandidateWriter
+from elastic_train.diloco.compress import Scratch, make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
 from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.quorum import Quorum, QuorumNumbering, QuorumRequest
@@ -39,6 +41,7 @@ from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import raw_bytes
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.replica.memory_files import MemoryFiles
+from scripts.benchmarks.torchft_sync import TorchftReplica
 from scripts.testbed import children
 
 METHODS = ("none", "bf16", "int8", "int4")
@@ -51,6 +54,7 @@ _OPERATION_S = 120.0
 _ANSWER_S = 900.0
 # Not a power of two, so that buckets begin and end within parameters.
 _PARAMETER_NUMEL = 1_000_000
+_SO_MAX_PACING_RATE = 47
 _MOVE = 1e-3
 _OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
 
@@ -75,10 +79,21 @@ class TimedSync:
     """Peak resident bytes."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Way:
+    """How replicas sync."""
+
+    by_torchft: bool = False
+    """With torchft's DiLoCo. Such replicas only have ``torchft_s``."""
+    connections: int = 1
+    connection_mbit: int = 0
+    """What each connection carries at most; 0: no limit."""
+
+
 class Replicas:
     """All replicas of one measurement, in lockstep. Leaving the context ends their processes."""
 
-    def __init__(self, world: int, numel: int, bucket_bytes: int) -> None:
+    def __init__(self, world: int, numel: int, bucket_bytes: int, way: Way | None = None) -> None:
         """
         Args:
             world: number of replicas.
@@ -88,7 +103,10 @@ class Replicas:
         self._store = dist.TCPStore(
             _HOST, 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=_CONNECT_S)
         )
-        address = f"{_HOST}:{self._store.port}/bench"
+        address, way = f"{_HOST}:{self._store.port}/bench", way or Way()
+        if way.by_torchft:
+            self._lighthouse = LighthouseServer(bind=f"{_HOST}:0", min_replicas=world, quorum_tick_ms=1)
+            address = f"http://{_HOST}:{self._lighthouse.address().rpartition(':')[2]}"
         # Fork alone would copy the threads' locks of this process; the server has none, and torch is loaded once.
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload([__name__])
@@ -99,7 +117,7 @@ class Replicas:
                 ours, theirs = context.Pipe()
                 self._ends.append(ours)
                 process = context.Process(
-                    target=_serve, args=(theirs, address, rank, world, numel, bucket_bytes), daemon=True
+                    target=_serve, args=(theirs, address, rank, world, numel, bucket_bytes, way), daemon=True
                 )
                 process.start()
                 theirs.close()
@@ -141,12 +159,17 @@ class Replicas:
             raise ReplicaFailed(f"{method}: the replicas computed different candidates")
         return syncs
 
+    def torchft_s(self) -> float:
+        """Train, sync, and return the slowest replica's seconds."""
+        self._ask("train")
+        return max(self._ask("sync"))
+
     def plain_s(self) -> float:
         """Seconds in which plain sockets carry the parameters' bytes from each replica to the next, all at once."""
         return max(self._ask("plain"))
 
     def stages(self) -> list[dict[str, float]]:
-        """Return each replica's nanoseconds a parameter for each stage alone; for the reduction, by compression."""
+        """Return each replica's nanoseconds a parameter for each stage alone, by compression."""
         self._ask("train")
         return self._ask("stages")
 
@@ -222,24 +245,46 @@ class _FixedQuorum(QuorumRequest):
         return self._formed
 
 
-class _Replica:
-    """The child process: parameters, outer state and an attempt runner per compression."""
+class _Trained:
+    """Parameters that move by the same numbers in every interval."""
 
-    def __init__(self, address: str, rank: int, world: int, numel: int, bucket_bytes: int) -> None:
-        group = Group(connect_s=_CONNECT_S, timeout_s=_OPERATION_S)
-        group.configure(address, str(rank), rank, world)
+    def __init__(self, rank: int, numel: int) -> None:
         sizes = [min(_PARAMETER_NUMEL, numel - start) for start in range(0, numel, _PARAMETER_NUMEL)]
         # Starting from zero makes the first pseudo-gradient equal the decrement exactly.
         self._parameters = nn.ParameterList(torch.zeros(size) for size in sizes)
+        self._moves = moves_of(rank, sizes[0])
+
+    @torch.no_grad()
+    def _train(self) -> None:
+        for parameter in self._parameters:
+            parameter.sub_(self._moves[: parameter.numel()])
+
+
+class _TorchftReplica(_Trained):
+    def __init__(self, lighthouse: str, rank: int, world: int, numel: int) -> None:
+        super().__init__(rank, numel)
+        self._replica = TorchftReplica(self._parameters, _OUTER, lighthouse=lighthouse, rank=rank, world=world)
+
+    def obey(self, order: str) -> float | None:
+        return self._train() if order == "train" else self._replica.sync_s()
+
+
+class _Replica(_Trained):
+    """The child process: parameters, outer state and an attempt runner per compression."""
+
+    def __init__(self, address: str, rank: int, world: int, numel: int, bucket_bytes: int) -> None:
+        super().__init__(rank, numel)
+        group = Group(connect_s=_CONNECT_S, timeout_s=_OPERATION_S)
+        group.configure(address, str(rank), rank, world)
         memory = SharedMemory(*MemoryFiles().paths(1))
         self._fragment = FlatFragment(self._parameters, device=_CPU, pin_memory=False, allocate=memory.allocate)
         self._bucket_numel = bucket_bytes // 4
         # All compressions share it, because it is large. Each adds what another left, which costs the same.
         self._feedback = Feedback()
+        self._scratch = Scratch(torch.float32)
         self._wire = PeerGroup(group)
         tokens = [1000 * (place + 2) for place in range(world)]
-        self._moves = moves_of(rank, sizes[0])
-        self._all_moves = [moves_of(place, sizes[0]) for place in range(world)]
+        self._all_moves = [moves_of(place, self._moves.numel()) for place in range(world)]
         self._weights = averaging_weights(tokens, [True] * world)
         formed = Quorum(key=1, number=1, replica_ids=tuple(map(str, range(world))), rank=rank)
         self._mine = Contribution(
@@ -277,11 +322,6 @@ class _Replica:
                 return self._sync(method)
         raise ValueError(f"no such order: {order}")
 
-    @torch.no_grad()
-    def _train(self) -> None:
-        for parameter in self._parameters:
-            parameter.sub_(self._moves[: parameter.numel()])
-
     def _check(self, method: str) -> float:
         self._train()
         self._fly(method)
@@ -314,13 +354,14 @@ class _Replica:
             act(*arguments, **settings)
             rates[stage] += (time.process_time_ns() - began) / fragment.numel
 
-        writer = CandidateWriter(_OUTER, fragment)
-        for at in range(0, fragment.numel, self._bucket_numel):
-            bucket = self._wire.buffer("bucket 0", min(self._bucket_numel, fragment.numel - at), torch.float32)
-            timed("pseudo_gradient", fragment.pseudo_gradient, bucket, at)
-            for method, reducer in self._reducers.items():
-                timed(method, reducer.reduce, bucket, self._weights, feedback=self._feedback, at=at)
-            timed("outer_step", writer.step, bucket, at)
+        for method, reducer in self._reducers.items():
+            writer = CandidateWriter(fragment, _CPU, self._scratch)
+            for at in range(0, fragment.numel, self._bucket_numel):
+                span = slice(at, min(at + self._bucket_numel, fragment.numel))
+                bucket = reducer.bucket(span, self._weights, feedback=self._feedback)
+                timed(f"fill {method}", writer.fill, bucket)
+                timed(f"exchange {method}", bucket.exchange)
+                timed(f"step {method}", writer.step, _OUTER, bucket)
         self._feedback.abort()
         timed("new_parameters", fragment.write_parameters)
         return dict(rates)
@@ -367,15 +408,27 @@ def _row(rank: int, tokens: int) -> MemberReport:
     )
 
 
-def _serve(connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int) -> None:
+def _limit_connections(mbit: int) -> None:
+    """Let the kernel pace each of this process's TCP connections."""
+    for found in psutil.Process().net_connections("tcp"):
+        with socket.socket(fileno=os.dup(found.fd)) as each:
+            each.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, mbit * 1_000_000 // 8)
+
+
+def _serve(
+    connection: Connection, address: str, rank: int, world: int, numel: int, bucket_bytes: int, way: Way
+) -> None:
     # Ctrl-C reaches every process of a terminal. The parent ends this one.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    os.environ["GLOO_SOCKET_IFNAME"] = ",".join(["lo"] * way.connections)
     torch.set_num_threads(1)
     # The parent is gone, or has already received this process's error.
     with contextlib.suppress(EOFError, OSError):
         try:
-            replica = _Replica(address, rank, world, numel, bucket_bytes)
+            place = (address, rank, world, numel)
+            replica = _TorchftReplica(*place) if way.by_torchft else _Replica(*place, bucket_bytes)
+            if way.connection_mbit:
+                _limit_connections(way.connection_mbit)
             connection.send(None)
             while True:
                 connection.send(replica.obey(*connection.recv()))

@@ -4,9 +4,12 @@ from tests.support.programs import finished
 
 # In a program of its own, because the server that forks the replicas lives as long as its parent.
 _PROGRAM = """
-from scripts.benchmarks.sync_replica import ReplicaFailed, Replicas
+from scripts.benchmarks.sync_replica import ReplicaFailed, Replicas, Way
 
-with Replicas(2, 3000, 4096) as replicas:
+with Replicas(2, 3000, 4096, Way(by_torchft=True)) as replicas:
+    assert replicas.torchft_s() > 0
+
+with Replicas(2, 3000, 4096, Way(connections=2, connection_mbit=1000)) as replicas:
     assert replicas.check("none") < 1e-6
     assert 0.01 < replicas.check("int4") < 0.3
     exact, coarse = replicas.sync("none"), replicas.sync("int4")

@@ -12,7 +12,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from elastic_train.diloco.reduce import PeerGroup
+from elastic_train.diloco.compress import Codec, Float32, make_codec
+from elastic_train.diloco.outer_state import Difference
+from elastic_train.diloco.reduce import PeerGroup, Reducer
 from elastic_train.exchange.group import Group
 
 HOST = "127.0.0.1"
@@ -36,6 +38,23 @@ class Members:
     def each(self, act: Callable[[int], T]) -> list[T]:
         """Have all members act at the same time, each with its rank; their results, or the first failure."""
         return [done.result() for done in [self._pool.submit(act, rank) for rank in range(self.world)]]
+
+
+def without_kernels(name: str) -> Codec:
+    """Return a codec that a sync computes with torch's operations, as it does on an accelerator."""
+    codec = make_codec(name) or Float32()
+    codec.kernel_bits = None
+    return codec
+
+
+def reduce_in_place(reducer: Reducer, values: torch.Tensor, weights, *, feedback=None, at: int = 0) -> None:
+    """Replace this member's ``values`` by the mean of the bucket at offset ``at``."""
+    bucket = reducer.bucket(slice(at, at + values.numel()), weights, feedback=feedback)
+    bucket.fill([Difference(values)])
+    bucket.exchange()
+    pieces = bucket.mean()
+    for piece, out in zip(pieces, values.split([piece.numel for piece in pieces]), strict=True):
+        piece.write(out)
 
 
 @contextlib.contextmanager

@@ -513,7 +513,7 @@ def test_an_attempt_is_called_back_while_it_waits() -> None:
         attempts.append("attempted")
         return AttemptResult()
 
-    background = BackgroundAttempt(seat, Line(), attempt)
+    background = BackgroundAttempt(seat, Line(), attempt, CPU)
     assert seat.waits.wait(TIMEOUT_S)
 
     assert background.cancel()
@@ -533,7 +533,7 @@ def test_an_attempt_that_has_its_quorum_is_not_called_back() -> None:
         assert go.wait(TIMEOUT_S)
         return end
 
-    background = BackgroundAttempt(seat, Line(), attempt)
+    background = BackgroundAttempt(seat, Line(), attempt, CPU)
     seat.here.set()
     assert running.wait(TIMEOUT_S)
 
@@ -548,7 +548,7 @@ def test_a_background_attempt_takes_the_quorum_that_was_there_before_it() -> Non
     seat, end = FakeRequest(), AttemptResult()
     seat.here.set()
 
-    assert BackgroundAttempt(seat, Line(), lambda: end).wait(lambda: None) is end
+    assert BackgroundAttempt(seat, Line(), lambda: end, CPU).wait(lambda: None) is end
 
 
 def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> None:
@@ -568,7 +568,7 @@ def test_the_trainer_is_seen_alive_as_long_as_the_attempt_gets_somewhere() -> No
         return AttemptResult()
 
     seat.here.set()
-    BackgroundAttempt(seat, line, attempt).wait(alive)
+    BackgroundAttempt(seat, line, attempt, CPU).wait(alive)
 
     assert [number for number in signs if number] == [1, 2, 3]
 
@@ -581,7 +581,7 @@ def test_an_attempt_that_hangs_is_no_sign_of_life() -> None:
         assert line.looked_often.wait(TIMEOUT_S)
         return AttemptResult()
 
-    background = BackgroundAttempt(seat, line, attempt)
+    background = BackgroundAttempt(seat, line, attempt, CPU)
     seat.here.set()
     background.wait(lambda: signs.append(line.begun))
 
@@ -597,7 +597,7 @@ def test_what_ends_the_replica_ends_it_in_the_main_thread(error: BaseException) 
     def attempt() -> AttemptResult:
         raise error
 
-    background = BackgroundAttempt(seat, Line(), attempt)
+    background = BackgroundAttempt(seat, Line(), attempt, CPU)
     seat.here.set()
 
     with pytest.raises(type(error)) as raised:
@@ -614,7 +614,7 @@ def test_a_foreign_replica_learns_it_when_it_lands() -> None:
         def act(rank: int) -> AttemptResult | None:
             member = quorum.members[rank]
             try:
-                return BackgroundAttempt(member.seat, member.wire, member.run).wait(lambda: None)
+                return BackgroundAttempt(member.seat, member.wire, member.run, CPU).wait(lambda: None)
             except IncompatibleReplica:
                 return None
 

@@ -1,4 +1,5 @@
 import itertools
+import sys
 from collections.abc import Callable, Iterator, Sequence
 
 import pytest
@@ -8,7 +9,7 @@ from elastic_train.diloco.compress import BLOCK, Bfloat16, make_codec
 from elastic_train.diloco.reduce import Feedback, Reducer, Residual
 from elastic_train.exchange.communicator import ExchangeError
 from tests.support.allocations import Allocations
-from tests.support.peer_groups import Members, members
+from tests.support.peer_groups import Members, members, reduce_in_place, without_kernels
 
 CODECS = ("none", "bf16", "int8", "int4")
 LOSSY = ("bf16", "int8", "int4")
@@ -79,7 +80,7 @@ class Reducers:
         def act(rank: int) -> torch.Tensor:
             bucket = parts[rank].clone()
             feedback = self.feedback[rank] if self.feedback else None
-            self._reducers[rank].reduce(bucket, weights, feedback=feedback, at=at)
+            reduce_in_place(self._reducers[rank], bucket, weights, feedback=feedback, at=at)
             return bucket
 
         return self._joined.each(act)
@@ -167,11 +168,13 @@ def test_weight_zero_keeps_anything_out(joined: Members, codec: str, poison: flo
 
 def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
     class Garbage(Bfloat16):
+        kernel_bits = None
+
         def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
             super().encode(torch.full_like(values, float("nan")), out)
 
     codecs, bucket = (Bfloat16(), Garbage()), [torch.ones(5), torch.ones(5)]
-    two.each(lambda rank: Reducer(two.wires[rank], codecs[rank]).reduce(bucket[rank], [1.0, 0.0]))
+    two.each(lambda rank: reduce_in_place(Reducer(two.wires[rank], codecs[rank]), bucket[rank], [1.0, 0.0]))
 
     assert torch.equal(the_same(bucket), torch.ones(5))
 
@@ -321,12 +324,12 @@ def test_nothing_large_is_allocated_after_the_first_syncs(joined: Members, codec
         reducer, feedback = Reducer(joined.wires[rank], make_codec(codec)), Feedback()
         bucket = parts[rank].clone()
         for _ in range(3):
-            reducer.reduce(bucket, weights, feedback=feedback)
+            reduce_in_place(reducer, bucket, weights, feedback=feedback)
             feedback.commit()
         allocations = Allocations()
         with allocations:
             for decide in (Feedback.commit, Feedback.abort, Feedback.commit, Feedback.reset, Feedback.commit):
-                reducer.reduce(bucket, weights, feedback=feedback)
+                reduce_in_place(reducer, bucket, weights, feedback=feedback)
                 decide(feedback)
         return allocations.largest
 
@@ -343,7 +346,7 @@ def test_a_peer_that_is_gone_is_a_wire_error(codec: str) -> None:
                 return
             reducer = Reducer(joined.wires[rank], make_codec(codec))
             with pytest.raises(ExchangeError):
-                reducer.reduce(torch.ones(1000), [0.2, 0.2, 0.6])
+                reduce_in_place(reducer, torch.ones(1000), [0.2, 0.2, 0.6])
             joined.wires[rank].abort()
 
         joined.each(act)
@@ -351,7 +354,7 @@ def test_a_peer_that_is_gone_is_a_wire_error(codec: str) -> None:
 
 def test_weights_must_be_those_of_the_members(two: Members) -> None:
     with pytest.raises(ValueError, match="3 weights for 2 members"):
-        Reducer(two.wires[0], None).reduce(torch.ones(1), [1.0, 0.0, 0.0])
+        Reducer(two.wires[0], None).bucket(slice(0, 1), [1.0, 0.0, 0.0])
 
 
 @pytest.mark.parametrize("ends", list(itertools.product(["commit", "abort", "reset"], repeat=4)), ids="-".join)
@@ -360,8 +363,8 @@ def test_residual_keeps_what_the_last_commit_held(ends: tuple[str, ...]) -> None
     for number, end in enumerate(ends, start=1):
         held = {0: float(number)} if number % 2 else {0: float(number), 8: -float(number)}
         for at, value in held.items():
-            residual.held(at, torch.empty(4)).fill_(value + 100)
-            residual.held(at, torch.empty(4)).fill_(value)
+            residual.held(at, lambda: torch.empty(4)).fill_(value + 100)
+            residual.held(at, lambda: torch.empty(4)).fill_(value)
         getattr(residual, end)()
         expected = {"commit": expected | held, "abort": expected, "reset": {0: 0.0, 8: 0.0}}[end]
 
@@ -373,14 +376,14 @@ def test_residual_keeps_what_the_last_commit_held(ends: tuple[str, ...]) -> None
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-def test_the_mean_does_not_depend_on_the_pieces_it_is_computed_in(peers: Members, codec: str, monkeypatch) -> None:
+def test_kernels_and_a_codecs_own_methods_give_the_same_mean(peers: Members, codec: str, monkeypatch) -> None:
     def second_mean() -> torch.Tensor:
         reduce = Reducers(peers, codec, feedback=True)
         reduce(gradients(peers.world, 4097), some_weights(peers.world))
         reduce.commit()
         return the_same(reduce(gradients(peers.world, 4097, seed=1), some_weights(peers.world)))
 
-    whole = second_mean()
-    monkeypatch.setattr("elastic_train.device._CACHED_NUMEL", BLOCK)
+    fused = second_mean()
+    monkeypatch.setattr(sys.modules[__name__], "make_codec", without_kernels)
 
-    assert torch.equal(second_mean(), whole)
+    assert torch.equal(second_mean(), fused)

@@ -1,8 +1,11 @@
 """The guarantees of a group, with every library. CI runs these tests on each tested release of torch."""
 
+import os
+import socket
+import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from itertools import count
@@ -15,8 +18,15 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.config import ConfigError
-from elastic_train.exchange import nccl
-from elastic_train.exchange.communicator import Collective, ExchangeError, GlooCommunicator, Operation, Setup
+from elastic_train.exchange import communicator, nccl
+from elastic_train.exchange.communicator import (
+    Collective,
+    ExchangeError,
+    GlooCommunicator,
+    Operation,
+    Setup,
+    connections_for,
+)
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.isolated import IsolatedCommunicator
 from elastic_train.exchange.libraries import accelerator_library, with_spare
@@ -91,6 +101,60 @@ def test_results_are_complete_when_an_operation_returns(library):
     with members(2, library) as both:
         both.set_up()
         both.each(check_all_operations)
+
+
+def sent_by_socket():
+    """Bytes that the peer has acknowledged, for each TCP connection of this process."""
+    sent = {}
+    for found in psutil.Process().net_connections("tcp"):
+        with suppress(OSError), socket.socket(fileno=os.dup(found.fd)) as each:
+            sent[found.fd] = struct.unpack_from("Q", each.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 256), 120)[0]
+    return sent
+
+
+@pytest.mark.parametrize("kind", [Collective.ALL_REDUCE, Collective.ALL_GATHER, Collective.ALL_TO_ALL, Collective.SEND])
+def test_a_large_operation_uses_all_connections_and_an_abort_closes_them(monkeypatch, kind):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo,lo,lo")
+    values = torch.randn(2, 2, 300_001, generator=torch.Generator().manual_seed(0))
+    act, expected = {
+        Collective.ALL_REDUCE: (lambda rank: (kind, values[rank].clone()), [values.sum(0)] * 2),
+        Collective.ALL_GATHER: (lambda rank: (kind, values[rank], torch.zeros_like(values)), [values] * 2),
+        Collective.ALL_TO_ALL: (lambda rank: (kind, values[rank], torch.zeros(2, 300_001)), values.transpose(0, 1)),
+        Collective.SEND: (
+            lambda rank: (Collective.RECEIVE if rank else kind, values[rank].clone(), None, 1 - rank),
+            [values[0]] * 2,
+        ),
+    }[kind]
+    with members(2, None) as both:
+        both.set_up()
+        before = sent_by_socket()
+
+        results = both.each(lambda rank, group: run(group, *act(rank)))
+
+        assert all(map(torch.equal, results, expected))
+        busy = [fd for fd, sent in sent_by_socket().items() if sent - before.get(fd, sent) > 100_000]
+        assert len(busy) == (3 if kind is Collective.SEND else 6)
+        both.groups[0].abort()
+        wait_until(lambda: not sent_by_socket().keys() & busy)
+        with pytest.raises(ExchangeError):
+            run(both.groups[1], *act(1))
+
+
+def test_the_first_member_decides_how_many_connections_all_open(monkeypatch):
+    asked = []
+    monkeypatch.setattr(communicator, "connections_for", lambda *facts: asked.append(facts) or 3)
+    with members(3, None) as three:
+        three.set_up()
+        assert three.each(lambda rank, group: total(group, numel=100_000)) == [3] * 3
+    assert len(asked) == 1
+
+
+@pytest.mark.parametrize(
+    ("world", "cores", "interfaces", "expected"),
+    [(2, 1, 0, 1), (2, 4, 1, 2), (16, 14, 1, 4), (128, 14, 1, 2), (1024, 14, 1, 1), (2, 1, 8, 8)],
+)
+def test_connections_follow_the_cores_and_fall_with_the_members(world, cores, interfaces, expected):
+    assert connections_for(world, cores, interfaces) == expected
 
 
 @pytest.mark.parametrize("world", [9, 14, 16])

@@ -38,17 +38,17 @@ def test_accelerators_that_the_launcher_saw_must_be_seen_by_torch(monkeypatch):
         require_accelerator(RunConfig(), Device("cpu"), {"CUDA_VISIBLE_DEVICES": "0"})
 
 
-def test_rounding_depends_on_device_and_versions(monkeypatch):
-    def rounding(kind="cuda", version="2.14.1", capability=(9, 0), nccl=(2, 28), backend="nccl"):
-        monkeypatch.setattr(torch, "__version__", version)
-        monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: capability)
+def test_members_compare_their_arithmetic_and_with_nccl_their_library(monkeypatch, request):
+    def rounding(backend, kind="cuda", nccl=(2, 28)):
         monkeypatch.setattr(torch.cuda.nccl, "version", lambda: nccl)
-        return rounding_of(DilocoConfig(backend=backend), Device(kind))
+        return rounding_of(DilocoConfig(backend=backend), Device(kind), torch.device("cpu"))
 
-    for other in ({"kind": "cpu"}, {"kind": "rocm"}, {"version": "2.15.0"}, {"capability": (8, 0)}, {"nccl": (2, 30)}):
-        assert rounding(**other) != rounding()
-    # With gloo the hosts compute the outer step.
-    assert rounding(backend="gloo", capability=(8, 0)) == rounding(backend="gloo")
+    usual = rounding("gloo")
+    assert usual == rounding("gloo", "cpu") == rounding("gloo", "rocm", (2, 30))
+    assert len({rounding("nccl"), rounding("nccl", "rocm"), rounding("nccl", nccl=(2, 30))}) == 3
+    request.addfinalizer(lambda: torch.set_flush_denormal(False))
+    torch.set_flush_denormal(True)
+    assert rounding("gloo") != usual
 
 
 def test_the_next_incarnation_waits_for_the_memory_of_the_last(tmp_path):

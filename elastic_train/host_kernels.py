@@ -1,0 +1,466 @@
+"""The outer sync's loops over host memory, compiled by numba for the processor that they run on.
+
+A chain of torch's operations would read and write all numbers once for each operation. A kernel takes ``ROW`` numbers
+through the whole chain while they are in the core's cache. It gives the same bits as the chain does on any device:
+every operation rounds by itself as IEEE 754 says, and none is fused or reordered.
+
+All kernels are in this one file, because numba renews its cache only when a kernel's own file changes. They compile on
+import, so that no sync waits for the compiler, and ranks inherit them from the fork server. They check no bounds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import operator
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, reduce
+from typing import Any, TypeVar, cast
+
+import numba
+import numpy as np
+import torch
+from llvmlite import ir
+from numba.extending import intrinsic, models, overload, register_model
+from numpy.typing import NDArray
+
+from elastic_train.machine_limits import usable_cores
+
+BLOCK = 128
+"""Numbers that share one scale. Offsets that are multiples of it fall between encoded bytes for every codec."""
+ROW = 2048
+"""Numbers that a kernel works on at a time, and words that the hash has a key for."""
+KEYS = np.frombuffer(hashlib.shake_128(b"elastic_train").digest(4 * ROW), dtype="<i4") | np.int32(1)
+ROW_KEY_FACTORS = (0x1E3779B97F4A7C15, 0x3F58476D1CE4E5B9)
+NOTHING = np.empty(0, np.float32)
+"""Stands for an optional array that is not given."""
+
+_LINE = 16
+"""Numbers in a cache line."""
+_MAGNITUDE = 0x7FFFFFFF
+_INFINITY = 0x7F800000
+_WORTH_A_THREAD = 1 << 18
+
+Floats = NDArray[np.float32]
+Words = NDArray[np.int32]
+Bytes = NDArray[np.uint8]
+Settings = tuple[np.float32, np.float32, bool, np.float32]
+"""The outer optimizer's lr, momentum, nesterov and weight decay."""
+Function = TypeVar("Function", bound=Callable[..., Any])
+T = TypeVar("T")
+
+
+def in_parallel(act: Callable[[slice], T], numel: int, *, all_cores: bool = False) -> list[T]:
+    """Call ``act`` with spans that cover ``numel`` numbers and begin at rows, one for each of torch's threads.
+
+    Args:
+        all_cores: use all cores that the process may use, also those of other ranks.
+    """
+    threads = min(_cores(os.getpid()) if all_cores else torch.get_num_threads(), numel // _WORTH_A_THREAD)
+    if threads < 2:
+        return [act(slice(0, numel))]
+    size = -(-numel // (threads * ROW)) * ROW
+    return list(_pool(os.getpid()).map(act, [slice(at, min(at + size, numel)) for at in range(0, numel, size)]))
+
+
+@cache
+def _cores(pid: int) -> int:
+    """Once for each process: reading the cgroups would take longer than a kernel."""
+    return usable_cores()
+
+
+@cache
+def _pool(pid: int) -> ThreadPoolExecutor:
+    """One for each process: a fork has none of its parent's threads."""
+    return ThreadPoolExecutor(_cores(pid), thread_name_prefix="kernel")
+
+
+def _kernel(signature: str, **options: Any) -> Callable[[Function], Function]:
+    """Compile a function that Python calls. It releases the GIL."""
+
+    def compiled(function: Function) -> Function:
+        jit = numba.njit
+        try:
+            return cast(Function, jit(signature, cache=True, nogil=True, error_model="numpy", **options)(function))
+        except Exception:
+            # No folder is writable, the disk is full, or the cache is damaged.
+            return cast(Function, jit(signature, nogil=True, error_model="numpy", **options)(function))
+
+    return compiled
+
+
+def _part(function: Function) -> Function:
+    """Mark a function that only kernels call."""
+    return cast(Function, numba.njit(error_model="numpy", forceinline=True)(function))
+
+
+def _instruction(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Mark a function that returns a signature and a generator of LLVM's code. Kernels call it without its context."""
+    return cast(Callable[..., Any], intrinsic(function))
+
+
+# -- whole cache lines ---------------------------------------------------------------------------------------------
+#
+# numba's own loops cannot write past the cache, and use half a register once they also hash.
+
+Line = Any
+"""In a kernel: the 16 float32 of a cache line in registers. It adds, subtracts, and is multiplied by a float32."""
+
+
+class _LineType(numba.types.Type):
+    pass
+
+
+_LINE_TYPE = _LineType("Line")
+_FLOATS = ir.VectorType(ir.FloatType(), _LINE)
+_PAIRS = ir.VectorType(ir.IntType(64), _LINE // 2)
+register_model(_LineType)(lambda manager, kind: models.PrimitiveModel(manager, kind, _FLOATS))  # type: ignore[no-untyped-call]
+
+
+def _address(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
+    """Generate the address of the line that begins at a flat index."""
+    first = context.make_array(kind)(context, builder, array).data
+    return builder.bitcast(builder.gep(first, [at]), _FLOATS.as_pointer())
+
+
+@_instruction
+def _load(typing_context: Any, array: Any, at: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        return builder.load(_address(context, builder, array, *arguments), align=4)
+
+    return _LINE_TYPE(array, numba.int64), generate
+
+
+@_instruction
+def _store(typing_context: Any, line: Any, array: Any, at: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
+        builder.store(arguments[0], _address(context, builder, array, *arguments[1:]), align=4)
+
+    return numba.void(line, array, numba.int64), generate
+
+
+@_instruction
+def _store_past_cache(typing_context: Any, line: Any, array: Any, at: Any) -> Any:
+    """Store without reading the old line first. It must begin a cache line, and the kernel must end with ``_fence``."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
+        store = builder.store(arguments[0], _address(context, builder, array, *arguments[1:]), align=4 * _LINE)
+        store.set_metadata("nontemporal", builder.module.add_metadata([ir.IntType(32)(1)]))
+
+    return numba.void(line, array, numba.int64), generate
+
+
+@_instruction
+def _fence(typing_context: Any) -> Any:
+    """Make the stores past the cache visible to other threads."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
+        builder.fence("seq_cst")
+
+    return numba.void(), generate
+
+
+@_instruction
+def _line_of(typing_context: Any, number: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        first = builder.insert_element(_FLOATS(None), arguments[0], ir.IntType(32)(0))
+        return builder.shuffle_vector(first, first, ir.VectorType(ir.IntType(32), _LINE)(None))
+
+    return _LINE_TYPE(numba.float32), generate
+
+
+@_instruction
+def _add_products(typing_context: Any, sums: Any, words: Any, keys: Any) -> Any:
+    """Take the bits of ``sums`` as 8 int64, and add the 16 products of the int32 in ``words`` and ``keys``."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        total, *factors = (builder.bitcast(argument, _PAIRS) for argument in arguments)
+        half = _PAIRS([32] * (_LINE // 2))
+        for halves in (factors, [builder.shl(factor, half) for factor in factors]):
+            total = builder.add(total, builder.mul(*(builder.ashr(each, half) for each in halves)))
+        return builder.bitcast(total, _FLOATS)
+
+    return _LINE_TYPE(sums, words, keys), generate
+
+
+@_instruction
+def _total(typing_context: Any, sums: Any) -> Any:
+    """Return the sum of a line's bits as 8 int64."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        pairs = builder.bitcast(arguments[0], _PAIRS)
+        return reduce(builder.add, [builder.extract_element(pairs, ir.IntType(32)(n)) for n in range(_LINE // 2)])
+
+    return numba.uint64(sums), generate
+
+
+def _define(python_operator: Any, instruction: str) -> None:
+    @_instruction
+    def apply(typing_context: Any, left: Any, right: Any) -> Any:
+        return _LINE_TYPE(left, right), lambda context, builder, _, lines: getattr(builder, instruction)(*lines)
+
+    @overload(python_operator, strict=False)
+    def for_lines(left: Any, right: Any) -> Any:
+        if left != _LINE_TYPE:
+            return None
+        if right == _LINE_TYPE:
+            return lambda left, right: apply(left, right)  # noqa: PLW0108
+        return lambda left, right: apply(left, _line_of(right))
+
+
+_define(operator.add, "fadd")
+_define(operator.sub, "fsub")
+_define(operator.mul, "fmul")
+
+
+@_part
+def _stream(source: Floats, target: Floats) -> None:
+    first = min(-int(np.int64(target.ctypes.data)) // 4 % _LINE, source.size)
+    last = source.size - (source.size - first) % _LINE
+    for i in range(first):
+        target[i] = source[i]
+    for i in range(first, last, _LINE):
+        _store_past_cache(_load(source, i), target, i)
+    for i in range(last, source.size):
+        target[i] = source[i]
+
+
+@_kernel("void(f4[::1], f4[::1])")
+def copy(source: Floats, target: Floats) -> None:
+    """Copy numbers that will not be read soon."""
+    _stream(source, target)
+    _fence()
+
+
+# -- the hash ------------------------------------------------------------------------------------------------------
+
+
+@_part
+def _row_key(offset: int) -> np.uint64:
+    key = np.int64(np.uint64(offset // ROW + 1) * np.uint64(ROW_KEY_FACTORS[0]))
+    key = np.int64(np.uint64(key ^ (key >> 32)) * np.uint64(ROW_KEY_FACTORS[1]))
+    return np.uint64(key ^ (key >> 32) | 1)
+
+
+@_kernel("i8(i4[::1], i8)")
+def hash_sum(words: Words, start: int) -> int:
+    """Return what words add to their tensor's hash (``peer_ckpt/tensor_hash.py``), given the first one's offset."""
+    total = np.uint64(0)
+    while words.size:
+        keys = KEYS[start % ROW :]
+        row, row_sum = words[: keys.size], np.int64(0)
+        for i in range(row.size):
+            row_sum += np.int64(row[i]) * np.int64(keys[i])
+        total += np.uint64(row_sum) * _row_key(start)
+        words, start = words[row.size :], start + row.size
+    return int(np.int64(total))
+
+
+# -- codecs: the formats of ``diloco/compress.py``, by their bits a number ------------------------------------------
+
+
+@_part
+def _largest_bits(values: Floats) -> np.int32:
+    """Return the bits of the largest magnitude. Magnitudes are ordered as their bits are, NaN last."""
+    words, largest = values.view(np.int32), np.int32(0)
+    for i in range(words.size):
+        largest = max(largest, np.int32(words[i] & _MAGNITUDE))
+    return largest
+
+
+@_part
+def _quantized(message: Bytes, bits: int, total: int, start: int) -> tuple[Floats, Bytes]:
+    """Return the scales and the integers of a message of ``total`` numbers, from number ``start`` on."""
+    scales_end = 4 * -(-total // BLOCK)
+    return message[start // BLOCK * 4 : scales_end].view(np.float32), message[scales_end + start * bits // 8 :]
+
+
+@_part
+def _encode_row(values: Floats, bits: int, message: Bytes, total: int, start: int, spare: NDArray[np.int8]) -> None:
+    if bits == 32:
+        _stream(values, message[4 * start :].view(np.float32))
+    elif bits == 16:
+        words, halves = values.view(np.uint32), message[2 * start :].view(np.uint16)
+        for i in range(words.size):
+            to_even = np.uint32(words[i] + np.uint32(0x7FFF) + np.uint32(words[i] >> 16 & 1)) >> 16
+            halves[i] = to_even if values[i] == values[i] else 0x7FC0
+    else:
+        scales, numbers = _quantized(message, bits, total, start)
+        integers, largest = numbers.view(np.int8) if bits == 8 else spare, np.float32((1 << bits - 1) - 1)
+        for number, at in enumerate(range(0, values.size, BLOCK)):
+            block, rounded = values[at : at + BLOCK], integers[at:]
+            scale = scales[number] = np.int32(_largest_bits(block)).view(np.float32) / largest
+            divisor = scale if scale != 0 else np.float32(1)
+            for i in range(block.size):
+                value = np.rint(block[i] / divisor)
+                value = value if value < largest else largest
+                rounded[i] = np.int32(value if value > -largest else -largest)
+        if bits == 4:
+            spare[values.size] = 0
+            for i in range((values.size + 1) // 2):
+                numbers[i] = spare[2 * i] + 8 | spare[2 * i + 1] + 8 << 4
+
+
+@_part
+def _add_decoded(
+    message: Bytes, bits: int, total: int, start: int, weight: np.float32, sums: Floats, spare: NDArray[np.int8]
+) -> None:
+    if bits == 32:
+        values = message[4 * start :].view(np.float32)
+        for i in range(sums.size):
+            sums[i] += values[i] * weight
+    elif bits == 16:
+        halves = message[2 * start :].view(np.uint16)
+        for i in range(sums.size):
+            sums[i] += np.uint32(halves[i] << 16).view(np.float32) * weight
+    else:
+        scales, numbers = _quantized(message, bits, total, start)
+        integers = numbers.view(np.int8) if bits == 8 else spare
+        if bits == 4:
+            for i in range((sums.size + 1) // 2):
+                spare[2 * i], spare[2 * i + 1] = (numbers[i] & 15) - 8, (numbers[i] >> 4) - 8
+        for number, at in enumerate(range(0, sums.size, BLOCK)):
+            block, rounded, scale = sums[at : at + BLOCK], integers[at:], scales[number]
+            for i in range(block.size):
+                block[i] += np.float32(rounded[i]) * scale * weight
+
+
+@_kernel("void(f4[::1], f4[::1], f4, f4[::1], f4[::1], i8, u1[::1], i8, i8)")
+def encode(
+    minuend: Floats,
+    subtrahend: Floats,
+    factor: float,
+    kept: Floats,
+    held: Floats,
+    bits: int,
+    message: Bytes,
+    total: int,
+    start: int,
+) -> None:
+    """Encode (minuend - subtrahend) * factor + kept, and write what the encoding lost into ``held``.
+
+    These are the numbers from ``start`` on, a multiple of ``BLOCK``, in a message of ``total`` numbers. ``subtrahend``,
+    ``kept`` and ``held`` may be ``NOTHING``.
+    """
+    row, spare = np.empty(ROW, np.float32), np.empty(ROW + 1, np.int8)
+    for at in range(0, minuend.size, ROW):
+        left, right, errors = minuend[at : at + ROW], subtrahend[at:], kept[at:]
+        values = row[: left.size]
+        for i in range(left.size):
+            value = (left[i] - right[i] if subtrahend.size else left[i]) * factor
+            values[i] = value + errors[i] if kept.size else value
+        _encode_row(values, bits, message, total, start + at, spare)
+        if held.size:
+            _add_decoded(message, bits, total, start + at, np.float32(-1), values, spare)
+            _stream(values, held[at:])
+    _fence()
+
+
+@_part
+def _sum_row(
+    messages: Bytes, weights: Floats, bits: int, total: int, start: int, sums: Floats, spare: NDArray[np.int8]
+) -> None:
+    for i in range(sums.size):
+        # Unlike +0, it leaves the first term as it is.
+        sums[i] = -0.0
+    for member in range(weights.size):
+        if weights[member] > 0:
+            _add_decoded(messages[member], bits, total, start, weights[member], sums, spare)
+
+
+@_kernel("void(u1[:, ::1], f4[::1], i8, i8, i8, f4[::1])")
+def weighted_sum(messages: Bytes, weights: Floats, bits: int, total: int, start: int, out: Floats) -> None:
+    """Write the weighted sum of messages of ``total`` numbers into ``out``, from number ``start`` on."""
+    spare = np.empty(ROW + 1, np.int8)
+    for at in range(0, out.size, ROW):
+        _sum_row(messages, weights, bits, total, start + at, out[at : at + ROW], spare)
+
+
+# -- the outer step ------------------------------------------------------------------------------------------------
+
+
+@_part
+def _stepped(mean: Line, anchor: Line, momentum: Line, settings: Settings) -> tuple[Line, Line]:
+    """Return the new anchor and momentum, of a line or of one number."""
+    lr, mu, nesterov, decay = settings
+    gradient = mean + anchor * decay if decay else mean
+    momentum = momentum * mu + gradient
+    return anchor - (gradient + momentum * mu if nesterov else momentum) * lr, momentum
+
+
+@_kernel(
+    "Tuple((i8, i8, b1))(u1[:, ::1], f4[::1], i8, i8, i8, Tuple((f4, f4, b1, f4)),"
+    " f4[::1], f4[::1], f4[::1], f4[::1], i8)"
+)
+def outer_step(
+    messages: Bytes,
+    weights: Floats,
+    bits: int,
+    total: int,
+    start: int,
+    settings: Settings,
+    anchor: Floats,
+    momentum: Floats,
+    anchor_out: Floats,
+    momentum_out: Floats,
+    offset: int,
+) -> tuple[int, int, bool]:
+    """Do ``OuterOptimizer.step`` with the ``weighted_sum`` of messages.
+
+    Args:
+        offset: of the anchor's first number in its fragment.
+
+    Returns:
+        The ``hash_sum`` of the new anchor and of the new momentum, and whether the new anchor is finite.
+    """
+    decoded, spare, one = np.empty((1, ROW), np.float32), np.empty(ROW + 1, np.int8), np.ones(1, np.float32)
+    anchor_sum, momentum_sum, is_finite, at = np.uint64(0), np.uint64(0), True, 0
+    is_aligned = offset % BLOCK == 0
+    while at < anchor.size:
+        # An aligned piece ends where a row of the hash does.
+        column = (offset + at) % ROW if is_aligned else 0
+        size = min(ROW - column, anchor.size - at)
+        in_lines = is_aligned and size % _LINE == 0
+        if in_lines and bits == 32:
+            terms, factors, first = messages.view(np.float32), weights, start + at
+        else:
+            _sum_row(messages, weights, bits, total, start + at, decoded[0, :size], spare)
+            terms, factors, first = decoded, one, 0
+        if in_lines:
+            anchor_sums = momentum_sums = zeros = _line_of(0)
+            for i in range(0, size, _LINE):
+                mean = _line_of(-0.0)
+                for member in range(factors.size):
+                    if factors[np.uint64(member)] > 0:
+                        mean = mean + _load(terms, member * terms.shape[1] + first + i) * factors[np.uint64(member)]
+                new_anchor, new_momentum = _stepped(mean, _load(anchor, at + i), _load(momentum, at + i), settings)
+                _store(new_anchor, anchor_out, at + i)
+                _store(new_momentum, momentum_out, at + i)
+                keys = _load(KEYS, column + i)
+                anchor_sums = _add_products(anchor_sums, new_anchor, keys)
+                momentum_sums = _add_products(momentum_sums, new_momentum, keys)
+                # It becomes NaN if a number is not finite.
+                zeros = zeros + (new_anchor - new_anchor)
+            anchor_sum += _total(anchor_sums) * _row_key(offset + at)
+            momentum_sum += _total(momentum_sums) * _row_key(offset + at)
+            is_finite &= bool(_total(_add_products(_line_of(0), zeros, zeros)) == 0)
+        else:
+            for i in range(at, at + size):
+                anchor_out[i], momentum_out[i] = _stepped(decoded[0, i - at], anchor[i], momentum[i], settings)
+            anchor_sum += np.uint64(hash_sum(anchor_out[at : at + size].view(np.int32), offset + at))
+            momentum_sum += np.uint64(hash_sum(momentum_out[at : at + size].view(np.int32), offset + at))
+            is_finite &= bool(_largest_bits(anchor_out[at : at + size]) < _INFINITY)
+        at += size
+    return int(np.int64(anchor_sum)), int(np.int64(momentum_sum)), is_finite
+
+
+@_kernel("UniTuple(f8, 2)(f4[::1], f4[::1])", fastmath={"reassoc"})
+def difference_size(minuend: Floats, subtrahend: Floats) -> tuple[float, float]:
+    """Return the sum of squares and the largest magnitude of a difference. The sum's bits depend on the processor."""
+    squares, largest = 0.0, np.int32(0)
+    for i in range(minuend.size):
+        difference = np.float32(minuend[i] - subtrahend[i])
+        squares += np.float64(difference) * np.float64(difference)
+        largest = max(largest, np.int32(difference.view(np.int32) & _MAGNITUDE))
+    return squares, float(np.int32(largest).view(np.float32))

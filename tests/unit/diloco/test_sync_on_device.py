@@ -1,0 +1,93 @@
+"""Syncs between ranks with and without an accelerator, on the simulated device."""
+
+import itertools
+
+import torch
+from torch import nn
+
+from elastic_train.diloco.arithmetic import probe
+from elastic_train.diloco.attempt import BackgroundAttempt
+from elastic_train.diloco.buckets import Averager
+from elastic_train.diloco.compress import make_codec
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import FlatFragment
+from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.exchange.group import Group
+from elastic_train.peer_ckpt.shards import hash_tensors
+from scripts.testbed.simulated_device.runtime import copied_bytes
+from tests.support.peer_groups import members
+
+CPU, DEVICE = torch.device("cpu"), torch.device("cuda", 1)
+SIZES = (9000, 5, 12_300)
+NUMEL = sum(SIZES) + 7
+BUCKET_BYTES = 4 * 4096
+OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.01)
+PLACES = {"host": (CPU, CPU), "through": (DEVICE, CPU), "device": (DEVICE, DEVICE), "offload": (CPU, DEVICE)}
+"""Devices of the parameters and of the anchor."""
+
+
+def synced(wire, place, compression, weights):
+    """Return the hash of each of two syncs' candidates, and the parameters after them."""
+    torch.cuda.set_device(DEVICE)
+    held, anchored = PLACES[place]
+    common, own = torch.Generator().manual_seed(0), torch.Generator().manual_seed(1 + wire.rank)
+    model = nn.ParameterList(torch.randn(size, generator=common).to(held) for size in SIZES)
+    model.register_buffer("bias", torch.ones(7, device=held))
+    wire.pin_memory = place != "host"
+    fragment = FlatFragment(model, device=anchored, pin_memory=wire.pin_memory)
+    averager, feedback, hashes = Averager(Reducer(wire, make_codec(compression)), BUCKET_BYTES), Feedback(), []
+    for _ in range(2):
+        for tensor in (*model, model.bias):
+            tensor.data -= torch.randn(tensor.shape, generator=own).to(held)
+        hashes.append(averager.run(fragment, OUTER, weights, feedback=feedback).hash)
+        assert hashes[-1] == fragment.candidate.hash()
+        feedback.commit()
+        fragment.swap()
+        fragment.write_parameters()
+    return hashes, hash_tensors(model.state_dict())
+
+
+def compare_with_hosts():
+    torch.cuda.set_device(DEVICE)
+    assert probe(DEVICE) == probe(CPU)
+    worlds = (["through"], ["through", "host"], ["device", "offload", "through"])
+    for places, compression in itertools.product(worlds, ("none", "bf16", "int8", "int4")):
+        results, weights = [], [0.3, 0.6, 0.1][: len(places)]
+        for each in (["host"] * len(places), places):
+            with members(len(places)) as joined:
+                results += joined.each(lambda rank: synced(joined.wires[rank], each[rank], compression, weights))  # noqa: B023
+        assert all(result == results[0] for result in results), (places, compression)
+
+
+def count_copies():
+    torch.cuda.set_device(DEVICE)
+    wire = PeerGroup(Group(connect_s=1, timeout_s=1), pin_memory=True)
+    fragment = FlatFragment(nn.ParameterList([torch.ones(NUMEL, device=DEVICE)]), device=CPU, pin_memory=True)
+    averager = Averager(Reducer(wire, None), BUCKET_BYTES)
+    averager.run(fragment, OUTER, [1.0])
+    with copied_bytes() as copied:
+        averager.run(fragment, OUTER, [1.0])
+    # Anchor, momentum and the message, once in each direction.
+    both_ways = {f"to_{side}_locked": 12 * NUMEL for side in ("device", "host")}
+    assert copied == both_ways | {"to_device_pageable": 0, "to_host_pageable": 0}
+
+
+def lock_memory_in_the_background():
+    class Ready:
+        def wait(self, timeout_s):
+            return True
+
+    torch.cuda.set_device(DEVICE)
+    wire = PeerGroup(Group(connect_s=1, timeout_s=1), pin_memory=True)
+    fragment = FlatFragment(nn.ParameterList([torch.ones(9, device=DEVICE)]), device=CPU, pin_memory=True)
+    assert BackgroundAttempt(Ready(), wire, fragment.new_state, DEVICE).wait(lambda: None).anchor.is_pinned()
+
+
+def check_all():
+    compare_with_hosts()
+    count_copies()
+    lock_memory_in_the_background()
+
+
+def test_the_device_gives_the_hosts_bits_and_copies_each_number_once(simulated):
+    simulated().call(check_all)
