@@ -9,7 +9,7 @@ help and errors appear at once.
 - ``train_commands``: run, submit
 - ``run_commands``: list, status, watch, dashboard, report, stop, inject, drain, hosts
 - ``run_list``: the table that list prints
-- ``plan_commands``: doctor, manifests, simulate, sweep
+- ``plan_commands``: doctor, check-device, manifests, simulate, sweep
 - ``model_commands``: export, generate
 - ``config_flags``: a flag for every config key
 - ``repeated_flags``: refuses a flag with two values
@@ -53,7 +53,7 @@ _GROUPS = {
     "Train": ("init", "run", "submit", "sweep"),
     "Look at runs": ("list", "status", "watch", "dashboard", "report"),
     "Act on a live run": ("stop", "drain", "hosts", "inject"),
-    "Plan": ("doctor", "simulate", "manifests"),
+    "Plan": ("doctor", "check-device", "simulate", "manifests"),
     "Use the model": ("export", "generate"),
 }
 

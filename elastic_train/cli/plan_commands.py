@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +14,10 @@ from elastic_train.cli.config_flags import ConfigCommand, given, load
 from elastic_train.cli.console import ignore_write_errors
 from elastic_train.cli.path_arguments import CONFIG, FOLDER, FOLDER_OR_URL, settled
 from elastic_train.cli.train_commands import inherited_keys, load_named
+from elastic_train.config import RunConfig
 from elastic_train.number_flags import FiniteFloat
 from elastic_train.store_path import is_url, location
+from elastic_train.tools.doctor.device_check import CHECKS
 from elastic_train.tools.simulation.flags import FLAGS as SIMULATION_FLAGS
 
 
@@ -32,9 +36,7 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
     Each line is ok, a warning or an error, with advice. Without CONFIG, anything that a run might miss is only a
     warning. Exit code 1: a run of CONFIG cannot succeed.
     """
-    if config is None and any(text is not None for text in flags.values()):
-        raise click.UsageError("flags change a CONFIG: name one")
-    loaded = None if config is None else load(config, flags).config
+    loaded = _optional_config(config, flags)
 
     import json
 
@@ -50,6 +52,54 @@ def _doctor(config: Path | None, as_json: bool, **flags: str | None) -> int:
         for line in diagnosis.lines(found):
             click.echo(line)
     return 1 if diagnosis.count(found, Level.ERROR) else 0
+
+
+def _check_device(
+    config: Path | None,
+    out: Path,
+    only: tuple[str, ...],
+    mib: int,
+    hold_s: float | None,
+    timeout_s: float | None,
+    as_json: bool,
+    **flags: str | None,
+) -> int:
+    """Train, sync and recover on all accelerators of this machine, or on its CPU, and write a report that you can send.
+
+    \b
+    codecs       codecs, outer step and the state's hash give the same bits as on the CPU
+    reduce_gloo  the accelerators average parameters through host memory
+    reduce_nccl  the same by NCCL or RCCL
+    publication  a snapshot is copied correctly beside a busy stream
+    transfer     a joiner that fetches a snapshot has its donor's state
+    channel      the same by process groups, from each accelerator to the next
+    model        CONFIG's model trains in its layout; its peak memory is compared with the dry run's estimate
+    survival     one of three small replicas is killed three times, and the others train on
+
+    A check that fails, crashes or hangs stops no other. Exit code 1: one has failed.
+    """
+    if out.exists() and not out.is_file():
+        raise click.UsageError(f"--out {out} is not a regular file: name one for the report")
+    loaded = _optional_config(config, flags)
+
+    import json
+
+    from elastic_train.tools.doctor.device_check.sequence import DeviceCheckOptions, check_device
+
+    ignore_write_errors()
+    say = partial(click.echo, err=as_json)
+    options = DeviceCheckOptions(out=out, only=only, mib=mib, hold_s=hold_s, timeout_s=timeout_s)
+    report = check_device(loaded, options, say)
+    say(f"{', '.join(report['failed']) or 'nothing'} failed; the report is {out}")
+    if as_json:
+        click.echo(json.dumps(report))
+    return 1 if report["failed"] else 0
+
+
+def _optional_config(config: Path | None, flags: Mapping[str, str | None]) -> RunConfig | None:
+    if config is None and any(text is not None for text in flags.values()):
+        raise click.UsageError("flags change a CONFIG: name one")
+    return None if config is None else load(config, flags).config
 
 
 def _manifests(
@@ -139,6 +189,51 @@ COMMANDS = (
         params=[
             click.Argument(["config"], type=CONFIG, required=False),
             click.Option(["--json", "as_json"], is_flag=True, help="Print one JSON object."),
+        ],
+    ),
+    ConfigCommand(
+        "check-device",
+        callback=_check_device,
+        help=_check_device.__doc__,
+        short_help="Train, sync and recover on this machine's accelerators.",
+        params=[
+            click.Argument(["config"], type=CONFIG, required=False),
+            click.Option(
+                ["--out"],
+                type=FOLDER,
+                default="check-device.json",
+                show_default=True,
+                metavar="FILE",
+                help="The report.",
+            ),
+            click.Option(
+                ["--only"],
+                type=click.Choice(CHECKS),
+                multiple=True,
+                metavar="CHECK",
+                help="Run only this check; repeatable. [default: all]",
+            ),
+            click.Option(
+                ["--mib"],
+                type=click.IntRange(min=1),
+                default=256,
+                show_default=True,
+                metavar="N",
+                help="Size of the state whose sync and transfer are timed.",
+            ),
+            click.Option(
+                ["--hold_s"],
+                type=FiniteFloat(min=0),
+                metavar="S",
+                help="How long survival trains on after its last kill. [default: 300 on accelerators, else 0]",
+            ),
+            click.Option(
+                ["--timeout_s"],
+                type=FiniteFloat(min=0, min_open=True),
+                metavar="S",
+                help="Time limit of each check. [default: 1800 for model and survival, else 300]",
+            ),
+            click.Option(["--json", "as_json"], is_flag=True, help="Print the report too, as one line."),
         ],
     ),
     ConfigCommand(

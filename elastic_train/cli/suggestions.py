@@ -22,6 +22,7 @@ _COMMANDS = {
     **dict.fromkeys(("logs", "log", "tail", "attach"), "watch"),
     **dict.fromkeys(("new", "config", "create"), "init"),
     "check": "doctor",
+    **dict.fromkeys(("check_device", "check-gpu", "selftest"), "check-device"),
     "help": "--help",
     "version": "--version",
 }

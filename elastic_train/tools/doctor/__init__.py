@@ -8,4 +8,5 @@
 - ``machine``: system calls, resource limits, /dev/shm, clock, addresses and ports
 - ``batch_system``: the scheduler and its hosts
 - ``paths``: data, tokenizer, weights, certificates, the run folder and the object store
+- ``device_check``: the command ``check-device``, which trains, syncs and recovers on the accelerators
 """

@@ -45,7 +45,7 @@ class Checked:
     finding: Finding
 
 
-class _Probing:
+class Probing:
     """Runs the library probe once and shares the result among the checks."""
 
     def __init__(self) -> None:
@@ -72,9 +72,9 @@ class _Probing:
             return Probe(failures={})
 
 
-def checks_of(config: RunConfig | None, clock: Clock | None = None) -> list[Check]:
+def checks_of(config: RunConfig | None, clock: Clock | None = None, *, probing: Probing | None = None) -> list[Check]:
     """Return the checks for a config, or general ones without a config."""
-    probing = _Probing()
+    probing = probing or Probing()
     found = [
         ("versions", lambda: versions.judge_installation(versions.wanted())),
         ("libraries", lambda: versions.judge_imports(probing.result())),

@@ -86,6 +86,8 @@ class Accelerator:
     name: str
     memory: int
     """Bytes."""
+    architecture: str = ""
+    """Such as sm_90 or gfx942."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -162,8 +164,15 @@ def _torch() -> dict[str, Any]:
         "rocm": torch.version.hip or "",
         "collectives": ".".join(map(str, collectives)),
         "reconfigurable": bool(count) and can_reconfigure(),
-        "accelerators": [{"name": each.name, "memory": each.total_memory} for each in properties],
+        "accelerators": [
+            {"name": each.name, "memory": each.total_memory, "architecture": _architecture(each, torch.version.hip)}
+            for each in properties
+        ],
     }
+
+
+def _architecture(properties: Any, rocm: str | None) -> str:
+    return str(properties.gcnArchName) if rocm else f"sm_{properties.major}{properties.minor}"
 
 
 if __name__ == "__main__":

@@ -1,0 +1,187 @@
+"""The checks that are real runs: the config's own model, and three small replicas of which one is killed."""
+
+from __future__ import annotations
+
+import itertools
+import statistics
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Literal
+
+from elastic_train.config import RunConfig, to_toml
+from elastic_train.config.accelerator_limits import asks_for_accelerators
+from elastic_train.config.keys import changed, setting_text
+from elastic_train.config.model_schema import shape_of
+from elastic_train.events import Record
+from elastic_train.machine_limits import usable_memory
+from elastic_train.observe.messages import size
+from elastic_train.orchestrator.control_socket import send_request
+from elastic_train.orchestrator.visible_devices import Accelerators
+from elastic_train.replica.health.error_text import last_words
+from elastic_train.run_log import RunLog
+from elastic_train.run_state import RunState
+from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
+from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures, exit_text
+from elastic_train.tools.doctor.device_check.trial_configs import SURVIVAL_REPLICAS, model_config, survival_config
+from elastic_train.tools.planning.memory import memory_of, needed_on_host
+
+POINTS = ("reduce", "quorum", "step")
+"""Where a replica is killed: inside a reduction, at a quorum, between syncs."""
+
+_VICTIM = SURVIVAL_REPLICAS - 1
+_INTERVALS = 2
+"""The second has the optimizer's moments and the buffers of a sync in memory."""
+
+
+class _WatchedRun:
+    """A run of this machine, followed through its log."""
+
+    def __init__(self, trial: DeviceTrial, tree: ProcessTree) -> None:
+        self.folder = trial.folder / "run"
+        self.state = RunState()
+        self.commits: list[Record] = []
+        self.steps: list[Record] = []
+        self.victim: int | None = None
+        """The replica whose injected faults are no failure of the check."""
+        self._trial = trial
+        self._tree = tree
+        self._log = RunLog(self.folder, on_event=self._on_event, on_metrics=self.steps.append)
+
+    def wait_for(self, what: str, has_happened: Callable[[], object]) -> None:
+        """
+        Raises:
+            CheckFailed: a replica failed, the run ended, or the check's time was up first.
+        """
+
+        def is_over() -> object:
+            code = self._tree.process.poll()
+            self._log.read()
+            for failure in self.state.recoveries:
+                if failure.replica != self.victim or not failure.fault:
+                    self._trial.logs += sorted(self.folder.glob(f"logs/replica_{failure.replica}/rank_*.log"))
+                    raise CheckFailed(f"replica {failure.replica} failed: {failure.detail or failure.cause}")
+            if code is not None:
+                last = last_words(self._tree.console.read_text(encoding="utf-8", errors="replace"))
+                raise CheckFailed(f"the run ended with {exit_text(code)}: {last}")
+            return has_happened()
+
+        if not self._trial.wait_until(is_over):
+            self._trial.logs += sorted(self.folder.glob("logs/replica_*/rank_0.log"))
+            raise CheckFailed(f"{what} did not come within {self._trial.timeout_s:g} s")
+
+    def wait_for_sync_of_all(self) -> None:
+        seen = len(self.commits)
+        self.wait_for(
+            "a sync of all replicas",
+            lambda: any(len(commit["participants"]) == SURVIVAL_REPLICAS for commit in self.commits[seen:]),
+        )
+
+    def sync_figures(self) -> Figures:
+        """Return the medians of a sync."""
+        stages = _medians([{"quorum": commit["wait_s"], "exchange": commit["reduce_s"]} for commit in self.commits])
+        return {"sync_s": round(sum(stages.values()), 3), "sync_stages_s": stages}
+
+    def _on_event(self, event: Record) -> None:
+        self.state.apply(event)
+        if event["event"] == "sync_committed":
+            self.commits.append(event)
+
+
+@contextmanager
+def _running(
+    trial: DeviceTrial, config: RunConfig, variables: Mapping[str, str] | None = None
+) -> Iterator[_WatchedRun]:
+    file = trial.folder / "config.toml"
+    file.write_text(to_toml(config), encoding="utf-8")
+    words = ("elastic_train", "run", file, "--run_dir", trial.folder / "run")
+    with trial.started("console", *words, variables=variables) as tree:
+        trial.logs.append(tree.console)
+        yield _WatchedRun(trial, tree)
+
+
+def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None:
+    """Train the config's model for two intervals, and compare its memory with the dry run's estimate."""
+    if not accelerators and (key := asks_for_accelerators(given)):
+        raise CheckFailed(
+            f"{setting_text(given, key)} asks for accelerators, and torch sees none: check on a host of the run"
+        )
+    config = model_config(given, accelerators)
+    replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
+    needed, has = needed_on_host(config, accelerated=bool(accelerators)), usable_memory()
+    if needed > has.total:
+        raise CheckSkipped(
+            f"its {replicas * procs} ranks need about {size(needed)} of host memory, and {has.owner} has "
+            f"{size(has.total)}: give a smaller model by flags"
+        )
+    memory = memory_of(config, accelerated=bool(accelerators))
+    estimate = memory.on_device + (0 if accelerators else memory.on_host)
+    trial.figures |= {"replicas": replicas, "procs_per_replica": procs, "estimate_bytes": estimate}
+    trial.figures["settings"] = changed(config)
+    warnings = trial.figures["warnings"] = []
+    if procs < given.orchestrator.procs_per_replica:
+        warnings.append(
+            f"a replica has {given.orchestrator.procs_per_replica} ranks, so this tried {procs} with "
+            f"{shape_of(config.model).layers} of {shape_of(given.model).layers} layers"
+        )
+    last = _INTERVALS * config.diloco.sync_every + 1
+    with _running(trial, config) as run:
+        run.wait_for(
+            f"step {last}", lambda: len({step["replica"] for step in run.steps if step["step"] >= last}) == replicas
+        )
+        run.wait_for("a sync", lambda: run.commits)
+    peak = max(step["memory_bytes"] for step in run.steps) + _beside_tensors(run.steps)
+    trial.figures |= {
+        "peak_bytes": peak,
+        "tokens_per_s": round(statistics.median(step["tps"] for step in run.steps if step["step"] > 1)),
+        "losses": [step["loss"] for step in run.steps if step["replica"] == 0][:last],
+        **run.sync_figures(),
+    }
+    if peak > estimate:
+        warnings.append(f"a rank took {size(peak)}, more than the dry run's estimate of {size(estimate)}")
+
+
+def _beside_tensors(steps: Sequence[Record]) -> int:
+    """Return the accelerator's bytes that torch's allocator does not hold: contexts and collective libraries."""
+    key = "accelerator_memory_used_bytes"
+    return max([0, *(int(step[key] - step["memory_bytes"]) for step in steps if key in step)])
+
+
+def check_survival(trial: DeviceTrial, backend: Literal["gloo", "nccl"], found: Accelerators, hold_s: float) -> None:
+    """Kill a replica at each of ``POINTS``. The others must train on, also for ``hold_s``: watchdogs strike late."""
+    variables = {}
+    if 0 < len(found.ids) < SURVIVAL_REPLICAS:
+        # The launcher hands out the entries of the variable, so replicas share an accelerator.
+        shared = ",".join(itertools.islice(itertools.cycle(found.ids), SURVIVAL_REPLICAS))
+        variables = {found.variable: shared, "NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1"}
+    trial.figures["backend"] = backend
+    with _running(trial, survival_config(backend, len(found.ids)), variables) as run:
+        run.wait_for_sync_of_all()
+        run.victim = _VICTIM
+        try:
+            for point in POINTS:
+                _kill(run, point)
+            trial.timeout_s += hold_s
+            until = trial.seconds + hold_s
+            run.wait_for("the end of the wait", lambda: trial.seconds >= until)
+            run.wait_for_sync_of_all()
+        finally:
+            trial.figures["survivors_kept"] = all(each.replica == _VICTIM for each in run.state.recoveries)
+    milestones = _medians([recovery.phases() for recovery in run.state.recoveries])
+    trial.figures |= {**run.sync_figures(), "recovery_s": milestones["first step"], "milestones_s": milestones}
+
+
+def _kill(run: _WatchedRun, point: str) -> None:
+    """Kill the victim at a point, and wait until it is back."""
+    before = len(run.state.recoveries)
+    reply = send_request(run.folder, {"op": "inject", "replica": _VICTIM, "rank": 0, "kind": "kill", "point": point})
+    if not reply["ok"]:
+        raise CheckFailed(f"the kill at {point} was refused: {reply['text']}")
+    run.wait_for(
+        f"the return from the kill at {point}",
+        lambda: any(recovery.recovered_s is not None for recovery in run.state.recoveries[before:]),
+    )
+    run.wait_for_sync_of_all()
+
+
+def _medians(rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    return {name: round(statistics.median(row[name] for row in rows if name in row), 3) for name in rows[0]}

@@ -1,0 +1,171 @@
+"""Runs the checks of ``check-device`` one after the other. One that fails, crashes or hangs stops no other."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from elastic_train.clock import SystemClock
+from elastic_train.config import RunConfig
+from elastic_train.observe.messages import size
+from elastic_train.orchestrator import visible_devices
+from elastic_train.orchestrator.run_end import ending_as_ctrl_c
+from elastic_train.process_setup import limit_dns_timeout, settle_temporary_folder
+from elastic_train.replica.health.error_text import one_line
+from elastic_train.tools.doctor import diagnosis
+from elastic_train.tools.doctor.device_check import runs
+from elastic_train.tools.doctor.device_check.ranks import on_each_device
+from elastic_train.tools.doctor.device_check.report import DeviceReport
+from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures
+from elastic_train.tools.doctor.device_check.trial_configs import SMALL
+from elastic_train.tools.doctor.finding import Level
+from elastic_train.tools.doctor.probe import Probe
+
+_OF_DOCTOR = ("libraries", "accelerators", "rdma", "shared memory", "system calls", "limits")
+_STAGE_S = 300.0
+_RUN_S = 1800.0
+"""A large model compiles and tunes its kernels for many minutes."""
+_HOLD_S = 300.0
+_NAME_WIDTH = 12
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeviceCheckOptions:
+    """The flags of ``check-device``."""
+
+    out: Path
+    only: Collection[str] = ()
+    mib: int = 256
+    hold_s: float | None = None
+    timeout_s: float | None = None
+
+
+def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Callable[[str], None]) -> Figures:
+    """Run the checks, write the report and return it. ``say`` gets each result as soon as it is known.
+
+    Raises:
+        OSError: the report cannot be written.
+    """
+    limit_dns_timeout()
+    settle_temporary_folder()
+    entries = [entry.partition("=") for entry in (config.scheduler.environment if config else ())]
+    # The hosts of the run would have these. torch reads some of them as it starts, also in doctor's probe.
+    os.environ.update({name: value for name, has_value, value in entries if has_value})
+    report = DeviceReport(options.out, os.environ, private=[name for name, _, _ in entries])
+    folder = Path(tempfile.mkdtemp(prefix="check-"))
+    # torchft's variables would lead a check's run to the Lighthouse of a real one.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("TORCHFT_")}
+    # A killed run leaves its sockets behind. All traffic stays on this machine.
+    environment |= {"TMPDIR": str(folder), "GLOO_SOCKET_IFNAME": "lo"}
+    probing = diagnosis.Probing()
+
+    def attempt(name: str, check: Callable[[DeviceTrial], None], timeout_s: float) -> None:
+        (folder / name).mkdir()
+        trial = DeviceTrial(
+            folder=folder / name, environment=environment, timeout_s=options.timeout_s or timeout_s, clock=SystemClock()
+        )
+        result = _result(check, trial)
+        logs = {} if result["ok"] else {str(path.relative_to(trial.folder)): path for path in trial.logs}
+        for line in _lines(name, report.add(name, result, logs)):
+            say(line)
+
+    try:
+        with ending_as_ctrl_c():
+            attempt("machine", partial(_check_machine, probing, report), _STAGE_S)
+            for name, (check, timeout_s) in _checks(config, probing.result_or_empty(), options).items():
+                if name in options.only or not options.only:
+                    attempt(name, check, timeout_s)
+    finally:
+        if any(any((folder / name).iterdir()) for name in report.content["failed"]):
+            say(f"the whole logs are in {folder}")
+        else:
+            shutil.rmtree(folder, ignore_errors=True)
+    return report.finish()
+
+
+def _checks(
+    config: RunConfig | None, probe: Probe, options: DeviceCheckOptions
+) -> dict[str, tuple[Callable[[DeviceTrial], None], float]]:
+    """Return the checks with their time limits, in the order of ``CHECKS``."""
+    count = len(probe.accelerators)
+    found = visible_devices.find(os.environ)
+    found = replace(found, ids=found.ids[:count])
+    has_nccl = bool(count and (probe.rocm or probe.reconfigurable))
+    wants_nccl = has_nccl if config is None else bool(count) and config.diloco.backend == "nccl"
+    backend: Literal["gloo", "nccl"] = "nccl" if wants_nccl else "gloo"
+    hold_s = (_HOLD_S if count else 0.0) if options.hold_s is None else options.hold_s
+
+    def stage(function: str, *, fewest: int = 1) -> tuple[Callable[[DeviceTrial], None], float]:
+        return partial(
+            on_each_device, function=function, count=max(count, fewest), state_bytes=options.mib << 20
+        ), _STAGE_S
+
+    return {
+        "codecs": stage("stages.check_codecs"),
+        "reduce_gloo": stage("stages.check_reduce_gloo", fewest=2),
+        "reduce_nccl": stage("stages.check_reduce_nccl"),
+        "publication": stage("snapshots.check_publication"),
+        "transfer": stage("snapshots.check_transfer"),
+        "channel": stage("snapshots.check_channel", fewest=2),
+        "model": (partial(runs.check_model, given=config or SMALL, accelerators=count), _RUN_S),
+        "survival": (partial(runs.check_survival, backend=backend, found=found, hold_s=hold_s), _RUN_S),
+    }
+
+
+def _check_machine(probing: diagnosis.Probing, report: DeviceReport, trial: DeviceTrial) -> None:
+    """Take doctor's findings on libraries and hardware. Accelerators that torch does not see are an error."""
+    found = diagnosis.run_checks(
+        [check for check in diagnosis.checks_of(None, probing=probing) if check.name in _OF_DOCTOR]
+    )
+    report.describe(probing.result_or_empty())
+    texts: dict[Level, list[str]] = {level: [] for level in Level}
+    for each in found:
+        remedy = f": {each.finding.remedy}" if each.finding.remedy else ""
+        texts[each.finding.level].append(f"{each.check}: {each.finding.text}{remedy}")
+    trial.figures |= {"findings": texts[Level.OK], "warnings": texts[Level.WARNING]}
+    if texts[Level.ERROR]:
+        raise CheckFailed("; ".join(texts[Level.ERROR]))
+
+
+def _result(check: Callable[[DeviceTrial], None], trial: DeviceTrial) -> Figures:
+    verdict: Figures = {}
+    try:
+        check(trial)
+    except CheckSkipped as reason:
+        verdict = {"skipped": str(reason)}
+    except CheckFailed as failure:
+        verdict = {"error": str(failure)}
+    except Exception as error:
+        verdict = {"error": f"the check itself failed: {one_line(error)}"}
+    return {"ok": "error" not in verdict, "seconds": round(trial.seconds, 3), **verdict, **trial.figures}
+
+
+def _lines(name: str, result: Figures) -> Iterator[str]:
+    word = "skipped" if "skipped" in result else "ok" if result["ok"] else "FAILED"
+    text = result.get("error") or result.get("skipped") or _summary(result)
+    yield f"{word:<8} {name:<{_NAME_WIDTH}} {result['seconds']:6.1f} s  {text}".rstrip()
+    for warning in result.get("warnings", ()):
+        yield f"{'warning':<8} {name:<{_NAME_WIDTH}} {'':8}  {warning}"
+
+
+def _summary(result: Figures) -> str:
+    """Return the figures of a passed check that a user wants to see. The report has all."""
+    match result:
+        case {"findings": [*findings]}:
+            return "; ".join(findings[:2])
+        case {"peak_bytes": int(peak), "estimate_bytes": int(estimate)}:
+            return (
+                f"{result['replicas']} x {result['procs_per_replica']} ranks, each {result['tokens_per_s']} tokens/s "
+                f"and {size(peak)} (estimate {size(estimate)}); a sync takes {result['sync_s']} s"
+            )
+        case {"recovery_s": recovery_s}:
+            return f"over {result['backend']}, a sync takes {result['sync_s']} s and a recovery {recovery_s} s"
+        case {"ranks": [*ranks]} if rates := [rank["gb_s"] for rank in ranks if "gb_s" in rank]:
+            return f"{min(rates):g} GB/s" + (f" on the slowest of {len(ranks)} ranks" if len(ranks) > 1 else "")
+    return ""

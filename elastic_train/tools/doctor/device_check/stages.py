@@ -1,0 +1,195 @@
+"""Checks the stages of a sync on each accelerator, or on the CPU, against the results of the CPU."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from elastic_train.config import ConfigError
+from elastic_train.device import detect
+from elastic_train.diloco.arithmetic import WeightedSum, encode, probe
+from elastic_train.diloco.buckets import Averager
+from elastic_train.diloco.compress import BLOCK, make_codec
+from elastic_train.diloco.outer_optimizer import OuterOptimizer
+from elastic_train.diloco.outer_state import Difference, FlatFragment
+from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
+from elastic_train.exchange.communicator import Library
+from elastic_train.exchange.group import Group
+from elastic_train.exchange.libraries import accelerator_library
+from elastic_train.tools.doctor.device_check.ranks import CheckedRank
+from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, Figures
+
+LOOPBACK = "127.0.0.1"
+CPU = torch.device("cpu")
+TIMEOUT_S = 60.0
+
+_RELATIVE_ERROR = {"none": 1e-4, "bf16": 1e-2, "int8": 3e-2, "int4": 0.3}
+"""By compression: how far an anchor may be off, relative to how far it has moved."""
+_SIZES = (1, BLOCK - 1, BLOCK, BLOCK + 1, 200_003)
+_SHAPES = ((300, 301), (70_001,), (5, 7, 11))
+_SMALL_BUCKET_BYTES = 160_000
+_BUCKET_BYTES = 32 << 20
+_SYNCS = 2
+"""The second has a momentum, the first one's rounding errors, and all its buffers."""
+_OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
+
+
+def check_codecs(rank: CheckedRank) -> Figures:
+    """Codecs, outer step and the state's hash give the same bits on the accelerator as on the CPU."""
+    generator = torch.Generator().manual_seed(1)
+    for method in ("bf16", "int8", "int4"):
+        for numel in _SIZES:
+            for kind, values in _hard_numbers(numel, generator).items():
+                there, here = _encoded_and_decoded(method, values.to(rank.device)), _encoded_and_decoded(method, values)
+                for stage, got, expected in zip(("encoded", "decoded"), there, here, strict=True):
+                    require_same(got, expected, f"{method}, {numel} {kind} numbers, {stage}")
+    found, expected_probe = probe(rank.device), probe(CPU)
+    if found != expected_probe:
+        raise CheckFailed(f"the probe of the sync's arithmetic is {found}, and {expected_probe} on the CPU")
+    return {"probe": found}
+
+
+def check_reduce_gloo(rank: CheckedRank) -> Figures:
+    """The ranks average parameters over gloo. All get the weighted mean, with the same bits as on CPUs."""
+    with _connected(rank, None, CPU) as wire:
+        errors = {}
+        for method in _RELATIVE_ERROR:
+            anchor = _synced(wire, method, rank.device)
+            errors[method] = _error_of(wire, method, anchor)
+            require_same(anchor, _synced(wire, method, CPU), f"{method}: the anchor with parameters on the CPU")
+        return {"relative_errors": errors, "gb_s": _speed(wire, rank)}
+
+
+def check_reduce_nccl(rank: CheckedRank) -> Figures:
+    """The ranks average parameters over NCCL or RCCL, in the groups that replicas use. All get the weighted mean."""
+    with _connected(rank, library_for(rank.device), rank.device) as wire:
+        errors = {method: _error_of(wire, method, _synced(wire, method, rank.device)) for method in _RELATIVE_ERROR}
+        return {"relative_errors": errors, "gb_s": _speed(wire, rank)}
+
+
+def library_for(device: torch.device) -> Library:
+    """
+    Raises:
+        CheckSkipped: there is no accelerator, or this torch has no safe groups for it.
+    """
+    if device.type == "cpu":
+        raise CheckSkipped("there is no accelerator")
+    try:
+        return accelerator_library(detect().kind, device)
+    except ConfigError as reason:
+        raise CheckSkipped(str(reason)) from None
+
+
+def require_same(tensor: torch.Tensor, expected: torch.Tensor, what: str) -> None:
+    """Raise ``CheckFailed`` if a bit differs."""
+    got, wanted = (one.detach().cpu().reshape(-1).view(torch.uint8) for one in (tensor, expected))
+    if not torch.equal(got, wanted):
+        raise CheckFailed(f"{what}: {int((got != wanted).sum())} of {got.numel()} bytes differ")
+
+
+def _hard_numbers(numel: int, generator: torch.Generator) -> dict[str, torch.Tensor]:
+    """Return flat float32 ``[numel]`` of several kinds, by name."""
+    normal = torch.randn(numel, generator=generator)
+    # Halves between two whole numbers of int8 and int4, which have to be rounded to even.
+    halves = torch.arange(numel, dtype=torch.float32).remainder_(253).sub_(126).mul_(0.5)
+    halves[:: BLOCK // 2] = 127.0
+    return {"normal": normal, "large": normal * 1e30, "tiny": normal * 1e-38, "half": halves, "zero": normal * 0}
+
+
+def _encoded_and_decoded(method: str, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    codec = make_codec(method)
+    assert codec is not None
+    message = torch.zeros(codec.encoded_size(values.numel()), dtype=torch.uint8, device=values.device)
+    decoded = torch.empty_like(values)
+    encode(codec, [Difference(values)], message)
+    WeightedSum(codec, message[None], [1.0], values.numel()).write(decoded)
+    return message, decoded
+
+
+def _drawn(seed: int, scale: float = 1.0) -> list[torch.Tensor]:
+    generator = torch.Generator().manual_seed(seed)
+    return [scale * torch.randn(shape, generator=generator) for shape in _SHAPES]
+
+
+def _moves(rank: int) -> list[torch.Tensor]:
+    """Return the decrement of each of a rank's parameters per interval."""
+    return _drawn(1 + rank, 1e-2)
+
+
+def _weights(count: int) -> list[float]:
+    return [2 * (number + 1) / (count * (count + 1)) for number in range(count)]
+
+
+def _flat(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([tensor.double().reshape(-1) for tensor in tensors])
+
+
+def _synced(wire: PeerGroup, method: str, device: torch.device) -> torch.Tensor:
+    """Return this rank's anchor after the syncs, with parameters on ``device``."""
+    parameters = nn.ParameterList(value.to(device) for value in _drawn(0))
+    fragment = FlatFragment(parameters, device=CPU, pin_memory=device.type != "cpu")
+    averager, feedback = Averager(Reducer(wire, make_codec(method)), _SMALL_BUCKET_BYTES), Feedback()
+    for _ in range(_SYNCS):
+        for parameter, move in zip(parameters, _moves(wire.rank), strict=True):
+            parameter.detach().sub_(move.to(device))
+        averager.run(fragment, _OUTER, _weights(wire.world), feedback=feedback)
+        fragment.swap()
+        fragment.write_parameters()
+        feedback.commit()
+    written = torch.cat([parameter.detach().reshape(-1) for parameter in parameters])
+    require_same(written, fragment.committed.anchor, f"{method}: parameters that were set to the anchor")
+    return fragment.committed.anchor
+
+
+def _error_of(wire: PeerGroup, method: str, anchor: torch.Tensor) -> float:
+    """Return the relative error of an anchor, which must be small and the same on all ranks."""
+    for number, other in enumerate(wire.all_gather(anchor, metadata=True)):
+        require_same(anchor, other, f"{method}: the anchor of rank {number}")
+    start = exact = _flat(_drawn(0))
+    mean = torch.stack([weight * _flat(_moves(rank)) for rank, weight in enumerate(_weights(wire.world))]).sum(0)
+    momentum = torch.zeros_like(mean)
+    for _ in range(_SYNCS):
+        momentum = _OUTER.momentum * momentum + mean
+        exact = exact - _OUTER.lr * (mean + _OUTER.momentum * momentum)
+    error = float((anchor.double() - exact).norm() / (exact - start).norm())
+    if not error < _RELATIVE_ERROR[method]:
+        raise CheckFailed(f"{method}: the anchor is off by {error:.2g} of what it moved")
+    return float(f"{error:.2g}")
+
+
+def _speed(wire: PeerGroup, rank: CheckedRank) -> float:
+    """Return the gigabytes of parameters that an uncompressed sync passes in a second."""
+    parameters = nn.ParameterList([torch.ones(rank.numel, device=rank.device)])
+    fragment = FlatFragment(parameters, device=CPU, pin_memory=rank.device.type != "cpu")
+    averager = Averager(Reducer(wire, None), _BUCKET_BYTES)
+    for _ in range(_SYNCS):
+        wire.gather_rows([0])
+        began = time.perf_counter()
+        averager.run(fragment, _OUTER, _weights(wire.world))
+    return round(4 * fragment.numel / 1e9 / (time.perf_counter() - began), 3)
+
+
+@contextlib.contextmanager
+def _connected(rank: CheckedRank, library: Library | None, device: torch.device) -> Iterator[PeerGroup]:
+    """Yield this rank's connection to the others, as if each were a replica."""
+    if rank.number == 0:
+        timeout = timedelta(seconds=TIMEOUT_S)
+        meeting = dist.TCPStore(LOOPBACK, 0, is_master=True, wait_for_workers=False, timeout=timeout)
+        rank.store.set("port", str(meeting.port))
+    rank.wait_for_all("started")
+    group = Group(connect_s=TIMEOUT_S, timeout_s=TIMEOUT_S, library=library, device=device)
+    wire = PeerGroup(group, pin_memory=rank.device.type != "cpu")
+    try:
+        group.configure(f"{LOOPBACK}:{int(rank.store.get('port'))}/check", str(rank.number), rank.number, rank.count)
+        wire.set_members(rank.number, rank.count)
+        yield wire
+        # An abort would fail the last operation of a slower rank.
+        rank.wait_for_all("synced")
+    finally:
+        wire.abort()

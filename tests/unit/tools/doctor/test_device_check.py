@@ -1,0 +1,133 @@
+"""The parts of ``check-device`` that need no process: the configs of its runs, its report and its comparisons."""
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elastic_train.config import RunConfig, load_config, to_toml
+from elastic_train.config.derived import tokens_of_step
+from elastic_train.config.model_schema import shape_of
+from elastic_train.tools.doctor.device_check import stages
+from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport
+from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped
+from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config
+from elastic_train.tools.planning.memory import share_of
+from tests.support.mutations import fuzz
+
+CONFIGS = Path(__file__).parents[4] / "configs"
+
+
+def loaded(name: str, **flags: str) -> RunConfig:
+    return load_config(CONFIGS / f"{name}.toml", {k.replace("__", "."): v for k, v in flags.items()}, {}).config
+
+
+def reloaded(config: RunConfig, folder: Path) -> RunConfig:
+    (folder / "tried.toml").write_text(to_toml(config))
+    return load_config(folder / "tried.toml", {}, {}).config
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in CONFIGS.glob("*.toml")))
+def test_every_example_is_tried_as_it_computes_on_all_accelerators(name: str, tmp_path: Path) -> None:
+    config = loaded(name)
+
+    tried = reloaded(model_config(config, 8), tmp_path)
+
+    assert shape_of(tried.model) == shape_of(config.model)
+    assert (tried.parallelism, tried.compile) == (config.parallelism, config.compile)
+    assert (tried.diloco.backend, tried.training.seq_len) == (config.diloco.backend, config.training.seq_len)
+    assert tried.orchestrator.procs_per_replica == config.orchestrator.procs_per_replica
+    assert tried.orchestrator.replicas * tried.orchestrator.procs_per_replica == 8
+
+
+def test_nothing_of_the_users_is_read_or_written() -> None:
+    config = loaded(
+        "llama3_8b_slurm_h100",
+        training__dataset="/private/data",
+        checkpoint__folder="s3://private/checkpoints",
+        checkpoint__initial_load_path="/private/weights",
+        model__hf_assets_path="/private/tokenizer",
+        job__dump_folder="/private/runs",
+        scheduler__environment='["PRIVATE=private"]',
+        lighthouse__host="private",
+        metrics__enable_wandb="true",
+    )
+
+    tried = model_config(config, 8)
+
+    assert "private" not in to_toml(tried)
+    assert (tried.scheduler.kind, tried.metrics.enable_wandb, tried.checkpoint.enable) == ("local", False, False)
+
+
+def test_a_replica_of_several_hosts_loses_ranks_and_layers_in_proportion() -> None:
+    flags = {"orchestrator__procs_per_replica": "32", "parallelism__tensor_parallel_degree": "4"}
+    config = loaded("llama3_8b", model__flavor="70B", training__global_batch_size="64", **flags)
+
+    tried = model_config(config, 10)
+
+    assert (tried.orchestrator.procs_per_replica, shape_of(tried.model).layers) == (8, 20)
+    assert share_of(tried).numel == pytest.approx(share_of(config).numel, rel=0.1)
+    # Two passes of two data-parallel ranks.
+    assert tokens_of_step(tried) == 4 * config.training.local_batch_size * config.training.seq_len
+    with pytest.raises(CheckSkipped, match=r"32 ranks does not fit 2 accelerators.*tensor_parallel_degree = 4"):
+        model_config(config, 2)
+
+
+@pytest.mark.parametrize(("accelerators", "ranks"), [(0, 1), (2, 1), (8, 2)])
+def test_three_replicas_share_out_the_accelerators(accelerators: int, ranks: int, tmp_path: Path) -> None:
+    assert reloaded(survival_config("nccl", accelerators), tmp_path).orchestrator.procs_per_replica == ranks
+
+
+def reported(folder: Path, log: str, environment: dict[str, str], private: tuple[str, ...] = ()) -> dict[str, Any]:
+    (folder / "log").write_text(log, encoding="utf-8")
+    report = DeviceReport(folder / "report.json", environment, private)
+    report.add("model", {"ok": False, "error": log}, {"log": folder / "log", "missing": folder / "missing"})
+    content: dict[str, Any] = json.loads((folder / "report.json").read_text())
+    return content
+
+
+def test_a_report_has_the_libraries_variables_and_no_secret(tmp_path: Path) -> None:
+    shown = {"NCCL_IB_HCA": "mlx5_0:1"}
+    secrets = {"HF_TOKEN": "hf_first", "NCCL_AUTH": "the second", "SITE": "the third", "SSH_KEY": "fourth\nthe fifth"}
+    log = "hf_first, the second, the third, the fifth on mlx5_0:1\ns3://me:sixth@bucket?sig=seventh token='eighth'"
+
+    content = reported(tmp_path, log, shown | secrets | {"HOME": "/home/me"}, private=("SITE", "NCCL_IB_HCA"))
+
+    assert content["environment"] == shown
+    assert content["checks"]["model"]["logs"] == {
+        "log": [f"{HIDDEN}, {HIDDEN}, {HIDDEN}, {HIDDEN} on mlx5_0:1", f"s3://...@bucket?... token='{HIDDEN}'"],
+        "missing": [],
+    }
+    assert (content["failed"], content["complete"]) == (["model"], False)
+
+
+@fuzz(30)
+@given(before=st.text(), after=st.text(), padding=st.integers(11_950, 12_000))
+def test_fuzz_no_part_of_a_secret_survives_the_cut_of_a_log(tmp_path_factory, before: str, after: str, padding: int):
+    log = f"{before}zq7-zq7-zq7-zq7{after}\n{'.' * padding}"
+
+    content = reported(tmp_path_factory.mktemp("report"), log, {"WANDB_API_KEY": "zq7-zq7-zq7-zq7"})
+
+    assert "zq7" not in json.dumps(content) or "zq7" in before + after
+
+
+def test_a_bit_that_differs_is_found() -> None:
+    with pytest.raises(CheckFailed, match="here: 1 of 12 bytes"):
+        stages.require_same(torch.zeros(3), torch.tensor([0.0, -0.0, 0.0]), "here")
+
+
+def test_an_anchor_that_has_not_moved_or_differs_between_ranks_is_found() -> None:
+    start = stages._flat(stages._drawn(0)).float()
+
+    def wire(other: torch.Tensor) -> Any:
+        return SimpleNamespace(world=2, all_gather=lambda anchor, metadata: [anchor, other])
+
+    with pytest.raises(CheckFailed, match="off by 1 of what it moved"):
+        stages._error_of(wire(start), "int4", start)
+    with pytest.raises(CheckFailed, match="the anchor of rank 1"):
+        stages._error_of(wire(start + 1), "int4", start)
