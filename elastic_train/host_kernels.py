@@ -215,8 +215,14 @@ _define(operator.mul, "fmul")
 
 
 @_part
+def _until_line(array: Floats) -> int:
+    """Return how many numbers come before the first that begins a cache line."""
+    return -int(np.int64(array.ctypes.data)) // 4 % _LINE
+
+
+@_part
 def _stream(source: Floats, target: Floats) -> None:
-    first = min(-int(np.int64(target.ctypes.data)) // 4 % _LINE, source.size)
+    first = min(_until_line(target), source.size)
     last = source.size - (source.size - first) % _LINE
     for i in range(first):
         target[i] = source[i]
@@ -343,8 +349,13 @@ def encode(
     These are the numbers from ``start`` on, a multiple of ``BLOCK``, in a message of ``total`` numbers. ``subtrahend``,
     ``kept`` and ``held`` may be ``NOTHING``.
     """
-    row, spare = np.empty(ROW, np.float32), np.empty(ROW + 1, np.int8)
-    for at in range(0, minuend.size, ROW):
+    row, spare, done = np.empty(ROW, np.float32), np.empty(ROW + 1, np.int8), 0
+    if bits == 32 and subtrahend.size and not kept.size and not held.size:
+        out = message[4 * start :].view(np.float32)
+        done = 0 if _until_line(out) else minuend.size // _LINE * _LINE
+        for i in range(0, done, _LINE):
+            _store_past_cache((_load(minuend, i) - _load(subtrahend, i)) * factor, out, i)
+    for at in range(done, minuend.size, ROW):
         left, right, errors = minuend[at : at + ROW], subtrahend[at:], kept[at:]
         values = row[: left.size]
         for i in range(left.size):
@@ -416,7 +427,7 @@ def outer_step(
     """
     decoded, spare, one = np.empty((1, ROW), np.float32), np.empty(ROW + 1, np.int8), np.ones(1, np.float32)
     anchor_sum, momentum_sum, is_finite, at = np.uint64(0), np.uint64(0), True, 0
-    is_aligned = offset % BLOCK == 0
+    is_aligned = offset % BLOCK == _until_line(momentum_out) == 0
     while at < anchor.size:
         # An aligned piece ends where a row of the hash does.
         column = (offset + at) % ROW if is_aligned else 0
@@ -436,7 +447,8 @@ def outer_step(
                         mean = mean + _load(terms, member * terms.shape[1] + first + i) * factors[np.uint64(member)]
                 new_anchor, new_momentum = _stepped(mean, _load(anchor, at + i), _load(momentum, at + i), settings)
                 _store(new_anchor, anchor_out, at + i)
-                _store(new_momentum, momentum_out, at + i)
+                # Two streams past the cache would be slower than one.
+                _store_past_cache(new_momentum, momentum_out, at + i)
                 keys = _load(KEYS, column + i)
                 anchor_sums = _add_products(anchor_sums, new_anchor, keys)
                 momentum_sums = _add_products(momentum_sums, new_momentum, keys)
@@ -452,6 +464,7 @@ def outer_step(
             momentum_sum += np.uint64(hash_sum(momentum_out[at : at + size].view(np.int32), offset + at))
             is_finite &= bool(_largest_bits(anchor_out[at : at + size]) < _INFINITY)
         at += size
+    _fence()
     return int(np.int64(anchor_sum)), int(np.int64(momentum_sum)), is_finite
 
 

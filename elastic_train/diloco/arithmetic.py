@@ -204,7 +204,7 @@ def probe(device: torch.device) -> int:
         for message, parameters, kept in zip(messages, others[:3], others[3:], strict=True):
             encode(codec, [Difference(anchor, parameters)], message, kept=kept, held=held)
         after = OuterState(anchor=torch.empty_like(anchor), momentum=torch.empty_like(anchor))
-        (checked,) = outer_step(outer, [WeightedSum(codec, messages, weights, _PROBED)], before, after, 1)
+        (checked,) = outer_step(outer, [WeightedSum(codec, messages, weights, _PROBED)], before, after, 0)
         sums += [*checked, hash_sum(held)]
     return combine(map(int, sums))
 

@@ -8,8 +8,10 @@ A failed collective raises ``ExchangeError``, and its tensors must not be reused
 
 from __future__ import annotations
 
+import mmap
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import NamedTuple
 
@@ -20,6 +22,10 @@ from elastic_train.diloco.compress import BLOCK, FLOAT32, Codec
 from elastic_train.diloco.outer_state import Difference
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
 from elastic_train.exchange.group import Group
+from elastic_train.peer_ckpt.shared_memory import HUGE_PAGE
+
+_MADV_HUGEPAGE = 14
+"""Not every build of Python names it."""
 
 
 class PeerGroup:
@@ -58,12 +64,19 @@ class PeerGroup:
     def buffer(self, name: str, numel: int, dtype: torch.dtype) -> torch.Tensor:
         """Return a buffer with undefined contents. A name keeps its buffer until an operation fails."""
         if name not in self._buffers or self._buffers[name].numel() < numel:
-            self._buffers[name] = torch.empty(numel, dtype=dtype, device=self.device, pin_memory=self.pin_memory)
+            self._buffers[name] = self.allocate(numel, dtype)
         return self._buffers[name][:numel]
 
-    def new_floats(self, numel: int) -> torch.Tensor:
-        """Return float32 ``[numel]`` with undefined contents, in the same kind of memory as the buffers."""
-        return torch.empty(numel, dtype=torch.float32, device=self.device, pin_memory=self.pin_memory)
+    def allocate(self, numel: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+        """Return ``[numel]`` with undefined contents, in the memory that the group works on."""
+        size = numel * dtype.itemsize
+        if self.device.type != "cpu" or self.pin_memory or size < HUGE_PAGE:
+            return torch.empty(numel, dtype=dtype, device=self.device, pin_memory=self.pin_memory)
+        memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+        # A sync takes a tenth less with huge pages. The kernel may have none.
+        with suppress(OSError):
+            memory.madvise(_MADV_HUGEPAGE)
+        return torch.frombuffer(memory, dtype=dtype)
 
     def all_reduce(self, tensor: torch.Tensor, *, metadata: bool = False) -> None:
         """Replace ``tensor`` by the sum over the members. Metadata lies on the host."""
@@ -294,7 +307,7 @@ class Bucket(ABC):
         """Return the errors of the last sync, and room for those of this one."""
         if residual is None:
             return None, None
-        return residual.kept(self.span.start), residual.held(self.span.start, lambda: self._wire.new_floats(numel))
+        return residual.kept(self.span.start), residual.held(self.span.start, lambda: self._wire.allocate(numel))
 
 
 class _AllReduced(Bucket):

@@ -20,7 +20,7 @@ from tests.support.peer_groups import without_kernels
 CPU = torch.device("cpu")
 CODECS = ("none", "bf16", "int8", "int4")
 OUTER = OuterOptimizer(lr=0.7, momentum=0.9, nesterov=True, weight_decay=0.0)
-PROBE = -8940803680859516075
+PROBE = 5347179948956740055
 """Every processor and every accelerator must compute it."""
 
 optimizers = st.builds(
@@ -47,19 +47,19 @@ def bits(tensor):
     return tensor.view(torch.int32).tolist()
 
 
-def sync(codec, values, weights, outer=OUTER, cut=0):
-    """Return messages, errors, candidate and what was checked, for members with three rows of ``values`` each."""
+def sync(codec, values, weights, outer=OUTER, cut=0, start=77):
+    """Return messages, errors, candidate and what was checked. ``values``: the state, then two rows for each member."""
     anchor, momentum, *rest = values
     numel = len(anchor)
     messages = torch.zeros(len(weights), codec.encoded_size(numel), dtype=torch.uint8)
-    held = torch.full((len(weights), numel), torch.nan)
+    held = torch.ones(len(weights), numel)
     for member, message in enumerate(messages):
         parameters, kept = rest[2 * member : 2 * member + 2]
         pieces = [Difference(anchor[:cut], parameters[:cut]), Difference(anchor[cut:] - parameters[cut:])]
-        encode(codec, pieces, message, kept=kept if member else None, held=held[member])
+        encode(codec, pieces, message, **({"kept": kept, "held": held[member]} if member else {"factor": 0.3}))
     after = OuterState(anchor=torch.empty(numel), momentum=torch.empty(numel))
     before = OuterState(anchor=anchor, momentum=momentum)
-    (checked,) = outer_step(outer, [WeightedSum(codec, messages, weights, numel)], before, after, 77)
+    (checked,) = outer_step(outer, [WeightedSum(codec, messages, weights, numel)], before, after, start)
     return messages, held, after, list(map(int, checked))
 
 
@@ -70,11 +70,12 @@ def sync(codec, values, weights, outer=OUTER, cut=0):
     scale=st.sampled_from([1e-44, 1e-38, 1e-3, 1e30]),
     weights=st.lists(st.sampled_from([0.0, 0.1, 0.3, 1.0]), min_size=1, max_size=3),
     outer=optimizers,
+    start=st.sampled_from([0, 77, 3 * BLOCK, 2**33]),
 )
-def test_kernels_and_torch_give_the_same_bits(name, numel, seed, scale, weights, outer):
+def test_kernels_and_torch_give_the_same_bits(name, numel, seed, scale, weights, outer, start):
     values, cut = numbers(8, numel, seed, scale), seed * BLOCK % numel // BLOCK * BLOCK
 
-    fused, plain = (sync(make(name), values, weights, outer, cut) for make in (with_kernels, without_kernels))
+    fused, plain = (sync(make(name), values, weights, outer, cut, start) for make in (with_kernels, without_kernels))
 
     assert torch.equal(fused[0], plain[0])
     assert torch.equal(fused[1], plain[1])
@@ -85,10 +86,10 @@ def test_kernels_and_torch_give_the_same_bits(name, numel, seed, scale, weights,
 def test_every_operation_rounds_by_itself():
     values, single = numbers(6, 5000, 1), np.float32
     anchor, momentum, first, _, second, kept = values.numpy()
-    mean = (anchor - first) * single(0.3) + (anchor - second + kept) * single(0.7)
+    mean = (anchor - first) * single(0.3) * single(0.3) + (anchor - second + kept) * single(0.7)
     moved = momentum * single(0.9) + mean
 
-    after = sync(FLOAT32, values, [0.3, 0.7])[2]
+    after = sync(FLOAT32, values, [0.3, 0.7], start=0)[2]
 
     assert np.array_equal(after.momentum.numpy(), moved)
     assert np.array_equal(after.anchor.numpy(), anchor - (mean + moved * single(0.9)) * single(0.7))
@@ -97,10 +98,11 @@ def test_every_operation_rounds_by_itself():
 @pytest.mark.parametrize("make", [with_kernels, without_kernels])
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize("poison", [torch.nan, -torch.inf])
-def test_a_number_that_is_not_finite_shows_unless_its_weight_is_zero(make, name, poison):
+@pytest.mark.parametrize("place", [0, 1001, 2499])
+def test_a_number_that_is_not_finite_shows_unless_its_weight_is_zero(make, name, poison, place):
     values = numbers(6, 2500, 2)
-    values[4, -1] = poison
-    assert [sync(make(name), values, weights)[3][2] for weights in ([0.5, 0.5], [1.0, 0.0])] == [False, True]
+    values[4, place] = poison
+    assert [sync(make(name), values, weights, start=0)[3][2] for weights in ([0.5, 0.5], [1.0, 0.0])] == [False, True]
 
 
 def test_tensors_that_do_not_fit_never_reach_a_kernel():
