@@ -25,6 +25,9 @@
 - ``publisher``: publishes a snapshot after each outer step
 - ``peer_endpoint``: what a rank shows to its peers and reports to the registry
 - ``peers``: requests to peers outside a quorum
+- ``fetcher``: finds donors and fetches from them, with all ranks in step
+- ``remains``: the state that a joiner finds in its host's memory
+- ``prefetch``: keeps that state current while the joiner builds its model
 - ``healing``: loads a peer's state, to heal or to catch up
 - ``fences``: what a replica does when its own state is bad
 - ``torchft_engine``: the other engine, torchft's own DiLoCo

@@ -14,6 +14,7 @@ from itertools import islice
 
 import torch
 
+from elastic_train.config import PeerCkptConfig
 from elastic_train.diloco.in_doubt import AttemptReply
 from elastic_train.diloco.votes_and_weights import IntRecord
 from elastic_train.lighthouse.grace_window import newest_voters
@@ -67,6 +68,11 @@ class DonorOffer:
         """Return an offer with that peer as the only donor."""
         return cls(outer_step=state.outer_step, state_hash=state.state_hash, donors=(state.member,))
 
+    @property
+    def slots(self) -> list[int]:
+        """Those of the donors."""
+        return [slot for slot, _ in self.donors]
+
     def to_ints(self) -> list[int]:
         """Encode the offer, padded to the length of ``NO_OFFER``."""
         row = [self.outer_step, self.state_hash, len(self.donors)]
@@ -96,6 +102,12 @@ class Transfers:
     """Donors used in parallel."""
     streams: int = 2
     """Connections per donor."""
+
+    @classmethod
+    def of(cls, config: PeerCkptConfig) -> Transfers:
+        return cls(
+            timeout_s=config.timeout_s, idle_s=config.idle_timeout_s, donors=config.donors, streams=config.streams
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,7 +153,7 @@ class Peers:
         Args:
             host: where this rank runs: donors on the same host are preferred.
         """
-        self._slot = slot
+        self.slot = slot
         self._rank = rank
         self._incarnation = incarnation
         self._host = host
@@ -219,12 +231,12 @@ class Peers:
 
     def have_deserted(self, members: Collection[Member]) -> bool:
         """Return whether the last commit had other ``members``, of which none trains on; sends no request."""
-        if all(slot == self._slot for slot, _ in members):
+        if all(slot == self.slot for slot, _ in members):
             return False
         reports = self._registry.bulletin.progress
         # This replica's own report sets the newest outer step too, but must not count.
-        own = [reports[self._slot]._replace(voters=0)] if self._slot in reports else []
-        return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self._slot)])
+        own = [reports[self.slot]._replace(voters=0)] if self.slot in reports else []
+        return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self.slot)])
 
     def time_to_sync(self, outer_step: int) -> tuple[float, float]:
         """Return the seconds until a voter of ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
@@ -267,7 +279,7 @@ class Peers:
         known = self._registry.peers()
         for slot, incarnation in offer.donors:
             entry = known.get(slot)
-            if slot == self._slot or entry is None or entry.incarnation != incarnation:
+            if slot == self.slot or entry is None or entry.incarnation != incarnation:
                 continue
             status = self._client.replica_status(entry.addresses[0], timeout_s=_STATUS_TIMEOUT_S)
             if status is None or status["incarnation"] != incarnation:
@@ -320,7 +332,7 @@ class Peers:
         """
         donors = self._locate(offer.donors)
         if not donors:
-            raise TransferFailed(f"replicas {[slot for slot, _ in offer.donors]} are no longer registered")
+            raise TransferFailed(f"replicas {offer.slots} are no longer registered")
 
         def others(lost: Collection[Donor]) -> list[Donor]:
             avoid = {(donor.slot, donor.incarnation) for donor in lost} | set(offer.donors)
@@ -337,7 +349,7 @@ class Peers:
             want=offer.outer_step,
             timeout_s=self._transfers.timeout_s,
             shared=shared,
-            joiner=f"{self._slot}.{self._incarnation}",
+            joiner=f"{self.slot}.{self._incarnation}",
             streams=self._transfers.streams,
             idle_s=self._transfers.idle_s,
             replace=others,
@@ -346,15 +358,14 @@ class Peers:
             destination=into,
         )
 
-    def taken(self, fetched: Fetched) -> None:
-        """Notify the primary donor that its state is loaded, and release all donors."""
-        self._client.taken(fetched.primary, fetched.snapshot.header["outer_step"], f"{self._slot}.{self._incarnation}")
-        self.released()
+    def taken(self, primary: Donor, outer_step: int) -> None:
+        """Notify the primary donor that its state of that outer step is loaded."""
+        self._client.taken(primary, outer_step, f"{self.slot}.{self._incarnation}")
 
     def released(self) -> None:
         """Release the donors that the registry chose."""
         if self._rank == 0:
-            self._registry.taken(self._slot, self._incarnation)
+            self._registry.taken(self.slot, self._incarnation)
 
     def _entry(self, slot: int, incarnation: int) -> PeerEntry | None:
         """Return the registration of that incarnation. The local copy may lack it, so then ask the registry."""
@@ -377,7 +388,7 @@ class Peers:
     ) -> DonorOffer | None:
         """Return the donors that the registry chooses."""
         answer = self._registry.donors(
-            self._slot,
+            self.slot,
             self._incarnation,
             self._host,
             at_least=at_least,
@@ -421,12 +432,12 @@ class Peers:
         slots = [
             slot
             for slot, entry in known.items()
-            if slot != self._slot and (among is None or slot in among) and (slot, entry.incarnation) not in avoid
+            if slot != self.slot and (among is None or slot in among) and (slot, entry.incarnation) not in avoid
         ]
         steps = {slot: reports[slot].outer_step for slot in slots if slot in reports}
         ahead = sorted(
             (slot for slot, step in steps.items() if step >= at_least),
-            key=lambda slot: (-steps[slot], slot < self._slot, slot),
+            key=lambda slot: (-steps[slot], slot < self.slot, slot),
         )
         found = list(islice(self._states(known, ahead[: _ASKED + count], at_least), count))
         others = _some([slot for slot in slots if slot not in steps], _ASKED)
@@ -436,7 +447,7 @@ class Peers:
         found += self._states(known, others, at_least)
         best = max((state.outer_step for state in found), default=0)
         newest = [state for state in found if state.outer_step == best]
-        return sorted(newest, key=lambda state: (state.slot <= self._slot, state.slot))
+        return sorted(newest, key=lambda state: (state.slot <= self.slot, state.slot))
 
     def _states(self, known: Mapping[int, PeerEntry], slots: Sequence[int], at_least: int) -> Iterator[PeerState]:
         """Ask these peers one by one, and yield the states from outer step ``at_least`` on."""

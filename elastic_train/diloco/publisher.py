@@ -69,6 +69,9 @@ class SnapshotPublisher:
         self._memory = memory
         self._on_shown = on_shown
         self._buffer_sets = [_Buffers() for _ in range(snapshots)]
+        if memory is not None and memory.remains is not None:
+            self._take_over(memory.remains)
+            memory.forget(memory.remains)
         self._published: list[Snapshot] = []
         self._kept: Snapshot | None = None
         self._spares: dict[FlatFragment, OuterState] = {}
@@ -164,6 +167,13 @@ class SnapshotPublisher:
             )
 
         return destination
+
+    def _take_over(self, remains: Snapshot) -> None:
+        """Make the tensors that were found in memory the first buffer set, unless they are the fragments' by now."""
+        first = self._buffer_sets[0]
+        first.moments.update(remains.sections.get(INNER, {}))
+        if not self._fragments[0].candidate.anchor.is_cpu:
+            first.mirrors.update(remains.sections.get(OUTER, {}))
 
     def _is_kept(self, snapshot: Snapshot | None) -> bool:
         """Decide whether to keep a snapshot whose memory is due for reuse."""

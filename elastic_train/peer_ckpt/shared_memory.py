@@ -2,7 +2,8 @@
 
 The memory is an anonymous file that the ReplicaActor holds (``replica.memory_files``). The rank maps it and allocates
 tensors in it. Its descriptor also allows sending without a copy. All incarnations of a rank share the file, so its
-pages are allocated once. The same sizes in the same order get the same offsets.
+pages are allocated once. The tensors of the snapshot that a process finds stay where they are. It takes the other
+allocations of its predecessor again, each for a tensor of the same size.
 
 An index at the start of the file describes the complete snapshot. The process may be killed at any time, so order
 matters. The index is cleared before its tensors are overwritten, and written once they are complete. A half-written
@@ -21,8 +22,10 @@ import mmap
 import os
 import platform
 import weakref
-from collections.abc import Mapping
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import Any
 
 import torch
@@ -90,8 +93,11 @@ class SharedMemory:
         """
         self._pin = pin
         self._end = self._made = HEAD_BYTES
+        self._allocations: list[int] = []
+        """The sizes of all allocations up to ``_end``, in the file's order."""
+        self._free: dict[int, list[int]] = {}
+        """By size, the offsets of those that only an earlier process has used."""
         self._block = range(0)
-        self._kept: Snapshot | None = None
         self._full = False
         self.file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         """Descriptor."""
@@ -105,8 +111,10 @@ class SharedMemory:
         # So that clearing the index needs no memory that might not be there.
         os.posix_fallocate(self.file, 0, mmap.PAGESIZE)
         self.remains = self._read_previous()
-        """The previous incarnation's last snapshot, if any. New tensors overlap it: check its hashes before use."""
-        clear_index(self.file)
+        """The snapshot that the file held, if any. Check its hashes before use, and ``forget`` it before a write."""
+        self._kept = self.remains
+        if self.remains is None:
+            clear_index(self.file)
 
     def allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         """Return an uninitialized contiguous host tensor. Fall back to ordinary memory if the file is full."""
@@ -143,7 +151,7 @@ class SharedMemory:
                 spec = TensorSpec(section=section, name=name, dtype=tensor.dtype, shape=tuple(tensor.shape))
                 sections[section][name] = spec, found.start if found is not None else 0
         try:
-            write_index(self.file, Index(header=snapshot.header, sections=sections))
+            write_index(self.file, Index(header=snapshot.header, sections=sections, allocations=self._allocations))
         except (OSError, ValueError) as error:
             logger.warning("the next incarnation will not find this state: %s", error)
             return
@@ -163,10 +171,25 @@ class SharedMemory:
                 section: {name: self._tensor_at(start, spec.shape, spec.dtype) for name, (spec, start) in at.items()}
                 for section, at in index.sections.items()
             }
-            return Snapshot(index.header, sections)
-        except ValueError as error:
+            remains = Snapshot(index.header, sections)
+            self._inherit(index)
+        except (ValueError, OSError) as error:
             logger.warning("the previous incarnation's snapshot is unusable: %s", error)
             return None
+        return remains
+
+    def _inherit(self, index: Index) -> None:
+        """Take over the allocations of an index. Lock those of its tensors, and free the others. Raises OSError."""
+        starts = list(accumulate(index.allocations, initial=HEAD_BYTES))
+        self._make_pages(starts[-1])
+        self._allocations, self._end = list(index.allocations), starts[-1]
+        places = (start for tensors in index.sections.values() for spec, start in tensors.values() if spec.size)
+        used = {starts[bisect_right(starts, start) - 1] for start in places}
+        for start, stop in pairwise(starts):
+            if start in used:
+                self._lock(start, stop - start)
+            else:
+                self._free.setdefault(stop - start, []).append(start)
 
     def _tensor_at(self, start: int, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         """The tensor whose bytes begin at ``start``, which is a multiple of ``ALIGN``; it keeps the mapping alive."""
@@ -188,23 +211,35 @@ class SharedMemory:
 
     def _grow(self, size: int) -> int:
         """Allocate pages for ``size`` bytes. No tensor spans two allocations: a copy must not cross locked ranges."""
-        start, size = self._end, _up(size, mmap.PAGESIZE)
-        if start + size > self._size:
-            raise OSError(f"{self._size - start} bytes are left")
-        if (stop := _up(start + size, HUGE_PAGE)) > self._made:
+        size = _up(size, mmap.PAGESIZE)
+        if self._free.get(size):
+            start = self._free[size].pop()
+        else:
+            start = self._end
+            self._make_pages(start + size)
+            self._allocations.append(size)
+            self._end += size
+        self._lock(start, size)
+        return start
+
+    def _make_pages(self, end: int) -> None:
+        """Allocate and map all pages up to that byte. Raises OSError."""
+        if end > self._size:
+            raise OSError(f"{self._size - self._end} bytes are left")
+        if (stop := _up(end, HUGE_PAGE)) > self._made:
             if not make_huge_pages(self._map[self._made : stop]):
                 # Otherwise touching a page that cannot be allocated would kill the process.
                 os.posix_fallocate(self.file, self._made, stop - self._made)
             prefault(self._map[self._made : stop])
             self._made = stop
-        self._end += size
+
+    def _lock(self, start: int, size: int) -> None:
         if self._pin:
             try:
                 page_lock(self._address + start, size)
             except RuntimeError as error:
                 self._pin = False
                 logger.warning("shared memory cannot be page-locked, so copies are slower: %s", error)
-        return start
 
 
 def open_memory(path: str, *, pin: bool, node: int | None = None) -> SharedMemory | None:
@@ -230,6 +265,8 @@ class Index:
     """The snapshot's."""
     sections: Mapping[str, Mapping[str, tuple[TensorSpec, int]]]
     """By section and name: the tensor, and the byte of the file at which it begins."""
+    allocations: Sequence[int] = ()
+    """The sizes of the file's allocations, which follow each other from ``HEAD_BYTES`` on. Each tensor lies in one."""
 
     def encode(self) -> bytes:
         """Encode as JSON. Raises KeyError for an unsupported dtype."""
@@ -240,13 +277,15 @@ class Index:
             }
             for section, tensors in self.sections.items()
         }
-        return json.dumps({"header": dict(self.header), "sections": described}).encode()
+        return json.dumps(
+            {"header": dict(self.header), "sections": described, "allocations": self.allocations}
+        ).encode()
 
     @classmethod
     def decode(cls, text: bytes, size: int) -> Index:
         """
         Args:
-            size: size of the file; every tensor must lie within it.
+            size: size of the file; every allocation must lie within it.
 
         Raises:
             IndexDamaged: it describes no snapshot.
@@ -256,15 +295,21 @@ class Index:
             header = described["header"]
             if not isinstance(header, dict):
                 raise IndexDamaged("the snapshot's header is not an object")
+            allocations = described["allocations"]
+            if any(type(each) is not int or each <= 0 or each % mmap.PAGESIZE for each in allocations):
+                raise IndexDamaged("an allocation has an invalid size")
+            starts = list(accumulate(allocations, initial=HEAD_BYTES))
+            if allocations and starts[-1] > size:
+                raise IndexDamaged(f"its allocations end at byte {starts[-1]}")
             sections = {
-                section: {name: _tensor(section, name, entry, size) for name, entry in tensors.items()}
+                section: {name: _tensor(section, name, entry, starts) for name, entry in tensors.items()}
                 for section, tensors in described["sections"].items()
             }
         except IndexDamaged:
             raise
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise IndexDamaged(f"it cannot be parsed: {error!r:.200}") from error
-        return cls(header=header, sections=sections)
+        return cls(header=header, sections=sections, allocations=tuple(allocations))
 
 
 def write_index(file: int, index: Index) -> None:
@@ -312,11 +357,12 @@ def read_index(file: int) -> Index | None:
     return Index.decode(text, os.fstat(file).st_size)
 
 
-def _tensor(section: str, name: str, entry: Mapping[str, Any], size: int) -> tuple[TensorSpec, int]:
+def _tensor(section: str, name: str, entry: Mapping[str, Any], starts: Sequence[int]) -> tuple[TensorSpec, int]:
     spec, start = TensorSpec.from_json(section, name, entry), entry["offset"]
     if type(start) is not int or start < 0:
         raise IndexDamaged(f"{section}/{name} has an invalid position")
-    if spec.size and (start < HEAD_BYTES or start % ALIGN or start + spec.size > size):
+    following = bisect_right(starts, start)
+    if spec.size and (not 0 < following < len(starts) or start % ALIGN or start + spec.size > starts[following]):
         raise IndexDamaged(f"{section}/{name} cannot lie at byte {start}")
     return spec, start
 

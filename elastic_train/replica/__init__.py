@@ -24,6 +24,7 @@
 - ``orphan_mark``: how the next controller sees that it must wait for that
 - ``checkpoint``: writes and reads checkpoints
 - ``memory_files``: shared memory that outlives a rank
+- ``prefetch_process``: the process that fetches a joiner's state into it, beside the build
 - ``data_events``: logs the tokens and epochs of each source
 - ``data_gate``: a barrier after each batch from a data hub
 - ``titan``: config, models and metrics for torchtitan

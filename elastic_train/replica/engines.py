@@ -31,6 +31,7 @@ from elastic_train.diloco.engine import COLD_START_STEP, NoPeerState, OuterSync
 from elastic_train.diloco.next_groups import NextGroups
 from elastic_train.diloco.outer_state import FlatFragment, flatten, split
 from elastic_train.diloco.peers import EngineSettings, Transfers
+from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.torchft_engine import SyncHooks, TorchftEngine
 from elastic_train.exchange.group import Group
@@ -167,9 +168,13 @@ class ElasticAdapter:
         self._trainer.dataloader.retire(snapshot.header["retired"])
 
     def follow(self, snapshot: Snapshot, *, included: bool) -> None:
-        # Peers committed only this replica's own progress on its shards, so its read position stays.
-        self._trainer.dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
-        self._trainer.dataloader.retire(snapshot.header["retired"])
+        dataloader = self._trainer.dataloader
+        dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
+        # Peers committed only this replica's own progress on its shards, so its read position stays. But a joiner
+        # has that of its moments, and its predecessor may have counted in a later commit.
+        if not self._trainer.has_state:
+            dataloader.restore(dataloader.committed)
+        dataloader.retire(snapshot.header["retired"])
 
     def checkpoint_until(self, outer_step: int) -> str | None:
         trainer = self._trainer
@@ -198,6 +203,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
         pin_memory=titan_fixes.DEVICE.pins_memory,
         allocate=memory.allocate if memory is not None else None,
         blank=incarnation.joining,
+        received=memory.remains.sections.get(OUTER) if memory is not None and memory.remains is not None else None,
         from_rounded=rounds_stochastically(config),
     )
     if trainer.restored is not None:
@@ -215,12 +221,7 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
             registry=incarnation.registry,
             token=incarnation.token,
             config_digest=xxhash.xxh3_64_intdigest(f"{digest(config)} {rounding}".encode()) >> 1,
-            transfers=Transfers(
-                timeout_s=config.peer_ckpt.timeout_s,
-                idle_s=config.peer_ckpt.idle_timeout_s,
-                donors=config.peer_ckpt.donors,
-                streams=config.peer_ckpt.streams,
-            ),
+            transfers=Transfers.of(config.peer_ckpt),
             snapshots=config.peer_ckpt.snapshots,
             channel_device=group.device if config.peer_ckpt.transport == "process_group" else None,
             tls=tls_of(config.peer_ckpt),

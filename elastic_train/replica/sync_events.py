@@ -111,6 +111,10 @@ class SyncEvents:
         """Log that it loaded a newer outer state, which already includes ``tokens`` of its own."""
         self.emit("caught_up", outer_step=outer_step, tokens=tokens, donor=donor)
 
+    def prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
+        """Log that a joiner fetches from ``donors`` while it builds its model."""
+        self.emit("prefetch_started", donors=list(donors), outer_step=outer_step)
+
     def heal_started(self, donors: Sequence[int], outer_step: int) -> None:
         """Log the start of a heal from ``donors``."""
         self.emit("donor_selected", donors=list(donors), outer_step=outer_step)

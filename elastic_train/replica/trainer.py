@@ -45,6 +45,7 @@ from elastic_train.replica.health.error_text import one_line
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.heartbeat import Heartbeat, Phase
 from elastic_train.replica.incarnation_spec import GaveUp, Incarnation, TrainEnd, TrainResult
+from elastic_train.replica.prefetch_process import start_prefetch
 from elastic_train.replica.rank_setup import check_vocabulary, note_start, set_environment
 from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
@@ -80,6 +81,7 @@ class ElasticTrainer(Trainer):
     ) -> None:
         config = incarnation.config
         require_accelerator(config, titan_fixes.DEVICE, os.environ)
+        self._prefetch = start_prefetch(incarnation, events)
         self._memory_need = MemoryNeed(incarnation.memory_need_file(int(os.environ["RANK"])))
         if not self._memory_need.wait(lambda: torch.cuda.mem_get_info(int(os.environ["LOCAL_RANK"]))[0]):
             events.emit("note", text=f"the accelerator's memory is still in use after {FREE_WITHIN_S:g} s; going on")
@@ -207,6 +209,9 @@ class ElasticTrainer(Trainer):
         if self.incarnation.joining:
             if self.control.any(needs_warm_up(self)):
                 self._warm_up()
+            if self._prefetch is not None:
+                silence_s = self.run_config.peer_ckpt.idle_timeout_s
+                self._prefetch.finish(silence_s, lambda: self.heartbeat.record_progress(Phase.BUILD))
             self.engine = make_engine(self, self._group, self._store)
         if self.incarnation.joining or late:
             self._join()

@@ -63,7 +63,7 @@ class RecordedEvents:
         rank_hash: int,
         source: StateSource = StateSource.PEERS,
     ) -> None:
-        assert list(donors) == [primary]
+        assert primary in (*donors, Market.slot)
         self.sources.append(source)
         self.told.append(("heal_finished", primary, outer_step, sum(donors.values()), rank_hash))
 
@@ -111,6 +111,8 @@ class Rank:
 
 class Market:
     """The peers of a rank: states to be had, or not, in the order in which they are preferred."""
+
+    slot = 9
 
     def __init__(self) -> None:
         self.offers: dict[DonorOffer, Snapshot | Exception] = {}
@@ -167,8 +169,8 @@ class Market:
     def released(self) -> None:
         self.released_count += 1
 
-    def taken(self, fetched: Fetched) -> None:
-        self.took.append(fetched.primary.slot)
+    def taken(self, primary: Donor, outer_step: int) -> None:
+        self.took.append(primary.slot)
 
 
 class Replica:
@@ -182,8 +184,10 @@ class Replica:
         timeout_s: float = TIMEOUT_S,
         remains: Snapshot | None = None,
         memory: SharedMemory | None = None,
+        market: Market | None = None,
     ) -> None:
         self.control = control or Alone()
+        self.found = remains
         self.parameters = [nn.Parameter(torch.arange(float(size)) + first) for size in SIZES]
         modules = [nn.ParameterList([parameter]) for parameter in self.parameters]
         self.fragments = flatten(
@@ -192,10 +196,11 @@ class Replica:
             pin_memory=False,
             allocate=memory and memory.allocate,
             blank=remains is not None,
+            received=remains.sections.get(OUTER) if remains is not None and memory is not None else None,
         )
         self.committed_state = CommittedState(self.fragments, self.control)
         self.interval = Interval(SCHEDULE)
-        self.rank, self.sync_events, self.market = Rank(first), RecordedEvents(), Market()
+        self.rank, self.sync_events, self.market = Rank(first), RecordedEvents(), market or Market()
         hooks: Any = self.rank
         self.publisher = SnapshotPublisher(hooks, self.fragments, hooks, memory=memory)
         peers: Any = self.market

@@ -175,7 +175,7 @@ def test_a_joiner_that_took_all_is_told_of(world: World) -> None:
 
     fetched = peers.fetch(offer, [INNER, OUTER], [OUTER], alive=lambda: None)
     assert world.sync_events.told == []
-    peers.taken(fetched)
+    peers.taken(fetched.primary, 4)
 
     assert world.sync_events.told == [(4, -123)]
 

@@ -450,7 +450,7 @@ def test_the_donor_hears_that_its_state_is_in_place(world: World) -> None:
     fetched = peers.fetch(offer_of(replica), ["outer", "inner"], ["outer"], alive=lambda: None)
     assert replica.served == []
 
-    peers.taken(fetched)
+    peers.taken(fetched.primary, 5)
 
     assert replica.served == [(5, f"{ME}.0")]
 

@@ -199,7 +199,8 @@ def test_a_manifest_describes_tensors_or_is_refused(text: bytes) -> None:
 
 
 def index(shape: list[int]) -> dict[str, Any]:
-    return {"header": {}, "sections": {"outer": {"w": {"dtype": "F32", "shape": shape, "offset": HEAD_BYTES}}}}
+    tensor = {"dtype": "F32", "shape": shape, "offset": HEAD_BYTES}
+    return {"header": {}, "sections": {"outer": {"w": tensor}}, "allocations": [4096]}
 
 
 @fuzz()

@@ -234,8 +234,29 @@ def test_what_was_kept_is_found(file: int) -> None:
     memory.keep(snapshot)
 
     assert is_same(memory_in(file).remains, snapshot)
-    # That incarnation may have written anywhere.
+    # An incarnation that has not touched it passes it on.
+    later = memory_in(file)
+    assert is_same(later.remains, snapshot)
+    later.forget(later.remains)
     assert memory_in(file).remains is None
+
+
+def test_new_tensors_take_the_pages_around_what_was_kept_and_no_others(file: int) -> None:
+    sizes = [300_000, 700_000, 500_000]
+    memory = memory_in(file)
+    tensors = [memory.allocate((size,), torch.float32).fill_(1) for size in 2 * sizes]
+    kept = Snapshot(HEADER, {"outer": {"a": tensors[0], "b": tensors[4], "c": tensors[2]}})
+    memory.keep(kept)
+    pages = held(file)
+
+    for _ in range(3):
+        sizes.append(sizes.pop(0))
+        memory = memory_in(file)
+        assert all(memory.locate(memory.allocate((size,), torch.float32).fill_(2)) for size in sizes)
+        assert all(tensor.eq(1).all() for tensor in memory.remains.sections["outer"].values())
+        memory.keep(memory.remains)
+
+    assert held(file) == pages
 
 
 _CHILD = """
@@ -358,6 +379,7 @@ def test_an_index_that_ends_too_early_is_refused(file: int) -> None:
         {"offset": HEAD_BYTES + 2 * ROOM},
         {"offset": -64},
         {"offset": 1.5},
+        {"offset": HEAD_BYTES + mmap.PAGESIZE - 64, "shape": [17]},
         {"shape": [1 << 40]},
         {"shape": "x"},
         {"dtype": "F31"},
@@ -365,10 +387,17 @@ def test_an_index_that_ends_too_early_is_refused(file: int) -> None:
 )
 def test_a_tensor_that_cannot_be_there_is_refused(file: int, change: dict[str, object]) -> None:
     memory_in(file)
-    described = {"header": {}, "sections": {"a": {"b": {"dtype": "F32", "shape": [4], "offset": HEAD_BYTES} | change}}}
+    tensor = {"dtype": "F32", "shape": [4], "offset": HEAD_BYTES} | change
+    described = {"header": {}, "sections": {"a": {"b": tensor}}, "allocations": [mmap.PAGESIZE] * 2}
 
-    with pytest.raises(IndexDamaged):
+    with pytest.raises(IndexDamaged, match="a/b"):
         Index.decode(json.dumps(described).encode(), os.fstat(file).st_size)
+
+
+@pytest.mark.parametrize("size", [0, -mmap.PAGESIZE, 100, 4096.0, 2 * ROOM])
+def test_an_allocation_that_cannot_be_is_refused(size: float) -> None:
+    with pytest.raises(IndexDamaged, match="allocation"):
+        Index.decode(json.dumps({"header": {}, "sections": {}, "allocations": [size]}).encode(), ROOM)
 
 
 @pytest.mark.parametrize(

@@ -127,6 +127,19 @@ def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
     assert loader.positions().delta(loader.committed).tolist() == [[0] * 7, read, [0] * 7]
 
 
+def test_a_joiner_with_older_moments_reads_on_from_the_newer_positions() -> None:
+    trainer = Trainer(dataloader=Loader())
+    trainer.has_state = False
+    restored: list[PositionTable] = []
+    trainer.dataloader.restore = restored.append
+    peers = START.replace({1: ShardPosition(document=3, samples=7)})
+    snapshot = Snapshot({"extra": {"positions": peers.to_list()}, "retired": []}, {})
+
+    ElasticAdapter(trainer).follow(snapshot, included=False)  # type: ignore[arg-type]
+
+    assert restored == [peers]
+
+
 def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> None:
     def write(run: str, step: int, whole: bool = True, keep: int = 0) -> Checkpoint:
         staging = tmp_path / run / "checkpoint" / "staging"

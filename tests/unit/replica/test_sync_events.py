@@ -119,6 +119,10 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
         lambda sync_events: sync_events.caught_up(5, 320, 1),
         [{"event": "caught_up", "outer_step": 5, "tokens": 320, "donor": 1}],
     ),
+    "prefetch started": (
+        lambda sync_events: sync_events.prefetch_started([1, 3], 5),
+        [{"event": "prefetch_started", "donors": [1, 3], "outer_step": 5}],
+    ),
     "heal started": (
         lambda sync_events: sync_events.heal_started([1, 3], 5),
         [{"event": "donor_selected", "donors": [1, 3], "outer_step": 5}, {"event": "heal_started"}],

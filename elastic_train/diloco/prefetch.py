@@ -1,0 +1,152 @@
+"""Keeps the state in a joiner's memory file current while its model is built. ``healing`` then verifies and loads it.
+
+It needs no model, as the donors' manifests describe the tensors. The moments come first, since they outlast a commit.
+The outer state follows, and again after each commit. Every transfer overwrites the memory of what it replaces.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Protocol
+
+import torch
+
+from elastic_train.diloco.engine import SyncListener
+from elastic_train.diloco.fetcher import Fetcher
+from elastic_train.diloco.peers import DonorOffer, Peers
+from elastic_train.diloco.publisher import INNER, OUTER
+from elastic_train.diloco.remains import Remains, StatePart, have_moments, have_outer
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.peer_ckpt.layout import TensorSpec
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+
+logger = logging.getLogger(__name__)
+
+_MISSES = 2
+"""Transfers in vain after which it stops. An outer state that takes longer than an interval would never be current."""
+
+
+class PrefetchListener(SyncListener, Protocol):
+    """Receives the events of a prefetch."""
+
+    def prefetch_started(self, donors: Sequence[int], outer_step: int) -> None:
+        """Report the first transfer of that outer step."""
+
+
+class Prefetcher:
+    """One rank's prefetch. All ranks of a replica run theirs together."""
+
+    def __init__(
+        self,
+        memory: SharedMemory,
+        *,
+        control: ReplicaGroup,
+        peers: Peers,
+        sync_events: PrefetchListener,
+        built: threading.Event,
+        alive: Callable[[], None],
+        moments_last: int,
+        timeout_s: float,
+    ) -> None:
+        """
+        Args:
+            built: set once the rank waits for its state. The transfer under way is then the last one.
+            alive: called several times a second, unless a transfer has taken longer than ``timeout_s``.
+            moments_last: for how many further outer steps moments stay usable.
+        """
+        self._memory = memory
+        self._control = control
+        self._peers = peers
+        self._sync_events = sync_events
+        self._built = built
+        self._alive = alive
+        self._moments_last = moments_last
+        self._fetcher = Fetcher(control, peers, sync_events, alive=self._polled, timeout_s=timeout_s, hurry=built)
+        self._kept = memory.remains
+        self._remains: Remains | None = None
+        sections = memory.remains.sections if memory.remains is not None else {}
+        self._tensors = {(section, name): each for section, named in sections.items() for name, each in named.items()}
+        self._under_way: DonorOffer | None = None
+        """Of the running transfer, until the log has said that the rank waits for it."""
+        self._announced = -1
+
+    def run(self) -> None:
+        """Follow the donors until the model is built, or until that has proved to be in vain."""
+        self._keep(self._inherited())
+        at_least, misses = 0, 0
+        while misses < _MISSES and not self._control.any(self._built.is_set()):
+            if (offer := self._fetcher.find_donors(at_least, None)) is None:
+                continue
+            if not have_moments(self._remains, offer, self._control):
+                misses += not self._fetch_moments(offer)
+            elif self._fetch_outer(offer):
+                at_least, misses = offer.outer_step + 1, 0
+            else:
+                misses += 1
+            self._peers.released()
+        if misses == _MISSES:
+            logger.info("the prefetch stops: its transfers fail, or the donors commit faster")
+
+    def _inherited(self) -> Remains | None:
+        """Return what earlier incarnations have left, without the bytes and seconds of their transfers."""
+        if (found := Remains.of(self._memory.remains)) is None:
+            return None
+        moments, outer = (part and replace(part, given={}, duration_s=0.0) for part in (found.moments, found.outer))
+        assert moments is not None
+        return Remains(moments=moments, outer=outer, usable_until=moments.outer_step + self._moments_last)
+
+    def _fetch_moments(self, offer: DonorOffer) -> bool:
+        # An outer state of the time of unusable moments is of no use either.
+        self._keep(None)
+        if (moments := self._fetch(offer, INNER)) is None:
+            return False
+        # Their age counts from their arrival, or a slow link would never bring usable ones.
+        newest = max([offer.outer_step, *(report.outer_step for report in self._peers.reports().values())])
+        self._keep(Remains(moments=moments, outer=None, usable_until=newest + self._moments_last))
+        return True
+
+    def _fetch_outer(self, offer: DonorOffer) -> bool:
+        assert self._remains is not None
+        if have_outer(self._remains, offer, self._control):
+            return True
+        self._keep(without := replace(self._remains, outer=None))
+        outer = self._fetch(offer, OUTER, is_wanted=lambda: not self._peers.is_reported(offer.outer_step + 1))
+        self._keep(replace(without, outer=outer))
+        return outer is not None
+
+    def _fetch(self, offer: DonorOffer, section: str, is_wanted: Callable[[], bool] = lambda: True) -> StatePart | None:
+        if offer.outer_step != self._announced:
+            self._announced = offer.outer_step
+            self._sync_events.prefetch_started(offer.slots, offer.outer_step)
+        began, self._under_way = time.monotonic(), offer
+        # The bytes are hashed where they are loaded. Until then the chunks' checksums and the headers vouch for them.
+        fetched = self._fetcher.fetch(
+            offer, [section], self._place, rank_hash=lambda snapshot: snapshot.header["rank_hash"], is_wanted=is_wanted
+        )
+        self._under_way = None
+        return None if fetched is None else StatePart.of(fetched, time.monotonic() - began)
+
+    def _place(self, spec: TensorSpec) -> torch.Tensor:
+        tensor = self._tensors.get((spec.section, spec.name))
+        if tensor is None or (tensor.shape, tensor.dtype) != (spec.shape, spec.dtype):
+            tensor = self._tensors[spec.section, spec.name] = self._memory.allocate(spec.shape, spec.dtype)
+        if spec.size and self._memory.locate(tensor) is None:
+            raise RuntimeError("the shared memory is full")
+        return tensor
+
+    def _keep(self, remains: Remains | None) -> None:
+        """Say in the file's index what is whole. The process may be killed at any time."""
+        self._memory.forget(self._kept)
+        self._remains, self._kept = remains, None if remains is None else remains.to_snapshot()
+        if self._kept is not None:
+            self._memory.keep(self._kept)
+
+    def _polled(self) -> None:
+        self._alive()
+        if self._under_way is not None and self._built.is_set():
+            self._sync_events.heal_started(self._under_way.slots, self._under_way.outer_step)
+            self._under_way = None

@@ -1,0 +1,162 @@
+"""The process in which a joiner's rank fetches its state, while the rank itself builds the model.
+
+A thread would not do. Building and compiling hold the GIL, which a transfer under TLS needs for every 16 kB. The
+process is a fork of the rank, and hands its result over in the rank's memory file. It never uses an accelerator. The
+rank needs nothing from it: whatever it has not delivered, the heal fetches.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import NoReturn
+
+import torch
+import torch.distributed as dist
+
+from elastic_train import titan_fixes
+from elastic_train.config import RunConfig
+from elastic_train.config.model_schema import shape_of
+from elastic_train.config.parameter_count import total
+from elastic_train.device import numa_node_of
+from elastic_train.diloco.peers import Peers, Transfers
+from elastic_train.diloco.prefetch import Prefetcher
+from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.events import EventWriter
+from elastic_train.lighthouse.registry_client import RegistryClient
+from elastic_train.peer_ckpt.client import PeerClient
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.incarnation_spec import Incarnation
+from elastic_train.replica.memory_files import keeps_memory
+from elastic_train.replica.rank_proxy import end_with
+from elastic_train.replica.sync_events import SyncEvents
+
+logger = logging.getLogger(__name__)
+
+_LARGE_NUMEL = 10_000_000
+"""Parameters of a rank. A smaller model on a CPU is built and fetched in less time than a prefetch would save."""
+
+Work = Callable[[threading.Event, Callable[[], None]], None]
+"""Runs in the process. Its event is set once the rank waits, and its function tells the rank that it makes progress."""
+
+
+class PrefetchProcess:
+    """A fork of this rank, which ends with it at the latest."""
+
+    def __init__(self, work: Work) -> None:
+        """Raises OSError if the process cannot be made."""
+        self._link, theirs = socket.socketpair()
+        with theirs:
+            rank = os.getpid()
+            self.pid = os.fork()
+            if self.pid == 0:
+                _run(work, theirs, rank)
+
+    def finish(self, silence_s: float, alive: Callable[[], None]) -> None:
+        """Let the process complete its transfer, and wait for its end. Kill it once it shows no progress.
+
+        Args:
+            alive: called whenever the process shows progress.
+        """
+        with self._link:
+            self._link.settimeout(silence_s)
+            try:
+                self._link.shutdown(socket.SHUT_WR)
+                while self._link.recv(1 << 12):
+                    alive()
+            except OSError as error:
+                logger.warning("the prefetch is given up: %s", error)
+        # The memory file must have no other writer from here on.
+        os.kill(self.pid, signal.SIGKILL)
+        os.waitpid(self.pid, 0)
+
+
+def prefetches(config: RunConfig) -> bool:
+    """Return whether a joiner of this run fetches while it builds."""
+    numel = total(shape_of(config.model)) // config.orchestrator.procs_per_replica
+    is_slow = titan_fixes.DEVICE.kind != "cpu" or config.compile.enable or numel >= _LARGE_NUMEL
+    # The channels of NCCL need the accelerator.
+    return is_slow and keeps_memory(config) and config.peer_ckpt.transport != "process_group"
+
+
+def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchProcess | None:
+    """Start this rank's prefetch, if it has one. Call this under torchrun's variables, before any process group."""
+    if not (incarnation.joining and incarnation.memory and prefetches(incarnation.config)):
+        return None
+    place = int(os.environ["LOCAL_RANK"])
+    node = numa_node_of(torch.device(titan_fixes.DEVICE.type, place))
+    try:
+        return PrefetchProcess(partial(_prefetch, incarnation, events, incarnation.memory[place], node))
+    except OSError as error:
+        logger.warning("the state is fetched after the build, as no process could be made for it: %s", error)
+        return None
+
+
+def _run(work: Work, link: socket.socket, rank: int) -> NoReturn:
+    built = threading.Event()
+
+    def listen() -> None:
+        link.recv(1)
+        built.set()
+
+    def alive() -> None:
+        if built.is_set():
+            with suppress(OSError):
+                link.send(b".", socket.MSG_DONTWAIT)
+
+    try:
+        end_with(rank)
+        # The rank's objects belong to threads that a fork lacks, so none of them may be finalized here.
+        gc.freeze()
+        threading.Thread(target=listen, name="rank", daemon=True).start()
+        work(built, alive)
+    except BaseException:
+        logger.exception("the prefetch failed, so the state is fetched after the build")
+    finally:
+        os._exit(0)
+
+
+def _prefetch(
+    incarnation: Incarnation,
+    events: EventWriter,
+    path: str,
+    node: int | None,
+    built: threading.Event,
+    alive: Callable[[], None],
+) -> None:
+    config, rank = incarnation.config, int(os.environ["RANK"])
+    timeout = timedelta(seconds=config.comm.init_timeout_seconds)
+    store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=timeout)
+    ranks = config.orchestrator.procs_per_replica
+    dist.init_process_group(
+        "gloo", store=dist.PrefixStore("prefetch", store), rank=rank, world_size=ranks, timeout=timeout
+    )
+    control, tls = ReplicaGroup(config.comm.init_timeout_seconds), tls_of(config.peer_ckpt)
+    peers = Peers(
+        incarnation.slot,
+        rank,
+        RegistryClient(incarnation.registry, incarnation.token, tls=tls),
+        PeerClient(incarnation.token, tls=tls),
+        transfers=Transfers.of(config.peer_ckpt),
+        incarnation=incarnation.number,
+        host=incarnation.host,
+    )
+    Prefetcher(
+        SharedMemory(path, node=node),
+        control=control,
+        peers=peers,
+        sync_events=SyncEvents(events, control),
+        built=built,
+        alive=alive,
+        moments_last=config.diloco.fragments,
+        timeout_s=config.peer_ckpt.timeout_s,
+    ).run()
