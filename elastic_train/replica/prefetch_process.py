@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import NoReturn
 
 import torch
@@ -41,6 +42,9 @@ from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
 
 logger = logging.getLogger(__name__)
+
+NAME = "prefetch"
+"""The process name, as ``ps`` shows it."""
 
 _LARGE_NUMEL = 10_000_000
 """Parameters of a rank. A smaller model on a CPU is built and fetched in less time than a prefetch would save."""
@@ -117,6 +121,8 @@ def _run(work: Work, link: socket.socket, rank: int) -> NoReturn:
         end_with(rank)
         # The rank's objects belong to threads that a fork lacks, so none of them may be finalized here.
         gc.freeze()
+        with suppress(OSError):
+            Path("/proc/self/comm").write_text(NAME, encoding="utf-8")
         threading.Thread(target=listen, name="rank", daemon=True).start()
         work(built, alive)
     except BaseException:
