@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 import torch
@@ -24,7 +25,7 @@ from elastic_train.peer_ckpt.layout import TensorSpec
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import combine, hash_tensors
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
-from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
 
 _HOST = torch.device("cpu")
 
@@ -79,6 +80,10 @@ class SnapshotPublisher:
         self._copied = threading.Event()
         self._is_published = threading.Event()
         self._error: BaseException | None = None
+        self._moments: Mapping[str, torch.Tensor] = {}
+        """The live tensors that the newest snapshot is made of."""
+        self._newest: Future[Snapshot] | None = None
+        self._loans: list[tuple[Future[Snapshot], Loan]] = []
 
     def publish(self, header: Mapping[str, Any]) -> None:
         """Start publishing the current state, which must not change until :meth:`finish` returns.
@@ -92,11 +97,12 @@ class SnapshotPublisher:
         self._buffer_sets.append(buffer_set)
         self._clear(buffer_set)
         whole = {**header, "extra": self._hooks.counters()}
-        moments = dict(self._hooks.moments())
+        moments = self._moments = dict(self._hooks.moments())
+        self._newest = Future()
         self._copied.clear()
         self._is_published.clear()
         self._thread = threading.Thread(
-            target=self._make, args=(buffer_set, whole, moments), name="snapshot", daemon=True
+            target=self._make, args=(buffer_set, whole, moments, self._newest), name="snapshot", daemon=True
         )
         self._thread.start()
 
@@ -119,9 +125,20 @@ class SnapshotPublisher:
     def newest(self) -> Snapshot:
         """The newest snapshot, also if it is retired. Waits for a pending one."""
         self.settle()
-        newest = self._buffer_sets[-1].snapshot
-        assert newest is not None, "a rank publishes before it trains"
-        return newest
+        assert self._newest is not None, "a rank publishes before it trains"
+        return self._newest.result()
+
+    def lend(self) -> Loan | None:
+        """Lend the newest snapshot, without waiting for it. What would overwrite it waits for the loan's end.
+
+        Returns:
+            None if there is none, or if a transfer has taken its memory.
+        """
+        if self._newest is None or (self._newest.done() and any(map(self.newest.is_retired, (INNER, OUTER)))):
+            return None
+        loan = Loan(self._newest.result, self._moments)
+        self._loans.append((self._newest, loan))
+        return loan
 
     def retire(self, section: str) -> None:
         """Invalidate ``section`` in all published snapshots."""
@@ -196,6 +213,9 @@ class SnapshotPublisher:
 
     def _retire_section(self, snapshot: Snapshot, section: str) -> None:
         """Retire a section before it is overwritten, for peers and for the next incarnation."""
+        for entry in [entry for entry in self._loans if entry[0].result() is snapshot]:
+            entry[1].wait()
+            self._loans.remove(entry)
         if self._memory is not None:
             self._memory.forget(snapshot)
         if not snapshot.is_retired(section):
@@ -206,7 +226,13 @@ class SnapshotPublisher:
             error, self._error = self._error, None
             raise error
 
-    def _make(self, buffer_set: _Buffers, header: Mapping[str, Any], moments: Mapping[str, torch.Tensor]) -> None:
+    def _make(
+        self,
+        buffer_set: _Buffers,
+        header: Mapping[str, Any],
+        moments: Mapping[str, torch.Tensor],
+        made: Future[Snapshot],
+    ) -> None:
         device = next((tensor.device for tensor in moments.values() if tensor.device.type != "cpu"), _HOST)
         try:
             with side_stream(device):
@@ -219,8 +245,10 @@ class SnapshotPublisher:
             if self._memory is not None:
                 self._memory.keep(buffer_set.snapshot)
             self._server.publish(buffer_set.snapshot)
+            made.set_result(buffer_set.snapshot)
         except BaseException as error:
             self._error = error
+            made.set_exception(error)
             return
         finally:
             self._copied.set()

@@ -113,3 +113,35 @@ class Snapshot:
             with self._guard:
                 self._read_at = time.monotonic()
                 del self._readers[reader]
+
+
+class Loan:
+    """A snapshot that its owner leaves untouched until another thread has read it, inside a ``with``."""
+
+    def __init__(self, published: Callable[[], Snapshot], moments: Mapping[str, torch.Tensor]) -> None:
+        """
+        Args:
+            published: waits for the snapshot, which may still be being made.
+            moments: the live tensors that its inner section is a copy of.
+        """
+        self.moments = moments
+        self._published = published
+        self._ended = threading.Event()
+
+    def __enter__(self) -> Snapshot:
+        try:
+            return self._published()
+        except BaseException:
+            self.end()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """Let the owner overwrite the snapshot."""
+        self._ended.set()
+
+    def wait(self) -> None:
+        """Wait for the loan's end."""
+        self._ended.wait()

@@ -404,3 +404,49 @@ def test_the_newest_snapshot_is_known_after_its_outer_state_was_retired(shop: Sh
     shop.publisher.retire_candidate_of(shop.fragments[0])
 
     assert shop.publisher.newest is newest
+
+
+# -- a loan ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_snapshot_is_lent_before_it_is_made_and_not_overwritten_until_it_is_back(server: Server) -> None:
+    shop, may_copy = Shop(server, snapshots=1), threading.Event()
+    shop.rank.at_copy = lambda: may_copy.wait(TIMEOUT_S)
+    assert shop.publisher.lend() is None
+    shop.publisher.publish(HEADER)
+    loan, waits = shop.publisher.lend(), threading.Event()
+    wait = loan.wait
+    loan.wait = lambda: (waits.set(), wait())
+    may_copy.set()
+    shop.publisher.finish()
+    shop.rank.optimizer_steps()
+
+    with loan as snapshot:
+        trainer = threading.Thread(target=shop.publish, kwargs={"outer_step": 4})
+        trainer.start()
+        assert waits.wait(TIMEOUT_S)
+        assert snapshot.sections[INNER]["0.0.step"] == 4
+    trainer.join()
+
+    assert snapshot.sections[INNER]["0.0.step"] == 5
+
+
+def test_a_snapshot_whose_memory_a_transfer_took_is_not_lent(server: Server) -> None:
+    shop = Shop(server, snapshots=1)
+    shop.publish()
+
+    shop.publisher.make_room([INNER, OUTER])
+
+    assert shop.publisher.lend() is None
+
+
+def test_a_snapshot_that_fails_ends_its_loan(shop: Shop) -> None:
+    may_fail = threading.Event()
+    shop.rank.at_copy = lambda: (may_fail.wait(TIMEOUT_S), 1 / 0)
+    shop.publisher.publish(HEADER)
+    loan = shop.publisher.lend()
+    may_fail.set()
+
+    with pytest.raises(ZeroDivisionError), loan:
+        pass
+    loan.wait()
