@@ -45,6 +45,7 @@ from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.peer_ckpt.client import PeerClient
 from elastic_train.peer_ckpt.shards import hash_text
 from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.peer_ckpt.snapshot import Loan
 
 
 class ElasticEngine(OuterSync):
@@ -247,6 +248,9 @@ class ElasticEngine(OuterSync):
 
     def anchor(self) -> dict[str, torch.Tensor]:
         return {str(index): fragment.committed.anchor for index, fragment in enumerate(self._committed_state.fragments)}
+
+    def lend_snapshot(self) -> Loan | None:
+        return self._publisher.lend()
 
     def recent_losses(self) -> list[float]:
         return self._committed_state.recent.losses()

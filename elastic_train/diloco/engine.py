@@ -16,7 +16,7 @@ import torch
 from elastic_train.diloco.interval import Trained
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.votes_and_weights import Excess
-from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.peer_ckpt.snapshot import Loan, Snapshot
 
 FaultHook = Callable[[str], None]
 """Called with the name of a point of the sync (quorum, reduce, vote, commit) when it is reached."""
@@ -188,6 +188,10 @@ class OuterSync(ABC):
     @abstractmethod
     def momentum(self) -> Mapping[str, torch.Tensor]:
         """Return views of this rank's outer momentum shards by name; possibly none before the first outer step."""
+
+    def lend_snapshot(self) -> Loan | None:
+        """Lend the host copy of the last commit's state, if the engine has one. The caller must end the loan soon."""
+        return None
 
     def recent_losses(self) -> list[float]:
         """Return the losses of the last syncs, if the engine compares new ones with them."""
