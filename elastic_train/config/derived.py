@@ -15,6 +15,10 @@ from elastic_train.config.schema import RunConfig
 _LONGEST_SAVE_S = 12 * 3600
 """SLURM signals a job at most 65,535 s before its time limit."""
 
+_MOST_CONNECTIONS = 4
+_MOST_SOCKETS = 256
+"""Of one group in one rank. The set-up takes longer with each."""
+
 _MOST_LOSS_CHUNKS = 8
 """torchtitan's default."""
 
@@ -112,3 +116,11 @@ def tokens_of_step(config: RunConfig) -> int:
     if sequences == -1:
         sequences = training.local_batch_size * config.data_parallel_degree
     return sequences * training.seq_len
+
+
+def gloo_connections(replicas: int, cores: int) -> int:
+    """Return how many connections a rank with ``cores`` cores opens to each peer. Half the cores stay for the rest.
+
+    One thread copies all of a connection's bytes, and TCP limits those in flight.
+    """
+    return max(1, min(cores // 2, _MOST_CONNECTIONS, _MOST_SOCKETS // replicas))

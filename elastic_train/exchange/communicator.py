@@ -19,15 +19,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, AllToAllOptions
 
+from elastic_train.config.derived import gloo_connections
 from elastic_train.exchange.store import connect_store
 
 _UNUSED_TAG = 1 << 20
 """No message has this tag or a higher one."""
 _INSTANT = timedelta(milliseconds=1)
 _LARGE_BYTES = 1 << 16
-_MOST_CONNECTIONS = 4
-_MOST_SOCKETS = 256
-"""Of one group in one rank. The set-up takes longer with each."""
 _CHECKED = 3
 _FEW_MEMBERS = 8
 _SMALL_PART_BYTES = 1 << 14
@@ -145,7 +143,8 @@ class GlooCommunicator:
         if self._carries_data and self._peers:
             # Hosts may differ, and all must open the same number.
             if setup.rank == 0:
-                store.set("connections", str(connections_for(setup.world, torch.get_num_threads(), len(interfaces))))
+                wanted = gloo_connections(setup.world, torch.get_num_threads())
+                store.set("connections", str(max(wanted, len(interfaces))))
             self.connections = int(store.get("connections"))
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
@@ -217,14 +216,6 @@ class GlooCommunicator:
             for peer in self._peers:
                 with suppress(RuntimeError):
                     backend.recv([torch.empty(1)], peer, _UNUSED_TAG + connection).wait(_INSTANT)
-
-
-def connections_for(world: int, cores: int, interfaces: int) -> int:
-    """Return how many connections a rank with ``cores`` cores opens to each peer: at least one for each interface.
-
-    One thread copies all of a connection's bytes, and TCP limits those in flight. Half the cores stay for the rest.
-    """
-    return max(1, interfaces, min(cores // 2, _MOST_CONNECTIONS, _MOST_SOCKETS // world))
 
 
 @contextmanager

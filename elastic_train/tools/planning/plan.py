@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from elastic_train.config import RunConfig
+from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.config.derived import checkpoint_bytes, tokens_of_step
 from elastic_train.config.model_schema import model_title, shape_of
 from elastic_train.config.parameter_count import active, total
@@ -16,7 +17,9 @@ from elastic_train.store_path import is_url
 from elastic_train.tools.planning.memory import Item, Memory, Share, memory_of, share_of
 from elastic_train.tools.planning.traffic import (
     ACCELERATOR_TFLOPS,
+    BUS_GB_S,
     Traffic,
+    accelerated_sync_seconds,
     interval_seconds,
     seconds,
     sync_seconds,
@@ -227,7 +230,7 @@ def _traffic(config: RunConfig, plan: RunPlan) -> Iterator[str]:
     if traffic.sync_host:
         yield f"  the host of one replica needs {_times(traffic.sync_host)}"
     if config.diloco.engine == "elastic":
-        yield f"  a rank works on it for {_sync_times(config, plan)}"
+        yield from _sync_times(config, plan)
         yield (
             f"a replica that comes back takes {messages.size(traffic.state_replica)} from its peers, "
             "beside their training"
@@ -245,17 +248,21 @@ def _uploads(config: RunConfig) -> Iterator[str]:
         yield f"  its host needs {_times(size // config.orchestrator.hosts_per_replica)}"
 
 
-def _sync_times(config: RunConfig, plan: RunPlan) -> str:
-    diloco = config.diloco
-    estimate = partial(
-        sync_seconds,
-        plan.share.numel // diloco.fragments,
-        replicas=config.orchestrator.replicas,
-        compression=diloco.compression,
-        gloo=diloco.backend != "nccl",
-    )
-    times = ", ".join(f"{messages.seconds(estimate(cores=cores))} with {_count(cores, 'core')}" for cores in _CORES)
-    return f"{times}, at the rates of a Xeon at 2.0 GHz"
+def _sync_times(config: RunConfig, plan: RunPlan) -> Iterator[str]:
+    diloco, replicas = config.diloco, config.orchestrator.replicas
+    numel = plan.share.numel // diloco.fragments
+
+    def by_cores(estimate: Callable[..., float]) -> str:
+        times = {cores: messages.seconds(estimate(cores=cores)) for cores in _CORES}
+        if len(set(times.values())) == 1:
+            return times[_CORES[0]]
+        return ", ".join(f"{time} with {_count(cores, 'core')}" for cores, time in times.items())
+
+    accelerated = by_cores(partial(accelerated_sync_seconds, numel, diloco, replicas=replicas))
+    yield f"  a rank with an accelerator works on it for {accelerated}, if it copies {BUS_GB_S} GB/s"
+    if not asks_for_accelerators(config):
+        on_cpu = by_cores(partial(sync_seconds, numel, replicas=replicas, compression=diloco.compression))
+        yield f"  one without for {on_cpu}, at the rates of an AMD EPYC"
 
 
 def _late_state(config: RunConfig, size: int) -> Iterator[str]:

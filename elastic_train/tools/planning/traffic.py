@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from elastic_train.config import RunConfig
-from elastic_train.config.derived import tokens_of_step
+from elastic_train.config import DilocoConfig, RunConfig
+from elastic_train.config.derived import gloo_connections, tokens_of_step
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.parameter_count import active
 from elastic_train.tools.planning.memory import Share, share_of
@@ -18,6 +18,8 @@ _STATE_BYTES = 16
 
 ACCELERATOR_TFLOPS = 400
 """Assumed training throughput of one accelerator."""
+BUS_GB_S = 40
+"""Assumed rate of page-locked copies to an accelerator, which copies back at the same time."""
 _SHORTEST_STEP_S = 0.1
 """Assumed: a small model does not keep an accelerator busy."""
 
@@ -93,17 +95,30 @@ MEASURED = Rates(
 """The ``rates`` of ``python -m scripts.bench_sync`` on a Xeon at 2.0 GHz."""
 
 
-def sync_seconds(
-    numel: int, *, replicas: int, compression: str, cores: float, gloo: bool = True, rates: Rates = MEASURED
-) -> float:
-    """Return how long a rank with ``cores`` cores works on a sync of ``numel`` parameters, if its link keeps up.
+def sync_seconds(numel: int, *, replicas: int, compression: str, cores: float, rates: Rates = MEASURED) -> float:
+    """Return how long a rank with ``cores`` cores and no accelerator works on a sync of ``numel`` parameters.
 
-    The stages share the cores, but gloo moves all bytes in one thread. NCCL and RCCL need no core.
+    The stages share the cores, and gloo has one for each connection. The link is taken to keep up.
     """
-    wire = rates.gloo * sent_bytes(compression, replicas) / 4 if gloo else 0.0
+    wire = rates.gloo * sent_bytes(compression, replicas) / 4
     codec = rates.codecs[compression] if replicas > 1 else 0.0
-    side_by_side = max(wire + codec / cores, (rates.pseudo_gradient + codec + wire + rates.outer_step) / cores)
-    return numel * (side_by_side + rates.new_parameters / cores) / 1e9
+    shared = (rates.pseudo_gradient + codec + wire + rates.outer_step) / cores
+    return numel * (max(wire / gloo_connections(replicas, int(cores)), shared) + rates.new_parameters / cores) / 1e9
+
+
+def accelerated_sync_seconds(
+    numel: int, diloco: DilocoConfig, *, replicas: int, cores: int, rates: Rates = MEASURED
+) -> float:
+    """Return the same for a rank whose accelerator computes. Only gloo and the copies to that device take time."""
+    anchor = 4 if diloco.anchor_device == "host" else 0
+    passing, wire = 2.0 * anchor, 0.0
+    if diloco.backend != "nccl":
+        compression = diloco.compression if replicas > 1 else "none"
+        # Two members decode both messages. Error feedback lies on the host too.
+        passing += _ENCODED_BYTES[compression] * (2 if replicas == 2 else 1) + (0 if compression == "none" else 4)
+        wire = rates.gloo * sent_bytes(compression, replicas) / 4 / gloo_connections(replicas, cores)
+    # Before the buckets the anchor is copied to measure the update, and after them as the new parameters.
+    return numel * (max(wire, passing / BUS_GB_S) + 2 * anchor / BUS_GB_S) / 1e9
 
 
 def interval_seconds(config: RunConfig) -> float:

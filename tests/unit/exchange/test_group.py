@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from elastic_train.config import ConfigError
+from elastic_train.config.derived import gloo_connections
 from elastic_train.exchange import communicator, nccl
 from elastic_train.exchange.communicator import (
     Collective,
@@ -25,7 +26,6 @@ from elastic_train.exchange.communicator import (
     GlooCommunicator,
     Operation,
     Setup,
-    connections_for,
 )
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.isolated import IsolatedCommunicator
@@ -142,7 +142,7 @@ def test_a_large_operation_uses_all_connections_and_an_abort_closes_them(monkeyp
 
 def test_the_first_member_decides_how_many_connections_all_open(monkeypatch):
     asked = []
-    monkeypatch.setattr(communicator, "connections_for", lambda *facts: asked.append(facts) or 3)
+    monkeypatch.setattr(communicator, "gloo_connections", lambda *facts: asked.append(facts) or 3)
     with members(3, None) as three:
         three.set_up()
         assert three.each(lambda rank, group: total(group, numel=100_000)) == [3] * 3
@@ -150,11 +150,10 @@ def test_the_first_member_decides_how_many_connections_all_open(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("world", "cores", "interfaces", "expected"),
-    [(2, 1, 0, 1), (2, 4, 1, 2), (16, 14, 1, 4), (128, 14, 1, 2), (1024, 14, 1, 1), (2, 1, 8, 8)],
+    ("world", "cores", "expected"), [(2, 1, 1), (2, 4, 2), (16, 14, 4), (128, 14, 2), (1024, 14, 1)]
 )
-def test_connections_follow_the_cores_and_fall_with_the_members(world, cores, interfaces, expected):
-    assert connections_for(world, cores, interfaces) == expected
+def test_connections_follow_the_cores_and_fall_with_the_members(world, cores, expected):
+    assert gloo_connections(world, cores) == expected
 
 
 @pytest.mark.parametrize("world", [9, 14, 16])

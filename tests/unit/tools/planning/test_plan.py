@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from elastic_train.config import RunConfig, load_config
+from elastic_train.config import DilocoConfig, RunConfig, load_config
 from elastic_train.tools.planning.plan import plan_lines, plan_of
-from elastic_train.tools.planning.traffic import Rates, sync_seconds
+from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds
 
 CONFIGS = Path(__file__).parents[4] / "configs"
 
@@ -110,18 +110,33 @@ def test_every_config_has_a_plan(file):
     [
         ({"cores": 1}, 2 + 4 + 3 + 1),
         ({"cores": 0.5}, 20),
-        ({"cores": 10}, 4 + 0.1),
-        ({"cores": 10, "gloo": False}, 0.6),
+        ({"cores": 3}, 4 + 1 / 3),
+        ({"cores": 10}, 4 / 4 + 0.1),
         ({"cores": 1, "replicas": 4}, 2 + 6 + 3 + 1),
         ({"cores": 1, "compression": "bf16"}, 2 + 5 + 2 + 3 + 1),
     ],
 )
-def test_the_stages_of_a_sync_share_the_cores_and_gloo_has_one(settings, seconds):
+def test_the_stages_of_a_sync_share_the_cores_and_gloo_has_one_for_each_connection(settings, seconds):
     rates = Rates(pseudo_gradient=2, gloo=4, codecs={"none": 0, "bf16": 5}, outer_step=3, new_parameters=1)
 
     assert sync_seconds(10**9, **{"replicas": 2, "compression": "none"} | settings, rates=rates) == pytest.approx(
         seconds
     )
+
+
+@pytest.mark.parametrize(
+    ("settings", "cores", "seconds"),
+    [
+        ({}, 1, 6 + 8 / 40),
+        ({}, 16, 6 / 4 + 8 / 40),
+        ({"backend": "nccl"}, 1, 16 / 40),
+        ({"backend": "nccl", "anchor_device": "device"}, 1, 0),
+    ],
+)
+def test_with_an_accelerator_only_gloo_and_copies_take_time(settings, cores, seconds):
+    rates = Rates(pseudo_gradient=2, gloo=4, codecs={}, outer_step=3, new_parameters=1)
+    estimate = accelerated_sync_seconds(10**9, DilocoConfig(**settings), replicas=4, cores=cores, rates=rates)
+    assert estimate == pytest.approx(seconds)
 
 
 def test_it_warns_when_a_state_cannot_arrive_within_two_intervals():
