@@ -1,1 +1,1 @@
-"""The processes and figures behind ``bench_*`` and ``check_device``."""
+"""The processes and figures behind ``bench_*``."""
