@@ -1,23 +1,193 @@
-"""Whole runs on the simulated device. A race or a stray context fails each of them."""
+"""Whole runs on the simulated device. A race or a stray context fails each of them.
 
+Together they have every model family, parallel layout, engine and transport, as CUDA and as ROCm. Each rank has
+only the memory that the dry run estimates for it.
+"""
+
+import json
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_train.config import load_config
+from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
+from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
 from tests.process.logs import check_the_states, named
+from tests.process.test_parallelism import PIPELINE, trained
+from tests.support.fake_step import counted_bytes
+
+Simulated = Callable[..., SimulatedMachine]
 
 END_S = 240
-RUN = (
-    "--orchestrator.replicas", "2", "--lighthouse.min_replicas", "2", "--training.steps", "6",
-    "--diloco.sync_every", "2", "--debug.min_step_s", "0",
+CONFIG = "llama3_tiny.toml"
+RUN = {
+    "orchestrator.replicas": 2,
+    # So the survivor waits for the return.
+    "lighthouse.min_replicas": 2,
+    "training.steps": 6,
+    "diloco.sync_every": 2,
+    "debug.min_step_s": 0,
+    # A logged step waits for the device, which would hide a race with the step.
+    "metrics.log_freq": 5,
     # Several buckets for each rank, so that the sync's threads and streams are used.
-    "--diloco.bucket_mb", "1", "--model.vocab_size", "16384",
-)  # fmt: skip
+    "diloco.bucket_mb": 1,
+    "model.vocab_size": 8192,
+}
+TWO_RANKS = {"orchestrator.procs_per_replica": 2}
 
 
-def test_nccl(launch: Launch, simulated) -> None:
-    run = launch(
-        "llama3_tiny.toml", *RUN, "--orchestrator.procs_per_replica", "2", "--diloco.backend", "nccl",
-        "--checkpoint.enable", "true", "--checkpoint.interval", "2", "--faults.at", '["1.1@3:kill"]',
-        machine=simulated(),
-    )  # fmt: skip
+def flags_of(settings: Mapping[str, Any]) -> dict[str, str]:
+    return {key: value if isinstance(value, str) else json.dumps(value) for key, value in (RUN | settings).items()}
+
+
+def estimate_of(settings: Mapping[str, Any]) -> int:
+    return counted_bytes(load_config(config_path(CONFIG), flags_of(settings), {}).config)
+
+
+def start(
+    launch: Launch, machine: SimulatedMachine, settings: Mapping[str, Any], *flags: str, **options: Any
+) -> LaunchedRun:
+    words = [word for key, value in flags_of(settings).items() for word in (f"--{key}", value)]
+    return launch(CONFIG, *words, *flags, machine=machine, **options)
+
+
+def check_the_end(run: LaunchedRun, failures: int) -> None:
+    """The run succeeded on accelerators, only the injected faults struck, and both replicas made the last commit."""
     assert run.wait(END_S) == 0, run.tail()
     check_the_states(run)
-    assert {commit["incarnation"] for commit in named(run, "sync_committed") if commit["replica"] == 1} == {0, 1}
+    assert not [note for note in named(run, "note") if "on a CPU" in note["text"]]
+    assert len(named(run, "fault_injected")) == len(named(run, "failure_detected")) == failures, run.tail()
+    assert len(named(run, "sync_committed")[-1]["participants"]) == 2
+
+
+CASES = {
+    "CUDA, gloo, DeepSeek V3, experts, standby": (
+        {},
+        TWO_RANKS
+        | {
+            "model.name": "deepseek_v3",
+            "parallelism.expert_parallel_degree": 2,
+            "recovery.standby": True,
+            "faults.at": ["1.0@4/reduce:kill"],
+        },
+    ),
+    "ROCm, gloo, Qwen 3, pipeline, overlap, int8": (
+        {"rocm": True},
+        TWO_RANKS
+        | {
+            "model.name": "qwen3",
+            "model.flavor": "tiny_moe",
+            "parallelism.pipeline_parallel_degree": 2,
+            "diloco.overlap_steps": 1,
+            "diloco.compression": "int8",
+            "faults.at": ["1.1@4:kill"],
+        },
+    ),
+    "CUDA, nccl2, gpt-oss, tensor, Muon, anchor on the device, fragments, bf16": (
+        {},
+        TWO_RANKS
+        | {
+            "model.name": "gpt_oss",
+            "parallelism.tensor_parallel_degree": 2,
+            "optimizer.name": "Muon",
+            "training.dtype": "bfloat16",
+            "diloco.backend": "nccl",
+            "diloco.anchor_device": "device",
+            "diloco.fragments": 2,
+            "diloco.compression": "bf16",
+            "peer_ckpt.transport": "process_group",
+            "faults.at": ["1.0@3/vote:kill"],
+        },
+    ),
+    "ROCm, RCCL's process, offload": (
+        {"rocm": True},
+        {"diloco.backend": "nccl", "training.enable_cpu_offload": True, "faults.at": ["1.0@4/reduce:kill"]},
+    ),
+    "CUDA, torchft's engine": ({}, {"diloco.engine": "torchft", "faults.at": ["1.0@3:kill"]}),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, case: str) -> None:
+    machine, settings = CASES[case]
+    run = start(launch, simulated(**machine, memory=estimate_of(settings)), settings)
+
+    check_the_end(run, failures=1)
+    assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
+
+
+@pytest.mark.timeout(2 * END_S)
+def test_a_run_on_cuda_is_resumed_and_restored_on_rocm(launch: Launch, simulated: Simulated) -> None:
+    common = TWO_RANKS | {
+        "training.seq_len": 256,
+        "training.local_batch_size": 1,
+        "validation.holdout": 0.01,
+        "validation.steps": 1,
+        "checkpoint.enable": True,
+        "checkpoint.interval": 2,
+        "checkpoint.last_save_model_only": False,
+    }
+    shards = {"diloco.backend": "nccl", "activation_checkpoint.mode": "selective", "faults.at": ["1.1@4/reduce:kill"]}
+    first = start(launch, simulated(memory=estimate_of(common | shards)), common | shards, name="first")
+    check_the_end(first, failures=1)
+
+    context = {"parallelism.context_parallel_degree": 2, "training.steps": 8, "faults.at": ["0.1@7:kill", "1.1@7:kill"]}
+    machine = simulated(rocm=True, memory=estimate_of(common | context))
+    second = start(launch, machine, common | context, "--resume", str(first.run_dir), name="second")
+    check_the_end(second, failures=2)
+    assert [restore["inner_step"] for restore in named(second, "run_restored")] == [6, 6]
+
+
+LAYOUTS = {
+    "one rank": (1, {}),
+    "context and tensor": (4, {"parallelism.context_parallel_degree": "2", "parallelism.tensor_parallel_degree": "2"}),
+    "shards and copies": (
+        4,
+        {
+            "parallelism.data_parallel_replicate_degree": "2",
+            "training.local_batch_size": "1",
+            "activation_checkpoint.mode": "full",
+        },
+    ),
+    "zero bubble": (2, PIPELINE | {"parallelism.pipeline_parallel_schedule": "InterleavedZeroBubble"}),
+}
+
+
+def test_combined_layouts_train_as_one_rank_does(simulated: Simulated) -> None:
+    common = {"training.seq_len": "256", "training.local_batch_size": "4", "training.mixed_precision_param": "float32"}
+
+    (expected, *others), output = trained([(ranks, common | flags) for ranks, flags in LAYOUTS.values()], simulated())
+
+    assert len(expected.get("losses", ())) == 3, output
+    for name, logged in zip(list(LAYOUTS)[1:], others, strict=True):
+        for figure, values in expected.items():
+            assert logged.get(figure) == pytest.approx(values, rel=1e-4), f"{name}: {figure} {output}"
+
+
+def test_a_rank_with_half_of_the_estimate_runs_out_of_memory(launch: Launch, simulated: Simulated) -> None:
+    settings = {"orchestrator.replicas": 1, "lighthouse.min_replicas": 1, "model.vocab_size": 65536}
+    run = start(launch, simulated(memory=estimate_of(settings) // 2), settings)
+
+    assert run.wait(END_S) != 0
+    assert named(run, "failure_detected")[0]["error"].startswith("OutOfMemoryError: CUDA out of memory"), run.tail()
+
+
+def test_a_removed_wait_is_caught(
+    launch: Launch, simulated: Simulated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    package = shutil.copytree(ROOT / "elastic_train", tmp_path / "changed" / "elastic_train")
+    source, wait = (package / "device.py").read_text(), "stream.synchronize()"
+    assert wait in source
+    (package / "device.py").write_text(source.replace(wait, "pass"))
+    monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=os.pathsep)
+    machine = simulated()
+
+    start(launch, machine, {"diloco.backend": "nccl", "training.steps": 2}, own_server=True).wait(END_S)
+
+    reports = machine.take_reports()
+    assert any("a race" in report for report in reports)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from importlib.metadata import version
 
 from elastic_train.config import RunConfig
 from elastic_train.config.derived import loss_chunks
@@ -31,11 +32,25 @@ _NORMALIZER_BYTES = 4
 """Kept per token by each attention head and each norm."""
 _MUON_BYTES = 18
 """Nine bfloat16 copies at most: the shards alone and stacked, the matrix, the result, and five in an iteration."""
-_BUCKETS = 3
-"""Buffers of the size of a bucket; compression takes up to as many again."""
+_WIRE_BUCKETS = 6
+"""Three buckets are on their way at a time (``diloco/buckets.py``). Two members keep both their messages."""
+_PASSING_BUCKETS = 6
+"""Anchor and momentum of those three, if they come from the host."""
+_WORKING_BUCKETS = 6
+"""The temporaries of an accelerator that encodes one bucket, and makes the outer step of another."""
+_CODEC_BUCKETS = 5
+"""Its further ones with compression."""
+_HASH_BYTES, _HASHED_AT_ONCE = 16, 1 << 22
+"""Temporaries of the hash on an accelerator: bytes for each number, and how many numbers at most."""
 
 _RUNTIME_BYTES = 2_000_000_000
 """Assumed: the context on an accelerator with the buffers of its collective library."""
+_CONTEXT_BYTES = 560_000_000
+"""Assumed: a bare context on an H100."""
+_LIBRARY_PROCESSES = 5
+"""With NCCL or RCCL in a process of its own: the one in use, a spare, and up to three for likely next quorums."""
+_LIBRARY_PROCESS_BYTES = 1_000_000_000
+"""Assumed for each of them, on the accelerator and again on the host."""
 _PROCESS_BYTES = 2_000_000_000
 """Assumed: Python, torch and its libraries in one rank, without tensors."""
 _CPU_PROCESS_BYTES = 800_000_000
@@ -135,11 +150,19 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
     trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share))
     offloads, at_wire = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
     states, work = trained[:3], trained[3:]
-    device = (*(() if offloads else states), *work, *(outer if at_wire else ()), *_outer_state(config, share, "device"))
+    device = (
+        *(() if offloads else states),
+        *work,
+        *(outer if at_wire else ()),
+        *(_sync_on_device(config, share) if accelerated else ()),
+        *_outer_state(config, share, "device"),
+        *_beside_the_rank(config, "device"),
+    )
     host = (
         *(states if offloads else ()),
         *_outer_state(config, share, "host"),
         *(() if at_wire else outer),
+        *_beside_the_rank(config, "host"),
         Item(
             what="Python, torch and libraries (assumed)",
             size=_PROCESS_BYTES if accelerated else _CPU_PROCESS_BYTES,
@@ -263,13 +286,48 @@ def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
     if diloco.engine == "torchft":
         yield Item(what="averaged pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
         return
-    buckets = _BUCKETS if diloco.compression == "none" else 2 * _BUCKETS
-    yield Item(what="buckets of the outer sync", size=buckets * (diloco.bucket_mb << 20))
+    yield Item(what="buckets of the outer sync", size=_WIRE_BUCKETS * _bucket(config, share))
     if diloco.overlap_steps:
         yield Item(what="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
     if diloco.compression != "none" and replicas > 1:
         summed = 2 * _OUTER_BYTES * share.numel // replicas if replicas > 2 else 0
         yield Item(what="error feedback", size=2 * _OUTER_BYTES * share.numel + summed)
+
+
+def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
+    """Yield what a sync needs on an accelerator, with any backend."""
+    diloco = config.diloco
+    if diloco.engine == "torchft":
+        # With NCCL the pseudo-gradient is averaged in place, and counted as that.
+        copies = 1 if diloco.backend == "nccl" else 2
+        size = copies * _BYTES[config.training.dtype] * share.numel // diloco.fragments
+        yield Item(what="work of the outer sync", size=size)
+        return
+    buckets = _WORKING_BUCKETS
+    buckets += _PASSING_BUCKETS if diloco.anchor_device == "host" else 0
+    buckets += _CODEC_BUCKETS if diloco.compression != "none" else 0
+    size = buckets * _bucket(config, share) + _HASH_BYTES * min(_HASHED_AT_ONCE, share.numel)
+    yield Item(what="work of the outer sync", size=size)
+
+
+def _bucket(config: RunConfig, share: Share) -> int:
+    return min(config.diloco.bucket_mb << 20, _OUTER_BYTES * share.numel)
+
+
+def _beside_the_rank(config: RunConfig, place: str) -> Iterator[Item]:
+    """Yield what other processes take in ``place`` because of ``backend = "nccl"`` (``exchange/libraries.py``)."""
+    if config.diloco.backend != "nccl":
+        return
+    if config.diloco.overlap_steps or "rocm" in version("torch"):
+        yield Item(what="processes of NCCL or RCCL (assumed)", size=_LIBRARY_PROCESSES * _LIBRARY_PROCESS_BYTES)
+    elif place == "device":
+        # The watchdog thread of torch's nccl2 selects no device, so each rank makes a context on the first one.
+        size = (_ranks_on_host(config) - 1) * _CONTEXT_BYTES
+        yield Item(what="contexts of the host's other ranks, with CUDA (assumed)", size=size)
+
+
+def _ranks_on_host(config: RunConfig) -> int:
+    return config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
 
 
 def _spare(config: RunConfig, share: Share) -> int:
@@ -281,6 +339,5 @@ def _spare(config: RunConfig, share: Share) -> int:
 def needed_on_host(config: RunConfig, *, accelerated: bool) -> int:
     """Return the bytes for all ranks on a host, with one replica serving a slow peer."""
     memory = memory_of(config, accelerated=accelerated)
-    ranks = config.orchestrator.procs_per_replica // config.orchestrator.hosts_per_replica
     on_host = memory.on_host + (0 if accelerated else memory.on_device)
-    return ranks * (config.replicas_per_host * on_host + memory.spare)
+    return _ranks_on_host(config) * (config.replicas_per_host * on_host + memory.spare)

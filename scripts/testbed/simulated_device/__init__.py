@@ -5,6 +5,6 @@
 - ``site/``: installs it in each of them, when torch is imported
 - ``library/``: memory, streams and operators, in C++
 - ``runtime``: that library's functions and counters
-- ``cuda``, ``nccl``, ``compiler``: ``torch.cuda``, torch's NCCL backends and ``torch.compile`` on top of it
+- ``cuda``, ``nccl``, ``compiler``: ``torch.cuda``, torch's NCCL backends and fused kernels on top of it
 - ``call``: the program behind ``SimulatedMachine.call``
 """

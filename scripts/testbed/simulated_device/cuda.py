@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Self
 
 import torch
 
@@ -25,6 +25,9 @@ def _start_driver() -> None:
         _driver.devices = settings.present()
         library().simulated_start(len(_driver.devices), settings.memory, os.fsencode(os.environ[REPORTS_VARIABLE]))
         _driver.pid = os.getpid()
+        torch.cuda.default_generators = tuple(map(torch.ops.simulated.default_generator, range(len(_driver.devices))))
+        for seed in filter(None, torch.cuda._lazy_seed_tracker.get_calls()):
+            seed[0]()
 
 
 def _is_in_bad_fork() -> bool:
@@ -183,21 +186,14 @@ def _resize_storage(storage: torch.UntypedStorage, size: int) -> torch.UntypedSt
     return storage
 
 
-def _ignore(*_: Any, **__: Any) -> None:
-    pass
-
-
 def install(settings: Settings) -> None:
     """Put this module's functions and classes in the place of those that torch has under the same names."""
     own = {name: each for name, each in globals().items() if getattr(each, "__module__", None) == __name__}
     own |= {
         "is_current_stream_capturing": lambda: False,
         "is_bf16_supported": lambda including_emulation=True: True,
-        # The kernels draw from the CPU's generator.
-        "get_rng_state": lambda device=None: torch.zeros(16, dtype=torch.uint8),
-        **dict.fromkeys(("manual_seed", "manual_seed_all", "set_rng_state"), _ignore),
     }
-    for module in (torch.cuda, torch.cuda.memory):
+    for module in (torch.cuda, torch.cuda.memory, torch.cuda.random):
         vars(module).update({name: each for name, each in own.items() if name in vars(module)})
     torch.UntypedStorage.resize_ = _resize_storage
     torch.version.cuda, torch.version.hip = (None, "7.0") if settings.rocm else ("13.0", None)

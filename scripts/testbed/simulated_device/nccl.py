@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C import _distributed_c10d as c10d
 
-from scripts.testbed.simulated_device.runtime import hidden_waits
+from scripts.testbed.simulated_device.runtime import hidden
 from scripts.testbed.simulated_device.settings import Settings
 
 _VERSION = (2, 30, 7)
@@ -37,7 +37,7 @@ class Work(dist.Work):
             work.wait()
         if self._launched is not None:
             torch.cuda.current_stream().wait_event(self._launched)
-        with hidden_waits():
+        with hidden():
             for output, result in results:
                 output.data.copy_(result.reshape(output.shape).pin_memory(), non_blocking=True)
         if results:
@@ -53,7 +53,7 @@ def _staged(tensor: Tensor) -> Tensor:
     # CPU offload asks for "cuda:nccl,cpu:gloo", and one group serves both here.
     if not tensor.is_cuda and not (dist.is_initialized() and "cpu:" in dist.get_backend()):
         raise ValueError("NCCL needs tensors on a device")
-    with hidden_waits():
+    with hidden():
         return tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
 
 

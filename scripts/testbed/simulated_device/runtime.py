@@ -57,10 +57,10 @@ def copied_bytes() -> Iterator[dict[str, int]]:
 
 
 @contextmanager
-def hidden_waits() -> Iterator[None]:
-    """Keep this thread's waits from ordering anything, and its copies from being counted: hardware would have none."""
-    library().simulated_hide_waits(True)
+def hidden() -> Iterator[None]:
+    """Hide what hardware would not do: this thread's waits order nothing, and its copies and memory are not counted."""
+    library().simulated_hide(1)
     try:
         yield
     finally:
-        library().simulated_hide_waits(False)
+        library().simulated_hide(-1)

@@ -74,9 +74,35 @@ def run_out_of_memory():
     assert torch.cuda.memory_stats()["num_ooms"] == 1
 
 
+def draw_at_the_launch():
+    torch.manual_seed(3)
+    generator = torch.Generator("cuda").manual_seed(3)
+    first, second = (torch.rand(4, device="cuda", generator=generator) for _ in range(2))
+    generator.manual_seed(4)
+    assert torch.equal(first, torch.rand(4, device="cuda"))
+    assert not torch.equal(first, second)
+    with pytest.raises(RuntimeError, match="Expected a 'cuda' device type for generator"):
+        torch.rand(4, device="cuda", generator=torch.Generator())
+
+
+def attend_as_torch_does():
+    from torch.nn.attention.flex_attention import create_block_mask, flex_attention
+
+    inputs = [torch.randn(1, heads, 8, 4, requires_grad=True) for heads in (4, 2, 2)]
+    mask = create_block_mask(lambda batch, head, query, key: query >= key, None, None, 8, 8, "cuda")
+    found, _ = torch.compile(flex_attention)(*(each.cuda() for each in inputs), block_mask=mask, scale=None)
+    expected = torch.nn.functional.scaled_dot_product_attention(*inputs, is_causal=True, enable_gqa=True)
+    gradients = [torch.autograd.grad(each.square().sum(), inputs) for each in (found, expected)]
+    torch.testing.assert_close((found.cpu(), gradients[0]), (expected, gradients[1]))
+
+
 def behave():
-    for check in (keep_the_host_out, compute_with_integers, copy_late_and_count, run_out_of_memory):
-        check()
+    keep_the_host_out()
+    compute_with_integers()
+    copy_late_and_count()
+    run_out_of_memory()
+    draw_at_the_launch()
+    attend_as_torch_does()
 
 
 def test_memory_and_copies_behave_as_on_hardware(simulated):

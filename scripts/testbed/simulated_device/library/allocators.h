@@ -23,6 +23,7 @@ struct Block {
   // For device memory: the stream that it was allocated on, and those that record_stream has named.
   Queue* home = nullptr;
   std::set<Queue*> recorded;
+  int64_t counted = 0;
 
   Block(char* start, size_t size) : start(start), size(size), owned(false) {}
   // New memory holds NaN.
@@ -50,14 +51,12 @@ inline struct DeviceAllocator : at::Allocator {
   // block inherits them. This has the last such use by each stream, for each home stream.
   std::map<Queue*, std::map<Queue*, Use>> freed;
 
-  static int64_t rounded(size_t size) { return (size + kGranule - 1) / kGranule * kGranule; }
-
   at::DataPtr allocate(size_t size) override;
   void copy_data(void*, const void*, size_t) const override { TORCH_CHECK(false, "not simulated"); }
 
   void release(const Block& block) {
     Lock lock(driver.mutex);
-    counters.allocated -= rounded(block.size);
+    counters.allocated -= block.counted;
     for (const Use& use : block.uses) {
       if (use.queue != block.home && block.recorded.contains(use.queue)) continue;
       Use& last = freed[block.home][use.queue];
@@ -71,17 +70,19 @@ inline at::DataPtr DeviceAllocator::allocate(size_t size) {
   if (size == 0) return {nullptr, device};
   Lock lock(driver.mutex);
   make_context(current_device);
-  bool fits = counters.allocated + rounded(size) <= counters.capacity;
+  int64_t counted = hidden ? 0 : (size + kGranule - 1) / kGranule * kGranule;
+  bool fits = counters.allocated + counted <= counters.capacity;
   counters.refusals += !fits;
   TORCH_CHECK_WITH(OutOfMemoryError, fits, "CUDA out of memory. Tried to allocate ", size, " bytes. GPU ",
                    int(current_device), " has a total capacity of ", counters.capacity, " bytes of which ",
                    counters.capacity - counters.allocated, " bytes is free.");
-  counters.allocated += rounded(size);
+  counters.allocated += counted;
   counters.peak_allocated = std::max(counters.peak_allocated, counters.allocated);
   counters.reserved = std::max(counters.reserved, counters.allocated);
   counters.peak_reserved = std::max(counters.peak_reserved, counters.reserved);
 
   auto block = std::make_shared<Block>(size);
+  block->counted = counted;
   block->home = &current_queue(current_device);
   for (auto& [queue, use] : freed[block->home]) {
     if (use.is_over()) continue;

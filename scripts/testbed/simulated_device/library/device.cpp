@@ -19,6 +19,12 @@ struct CUDAHooks : CUDAHooksInterface {
   DeviceIndex getCurrentDevice() const override { return simulated::current_device; }
   Allocator* getCUDADeviceAllocator() const override { return &device_allocator; }
   Allocator* getPinnedMemoryAllocator() const override { return &locked_allocator; }
+  const Generator& getDefaultGenerator(DeviceIndex index) const override {
+    return default_generator(index_of({kCUDA, index}));
+  }
+  Generator getNewGenerator(DeviceIndex index) const override {
+    return make_generator<DeviceGenerator>(index_of({kCUDA, index}));
+  }
   bool isPinnedPtr(const void* address) const override { return locked_range(address) != nullptr; }
 };
 REGISTER_CUDA_HOOKS(CUDAHooks);
@@ -30,6 +36,7 @@ TORCH_LIBRARY(simulated, m) {
   c10::SetAllocator(c10::kCUDA, &device_allocator);
   at::setHostAllocator(c10::kCUDA, &locked_allocator);
   m.def("resize_storage", resize_storage);
+  m.def("default_generator", [](int64_t index) { return default_generator(index); });
 }
 
 TORCH_LIBRARY_IMPL(_, CUDA, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&fallback>()); }
@@ -54,7 +61,7 @@ void simulated_start(int devices, int64_t capacity, const char* report_file) {
 
 void simulated_make_context(int index) { make_context(index); }
 
-void simulated_hide_waits(bool hidden) { waits_are_hidden = hidden; }
+void simulated_hide(int change) { hidden += change; }
 
 int simulated_host_register(char* address, size_t size) {
   Lock lock(driver.mutex);

@@ -9,6 +9,7 @@
 #include <c10/core/DeviceGuard.h>
 
 #include "allocators.h"
+#include "generators.h"
 
 namespace simulated {
 using at::Tensor;
@@ -109,7 +110,7 @@ inline Tensor& copy(Tensor& self, const Tensor& source, bool non_blocking) {
   bool locked = locked_range((self.is_cpu() ? to : from).const_data_ptr()) != nullptr;
   int64_t& count = self.is_cpu() ? (locked ? counters.to_host_locked : counters.to_host_pageable)
                                  : (locked ? counters.to_device_locked : counters.to_device_pageable);
-  if (!waits_are_hidden) count += self.nbytes();
+  if (!hidden) count += self.nbytes();
   if (!non_blocking || (!locked && self.is_cpu())) await(queue.clock);
   // CUDA stages a pageable source before it returns, which says nothing about the stream.
   else if (!locked) run_until(queue.clock);
@@ -137,6 +138,11 @@ struct HostCall {
     bool writes = argument.alias_info() && argument.alias_info()->isWrite();
     if (writes) written.push_back(value);
     if (value.isDevice()) device = value.toDevice();
+    if (argument.name() == "generator") {
+      DeviceIndex index = device ? index_of(*device) : current_device;
+      at::Generator given = value.isNone() ? default_generator(index) : value.toGenerator();
+      return arguments.push_back(at::check_generator<DeviceGenerator>(given)->next());
+    }
     auto translate = [&](const Tensor& tensor) {
       return tensor.is_cuda() ? view(tensor, writes) : read_now(tensor, argument.name(), writes);
     };
@@ -146,7 +152,8 @@ struct HostCall {
   Tensor view(const Tensor& tensor, bool writes) {
     TORCH_CHECK(!device || index_of(*device) == tensor.device().index(),
                 "Expected all tensors to be on the same device, but ", launch.name, " got two");
-    TORCH_CHECK_NOT_IMPLEMENTED(!c10::isIntegralType(tensor.scalar_type(), true) || !kMatrixProducts.contains(launch.name),
+    bool integral = c10::isIntegralType(tensor.scalar_type(), true);
+    TORCH_CHECK_NOT_IMPLEMENTED(!integral || !kMatrixProducts.contains(launch.name),
                                 launch.name, " is not implemented on CUDA for ", tensor.scalar_type());
     device = tensor.device();
     Tensor host = launch.view(tensor, writes);
@@ -156,8 +163,8 @@ struct HostCall {
 
   // CUDA reads a host scalar, or host indices, at the launch.
   Tensor read_now(const Tensor& tensor, const std::string& name, bool writes) {
-    TORCH_CHECK(!writes && (tensor.dim() == 0 || name == "indices"), "Expected all tensors to be on the same device, but ",
-                launch.name, " got ", name, " on ", tensor.device());
+    TORCH_CHECK(!writes && (tensor.dim() == 0 || name == "indices"),
+                "Expected all tensors to be on the same device, but ", launch.name, " got ", name, " on the host");
     Tensor kept = Launch().view(tensor, false).clone();
     kept.unsafeGetTensorImpl()->set_wrapped_number(tensor.unsafeGetTensorImpl()->is_wrapped_number());
     return kept;
@@ -189,6 +196,16 @@ inline void run_now(const c10::OperatorHandle& op, HostCall& call, Queue& queue,
     stack.push_back(op.schema().returns()[i].alias_info() ? call.written[i] : map_tensors((*results)[i], to_device));
 }
 
+// CUDA sums the terms of a matrix product in float32. For bfloat16 that is also many times as fast on most CPUs.
+inline void multiply_in_float32(const c10::OperatorHandle& op, const torch::jit::Stack& arguments) {
+  torch::jit::Stack wide;
+  const Tensor& out = arguments.back().toTensor();
+  for (const IValue& argument : arguments)
+    wide.push_back(map_tensors(argument, [](const Tensor& tensor) { return tensor.to(at::kFloat); }));
+  op.redispatchBoxed(kCpuKeys, &wide);
+  out.copy_(wide[0].toTensor());
+}
+
 inline void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& schema = op.schema();
   const auto& returns = schema.returns();
@@ -205,7 +222,11 @@ inline void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   Queue& queue = current_queue(index_of(*call.device));
   bool in_place = !call.written.empty() && (returns.empty() || (alias && returns.size() == call.written.size()));
   if (!in_place || !call.unsized.empty()) return run_now(op, call, queue, *stack);
-  call.launch.submit_to(queue, [op, arguments = call.arguments]() mutable { op.redispatchBoxed(kCpuKeys, &arguments); });
+  bool widens = kMatrixProducts.contains(schema.name()) && schema.overload_name() == "out" &&
+                given.back().toTensor().scalar_type() == at::kBFloat16;
+  call.launch.submit_to(queue, [op, widens, arguments = call.arguments]() mutable {
+    widens ? multiply_in_float32(op, arguments) : op.redispatchBoxed(kCpuKeys, &arguments);
+  });
   if (!returns.empty()) stack->insert(stack->end(), call.written.begin(), call.written.end());
 }
 }  // namespace simulated

@@ -74,8 +74,9 @@ inline struct Driver {
 
 inline thread_local DeviceIndex current_device = 0;
 inline thread_local c10::StreamId current_streams[kMostDevices] = {};
-// Set while the simulation waits for a stream where real hardware would not. Such a wait orders nothing.
-inline thread_local bool waits_are_hidden = false;
+// Above 0 while the simulation does what hardware would not. Its waits then order nothing, and its copies and
+// allocations are not counted.
+inline thread_local int hidden = 0;
 
 inline void report(const std::string& text) {
   Lock lock(driver.mutex);
@@ -115,7 +116,7 @@ inline void run_until(const Clock& clock) {
 inline void await(const Clock& clock) {
   Lock lock(driver.mutex);
   run_until(clock);
-  if (waits_are_hidden) return;
+  if (hidden) return;
   for (auto [queue, number] : clock) queue->awaited = std::max(queue->awaited, number);
 }
 

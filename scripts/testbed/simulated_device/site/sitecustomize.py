@@ -28,11 +28,9 @@ class _TorchFinder:
             # torch keeps the first CUDA hooks that it finds, so the library must be there before torch starts.
             runtime.load(Path(spec.origin).parent)
             execute(module)
-
-            from scripts.testbed.simulated_device import compiler, cuda, nccl
-
-            for part in (cuda, nccl, compiler):
-                part.install(settings)
+            # One after the other: what the later ones import binds the classes of torch.cuda.
+            for part in ("cuda", "nccl", "compiler"):
+                importlib.import_module(f"{runtime.__package__}.{part}").install(settings)
 
         spec.loader.exec_module = execute_with_device
         return spec

@@ -119,6 +119,24 @@ def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
     assert size(on_host, "stored pseudo-gradient", "host") == shard
 
 
+@pytest.mark.parametrize(
+    ("torch_version", "keys", "on_device", "on_host"),
+    [
+        ("2.14.1+cu130", {}, 7 * 560_000_000, 0),
+        ("2.14.1+cu130", {"overlap_steps": 2}, 5_000_000_000, 5_000_000_000),
+        ("2.14.1+rocm7.0", {}, 5_000_000_000, 5_000_000_000),
+    ],
+)
+def test_nccl_between_replicas_takes_memory_in_other_processes(monkeypatch, torch_version, keys, on_device, on_host):
+    monkeypatch.setattr("elastic_train.tools.planning.memory.version", lambda _: torch_version)
+
+    def assumed(backend: str, place: str) -> int:
+        items = getattr(memory_of(config(diloco={**keys, "backend": backend})), place)
+        return sum(item.size for item in items if item.what.endswith("(assumed)"))
+
+    assert [assumed("nccl", place) - assumed("gloo", place) for place in ("device", "host")] == [on_device, on_host]
+
+
 @pytest.mark.parametrize(("snapshots", "per_parameter"), [(2, 8), (1, 0)])
 def test_a_donor_may_keep_one_more_outer_state(snapshots, per_parameter):
     donor = config(peer_ckpt={"snapshots": snapshots})

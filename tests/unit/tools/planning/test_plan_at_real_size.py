@@ -1,0 +1,28 @@
+"""Each shipped config of Llama 3 8B is built and trains a step, and the dry run knows how much memory that takes."""
+
+import pytest
+
+from elastic_train.config import load_config
+from elastic_train.config.flavors import FLAVORS
+from elastic_train.config.model_schema import shape_of
+from elastic_train.config.parameter_count import total
+from scripts.testbed.launched_run import ROOT
+from tests.support.fake_step import counted_bytes, peak_of_a_step
+
+CONFIGS = sorted(path.name for path in (ROOT / "configs").glob("llama3_8b*.toml"))
+# The embedded tokenizer and text stand in for those that a user downloads.
+OFFLINE = {
+    "model.hf_assets_path": "",
+    "model.vocab_size": str(FLAVORS["llama3"]["8B"].vocabulary),
+    "training.dataset": "stdlib",
+}
+
+
+@pytest.mark.parametrize("name", CONFIGS)
+def test_a_step_on_fake_tensors_takes_a_little_less_than_the_estimate(simulated, name):
+    config = load_config(ROOT / "configs" / name, OFFLINE, {}).config
+    assert total(shape_of(config.model)) == 8_030_261_248
+
+    peak = simulated(trace=True, rocm="_mi3" in name).call(peak_of_a_step, config)
+
+    assert 0.85 < peak / counted_bytes(config) <= 1
