@@ -42,6 +42,8 @@ _CODEC_BUCKETS = 5
 """Its further ones with compression."""
 _HASH_BYTES, _HASHED_AT_ONCE = 16, 1 << 22
 """Temporaries of the hash on an accelerator: bytes for each number, and how many numbers at most."""
+_CHANNEL_BYTES = 2 * (16 << 20)
+"""The staging buffers of the two channels to one peer (``peer_ckpt/channel.py``)."""
 
 _RUNTIME_BYTES = 2_000_000_000
 """Assumed: the context on an accelerator with the buffers of its collective library."""
@@ -308,6 +310,8 @@ def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
     buckets += _CODEC_BUCKETS if diloco.compression != "none" else 0
     size = buckets * _bucket(config, share) + _HASH_BYTES * min(_HASHED_AT_ONCE, share.numel)
     yield Item(what="work of the outer sync", size=size)
+    if diloco.backend == "nccl" and config.peer_ckpt.transport == "process_group":
+        yield Item(what="channels to peers", size=_CHANNEL_BYTES * (config.orchestrator.replicas - 1))
 
 
 def _bucket(config: RunConfig, share: Share) -> int:
