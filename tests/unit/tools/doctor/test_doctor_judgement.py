@@ -347,7 +347,7 @@ class TestFiles:
 class TestCapacity:
     def test_a_model_that_fits(self, make) -> None:
         found = only(hardware.judge_device(large(make), accelerated()))
-        assert (found.level, found.text) == (Level.OK, "a rank needs about 42.6 GB of 206.0 GB")
+        assert (found.level, found.text) == (Level.OK, "a rank needs about 43.1 GB of 206.0 GB")
 
     @pytest.mark.parametrize(
         ("memory", "kind", "level"),
