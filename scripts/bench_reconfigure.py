@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import multiprocessing
+import random
+import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,10 +23,13 @@ _HOST = "127.0.0.1"
 _WARM = 50
 """Reconfigurations after which nothing may grow any more."""
 _CONNECT_S = 60.0
+_SETUP_S = 10.0
 _ANSWER_S = 1800.0
 _FLAT_MIB = 16.0
 _FLAT_FDS = 0
 _NUMEL = 1 << 16
+_ABANDON_S = 0.02
+"""For each member: about twice its share of a set-up's time."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +48,7 @@ class Held:
 @JSON
 def bench_reconfigure(times: int, replicas: int, as_json: bool) -> int:
     """Set up the process group of the outer sync again and again, as after every change of the quorum, and reduce a
-    tensor of 64 Ki numbers in each.
+    tensor of 64 Ki numbers in each. Beside each, prepare another group, which every member abandons at a random moment.
 
     \b
     rss_growth_mib   the most that a process grew from the 50th time to the last
@@ -89,6 +94,8 @@ def _figures(told: Sequence[tuple[Held, Held, float]], times: int, replicas: int
         failed.append(f"a process grew by {growth_mib:.1f} MiB")
     if fds > _FLAT_FDS:
         failed.append(f"a process has {fds} file descriptors more")
+    if threads > 0:
+        failed.append(f"a process has {threads} threads more")
     return {
         "times": times,
         "replicas": replicas,
@@ -108,6 +115,7 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
     from torch.distributed.distributed_c10d import AllreduceOptions
 
     from elastic_train.exchange.group import Group
+    from elastic_train.exchange.store import open_store
 
     torch.set_num_threads(1)
     bound = timedelta(seconds=_CONNECT_S)
@@ -115,7 +123,7 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
     if store is not None:
         pipe.send(store.port)
     port = pipe.recv()
-    group = Group(connect_s=_CONNECT_S, timeout_s=_CONNECT_S)
+    group = Group(connect_s=_SETUP_S, timeout_s=_CONNECT_S)
     process, warm, took = psutil.Process(), None, []
     for number in range(times):
         began = time.monotonic()
@@ -126,8 +134,18 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
         if not bool((tensor == expected).all()):
             raise AssertionError(f"the sum is {tensor[0].item()}, not {expected}")
         took.append(time.monotonic() - began)
+        planned = open_store(_HOST) if rank == 0 else None
+        told = torch.tensor([0 if planned is None else planned.port])
+        group.allreduce([told], AllreduceOptions()).wait()
+        address = f"{_HOST}:{told.item()}/{number}"
+        group.prepared.start(address, [str(member) for member in range(world)], rank, lambda: None)
+        time.sleep(random.uniform(0, _ABANDON_S * world))
+        group.prepared.abandon(address)
+        del planned
         if number == _WARM - 1:
             warm = _held(process)
+            # The members' waits differ by up to a set-up's timeout.
+            group.allreduce([told], AllreduceOptions()).wait()
     assert warm is not None
     pipe.send((warm, _held(process), statistics.median(took)))
     # Rank 0 hosts the store, which the others may need until they exit.
@@ -135,6 +153,10 @@ def _member(rank: int, world: int, times: int, pipe: Connection) -> None:
 
 
 def _held(process: psutil.Process) -> Held:
+    # An abandoned set-up may wait for its timeout. The present group keeps one thread.
+    end = time.monotonic() + _CONNECT_S
+    while sum(each.name.startswith("exchange") for each in threading.enumerate()) > 1 and time.monotonic() < end:
+        time.sleep(_ABANDON_S)
     return Held(rss=process.memory_info().rss, fds=process.num_fds(), threads=process.num_threads())
 
 

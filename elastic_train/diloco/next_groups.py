@@ -32,6 +32,8 @@ Members = tuple[Member, ...]
 
 _UNPLANNED_S = 1.0
 """How long a joiner waits for a plan to be posted."""
+_SETTLE_S = 0.1
+"""Before a plan that no joiner waits for. Replicas often die or leave together, and each would cause another plan."""
 _FIRST_PAUSE_S = 2.0
 _LONGEST_PAUSE_S = 300.0
 """Between a group's failure and the next plan for its members."""
@@ -86,7 +88,7 @@ class NextGroups:
         self._stores: dict[GroupPlan, TCPStore] = {}
         self._store_in_use: TCPStore | None = None
         self._pauses: dict[Members, tuple[float, float]] = {}
-        """For members whose group has failed: when the pause ends (monotonic clock), and its seconds."""
+        """For each wanted group: the earliest time of a plan (monotonic clock), and the seconds after its failure."""
         self._is_closed = False
         self._seen = 0
         self._guard = threading.Lock()
@@ -153,11 +155,12 @@ class NextGroups:
         return f"{plan.address}/{self._rank}"
 
     def _run(self) -> None:
-        is_last = False
+        is_last, now = False, time.monotonic()
         while not is_last:
-            now = time.monotonic()
-            self._changed.wait(min((end - now for end, _ in self._pauses.values() if end > now), default=None))
+            due = min((end for end, _ in self._pauses.values() if end > now), default=None)
+            self._changed.wait(None if due is None else due - time.monotonic())
             self._changed.clear()
+            now = time.monotonic()
             with self._guard:
                 is_last = self._is_closed
                 self._seen = self._registry.bulletin.membership_version
@@ -191,7 +194,9 @@ class NextGroups:
                 self._pause(plan.members, now)
         self._pauses = {members: pause for members, pause in self._pauses.items() if members in wanted}
         for members in wanted - {plan.members for plan in self._stores}:
-            if not (is_syncing and members in (left, announced)) and self._pauses.get(members, (now, 0.0))[0] <= now:
+            has_joiners = members not in (left, announced)
+            due, _ = self._pauses.setdefault(members, (now if has_joiners else now + _SETTLE_S, _FIRST_PAUSE_S))
+            if due <= now and (has_joiners or not is_syncing):
                 self._open(members, now)
 
     def _open(self, members: Members, now: float) -> None:
@@ -205,8 +210,8 @@ class NextGroups:
         self._stores[GroupPlan(address=address, members=members)] = store
 
     def _pause(self, members: Members, now: float) -> None:
-        pause_s = min(2 * self._pauses[members][1], _LONGEST_PAUSE_S) if members in self._pauses else _FIRST_PAUSE_S
-        self._pauses[members] = now + pause_s, pause_s
+        _, pause_s = self._pauses[members]
+        self._pauses[members] = now + pause_s, min(2 * pause_s, _LONGEST_PAUSE_S)
 
     def _post(self, stage: JoinStage) -> None:
         plans, last = tuple(self._stores), self._report

@@ -23,6 +23,7 @@ def faults_of(spec: WorldSpec, account: Account) -> list[str]:
     found += [f"left behind: {process}" for process in account.left]
     found += _no_other_deaths(account)
     found += _same_anchors(account.events)
+    found += _same_groups(account.events)
     found += _nothing_lost(account.events)
     found += _no_idle_commits(spec, account.events)
     last_events = {"replica_finished", "replica_left"} if spec.stops else {"replica_finished"}
@@ -73,6 +74,15 @@ def _same_anchors(events: dict[int, list[Record]]) -> Iterator[str]:
                 and members.setdefault(step, record["participants"]) != (record["participants"])
             ):
                 yield f"{label} says that {record['participants']} committed outer step {step}, not {members[step]}"
+
+
+def _same_groups(events: dict[int, list[Record]]) -> Iterator[str]:
+    """Check that all members of a quorum took a prepared group, or none did."""
+    first: dict[tuple[int, int], Record] = {}
+    for made in (record for records in events.values() for record in records if record["event"] == "group_made"):
+        other = first.setdefault((made["key"], made["rank"]), made)
+        if other["prepared"] != made["prepared"]:
+            yield f"only one of replicas {other['replica']} and {made['replica']} took the prepared group of a quorum"
 
 
 def _nothing_lost(events: dict[int, list[Record]]) -> Iterator[str]:

@@ -21,6 +21,8 @@ FAMILIES: Mapping[str, WorldSpec] = {
     "fsdp": WorldSpec(ranks=2, steps=120, diloco=brisk(sync_every=4)),
     "fragments": WorldSpec(steps=300, diloco=brisk(fragments=2, overlap_steps=2)),
     "joiner": WorldSpec(steps=300, diloco=brisk(fragments=2)),
+    "prepared": replace(GRACE, ranks=2, steps=160, diloco=brisk()),
+    "prepared_grace": _STREAMING,
     "slow": _STREAMING,
     "hung": replace(GRACE, ranks=2, steps=200),
     "partition": GRACE,
@@ -32,11 +34,13 @@ FAMILIES: Mapping[str, WorldSpec] = {
     "stopped": replace(GRACE, outages_at=_LAST_OUTER_STEP + 2),
 }
 """Worlds by name; in a world of "joiner" another replica comes in when the fault strikes, in mid-cycle.
+So it does in the two "prepared" ones, where a group's set-up takes from a fraction of an interval to several.
 From "slow" on they have a grace window, and beside the fault a replica that is slow, hung or cut off. It is so in the
 first sync (as after a resume), or meanwhile the Lighthouse restarts, all others die, others retire one by one, some
 are drained, or all are."""
 
 _LONGEST_LAG_S = 0.004
+_SETUPS_S = (0.02, 0.1, 0.2, 0.5)
 
 
 def draw(family: str, seed: int) -> WorldSpec:
@@ -50,7 +54,7 @@ def draw(family: str, seed: int) -> WorldSpec:
         kind=chance.choice(KINDS),
     )
     late = {}
-    if family == "joiner":
+    if family in ("joiner", "prepared", "prepared_grace"):
         joiner = chance.choice([slot for slot in range(spec.replicas) if slot != fault.replica])
         late = {joiner: fault.step + chance.randint(-1, 1)}
     # Half of the kills strike within an exchange that follows the point.
@@ -64,6 +68,10 @@ def draw(family: str, seed: int) -> WorldSpec:
     chance.shuffle(others)
     hang = Outage(hung=frozenset({straggler}), longest_s=5.0)
     match family:
+        case "prepared":
+            return replace(spec, setup_s=chance.choice(_SETUPS_S))
+        case "prepared_grace":
+            return replace(spec, setup_s=chance.choice(_SETUPS_S), outages=() if straggler in late else (hang,))
         case "slow":
             return slowed(spec, straggler, chance.choice((2, 5, 12)))
         case "hung":

@@ -22,7 +22,10 @@ from elastic_train.diloco.outer_state import flatten, split
 from elastic_train.diloco.peers import EngineSettings, Transfers
 from elastic_train.diloco.quorum import QuorumRequest, await_members
 from elastic_train.diloco.replica_group import ReplicaGroup
+from elastic_train.exchange.communicator import GlooCommunicator
 from elastic_train.exchange.group import Group
+from elastic_train.exchange.nccl import NcclCommunicator
+from elastic_train.exchange.session import Session
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.line_file import LineFile
 from elastic_train.process_setup import redirect_output
@@ -34,6 +37,7 @@ from scripts.faults.sync.model import build
 from scripts.faults.sync.outages import cut_requests
 from scripts.faults.sync.spec import HOST, Place, WorldSpec
 from scripts.testbed import nccl_like
+from scripts.testbed.slow_setup import slow_down
 
 DONE, FAILED, REFUSED = 0, 1, 3
 
@@ -99,6 +103,8 @@ class WorldRank:
             library=nccl_like.library if spec.nccl_like else None,
             ended=RegistryClient(place.registry, place.token).vacant,
         )
+        slow_down(NcclCommunicator if spec.nccl_like else GlooCommunicator, spec.setup_s)
+        self._log_setups()
         self._hooks = hooks = WorldHooks(spec, place, model, control, board, replica_log)
         self._fragments = flatten(split([model], spec.diloco.fragments), device=_CPU, pin_memory=False)
         if any(outage.apart for outage in spec.outages):
@@ -212,6 +218,17 @@ class WorldRank:
             )
         engine.settled()
         self._board.at(self._place.slot, self._place.rank, sync.outer_step)
+
+    def _log_setups(self) -> None:
+        """Log for each new group whether it was prepared."""
+        take = self._group.prepared.take
+
+        def logged(quorum_id: int) -> Session | None:
+            session = take(quorum_id)
+            self._replica_log.tell_for_rank("group_made", key=quorum_id, prepared=session is not None)
+            return session
+
+        self._group.prepared.take = logged  # type: ignore[method-assign]
 
     def _make_store(self) -> dist.TCPStore:
         """The replica's own, new in every incarnation."""

@@ -73,6 +73,8 @@ class WorldSpec:
     """States travel by process groups, as with ``peer_ckpt.transport = "process_group"``."""
     nccl_like: bool = False
     """The data of syncs travels over ``scripts/testbed/nccl_like.py``."""
+    setup_s: float = 0.0
+    """Seconds that are added to each set-up of the library that carries the data."""
     heartbeat_timeout_ms: int = 1000
     stall_s: float = 3.5
     """A rank that stalls this long is killed with its replica; longer than ``diloco.timeout_s``."""

@@ -18,7 +18,7 @@ NCCL_LIKE_RESULTS = "worlds_nccl_like.jsonl"
 def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = False) -> Trial:
     """Make the world of that seed, in a folder of its own, which stays if it fails.
 
-    It counts attempts that failed (``retries``) and doubts.
+    It counts attempts that failed (``retries``), doubts, and the times that a rank took a ``prepared`` group.
     """
     here = folder / f"{family}_{seed}"
     # A trial that was interrupted has left its folder.
@@ -26,6 +26,7 @@ def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = 
     spec = replace(draw(family, seed), nccl_like=nccl_like)
     account = World(spec, here).run()
     events = [record["event"] for records in account.events.values() for record in records]
+    prepared = sum(record.get("prepared", False) for records in account.events.values() for record in records)
     reasons = faults_of(spec, account)
     if "fault_injected" not in events:
         reasons.append("the fault did not strike")
@@ -36,6 +37,6 @@ def make(family: str, seed: int, folder: Path, *, keep: bool, nccl_like: bool = 
         seed=seed,
         fault=str(spec.faults[0]),
         wall_s=round(account.wall_s, 1),
-        counts={"retries": events.count("sync_retried"), "doubts": events.count("doubt_settled")},
+        counts={"retries": events.count("sync_retried"), "doubts": events.count("doubt_settled"), "prepared": prepared},
         reasons=tuple(reasons),
     )

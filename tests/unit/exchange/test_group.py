@@ -30,6 +30,7 @@ from elastic_train.exchange.communicator import (
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.isolated import IsolatedCommunicator
 from elastic_train.exchange.libraries import accelerator_library, with_spare
+from elastic_train.exchange.prepared import PreparedState
 from elastic_train.exchange.store import open_store
 from scripts.testbed import nccl_like
 from tests.support.programs import finished, running
@@ -333,6 +334,59 @@ def test_a_library_in_its_own_process_dies_alone():
         both.set_up()
         both.check_sum()
     assert [communicator.process.wait(60) for communicator in made] == [-9] * 3
+
+
+def test_a_prepared_group_leaves_the_spare_alone_and_its_process_ends_with_it():
+    made = []
+
+    def library():
+        made.append(IsolatedCommunicator(DEADLY, CPU))
+        return made[-1]
+
+    with members(1, library, spare=True) as alone:
+        (group,), address, ended = alone.groups, f"127.0.0.1:{alone.store.port}/next", threading.Event()
+        group.prepared.start(address, ["a"], 0, ended.set)
+        ended.wait()
+        assert group.prepared.states == {address: PreparedState.READY}
+        group.prepared.abandon(address)
+        spare, prepared = made
+        assert prepared.process.wait(60) == -9
+        alone.set_up()
+        alone.check_sum()
+        assert spare.process.poll() is None
+    for each in made:
+        each.abort()
+
+
+def noting_connect(path, setup):
+    with path.open("a") as file:
+        print(setup.world, file=file)
+    return DEADLY(setup)
+
+
+def test_a_process_that_waits_starts_its_library_alone_meanwhile(tmp_path):
+    worlds = tmp_path / "worlds"
+    spare = IsolatedCommunicator(partial(noting_connect, worlds), CPU)
+    libraries = iter([spare, IsolatedCommunicator(DEADLY, CPU)])
+    with members(2, lambda: next(libraries)) as both:
+        wait_until(worlds.exists)
+        both.set_up()
+        both.check_sum()
+    assert worlds.read_text().split() == ["1", "2"]
+
+
+def test_a_known_death_ends_an_operation_of_a_prepared_group_too():
+    with members(2, None, ended=lambda slots: {1}) as both:
+        address = f"127.0.0.1:{both.store.port}/next"
+        both.each(lambda rank, group: group.prepared.start(address, "ab", rank, lambda: None))
+        for rank, group in enumerate(both.groups):
+            wait_until(lambda group=group: group.prepared.states == {address: PreparedState.READY})
+            assert group.prepared.offer("ab") == address
+            group.prepared.agree(7)
+            group.configure("unused", "", rank, 2, 7)
+        both.check_sum()
+        with pytest.raises(ExchangeError, match="replica 1 has ended"):
+            total(both.groups[0])
 
 
 HANGING_LIBRARY = """

@@ -1,11 +1,12 @@
 """Stores: each at a port of its own, and at no address but the one that it was given."""
 
+import socket
 import subprocess
 import sys
 
 import pytest
 
-from elastic_train.exchange.store import open_store
+from elastic_train.exchange.store import connect_store, open_store
 
 
 def test_stores_of_several_replicas_never_share_a_port() -> None:
@@ -36,3 +37,21 @@ def test_an_address_of_another_host_is_refused() -> None:
     # An address for documentation (RFC 5737).
     with pytest.raises(OSError, match="assign requested address"):
         open_store("192.0.2.77")
+
+
+def test_a_store_that_closes_while_a_client_connects_is_not_waited_for(monkeypatch) -> None:
+    stores, dial = [open_store("127.0.0.1")], socket.create_connection
+
+    def dial_and_close(*arguments):
+        connection = dial(*arguments)
+        stores.clear()
+        return connection
+
+    monkeypatch.setattr(socket, "create_connection", dial_and_close)
+    with pytest.raises(ConnectionRefusedError):
+        connect_store(f"127.0.0.1:{stores[0].port}", 3600.0)
+
+
+def test_a_client_waits_for_a_key_as_long_as_it_was_told() -> None:
+    store = open_store("127.0.0.1")
+    assert connect_store(f"127.0.0.1:{store.port}", 77.0).timeout.total_seconds() == 77

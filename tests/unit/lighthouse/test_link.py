@@ -16,7 +16,15 @@ from hypothesis import strategies as st
 from elastic_train.lighthouse import link
 from elastic_train.lighthouse.bulletin import Bulletin
 from elastic_train.lighthouse.link import LinkEnd, encode
-from elastic_train.lighthouse.members import Changes, Membership, PeerEntry, ReplicaProgress
+from elastic_train.lighthouse.members import (
+    Changes,
+    GroupPlan,
+    JoinStage,
+    Membership,
+    PeerEntry,
+    Readiness,
+    ReplicaProgress,
+)
 from elastic_train.lighthouse.mirror import RegistryMirror
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.lighthouse.registry_client import RegistrationRefused, RegistryClient
@@ -29,6 +37,9 @@ from tests.support.waiting import wait_until
 HOST, TOKEN, WAIT_S = "127.0.0.1", "0123456789abcdef", 60.0
 RANKS = ("http://127.0.0.1:1",)
 AT_SYNC = ReplicaProgress(incarnation=0, outer_step=3, at_sync=True, left=False)
+PLANNING = Readiness(
+    incarnation=0, number=2, stage=JoinStage.MEMBER, plans=(GroupPlan(address="host:1/a", members=((0, 0), (1, 3))),)
+)
 
 
 @pytest.fixture
@@ -75,12 +86,26 @@ def test_a_new_registry_gets_what_it_lacks_without_a_request_of_the_ranks(keep):
     rank.register(0, 0, RANKS)
     registry.close()
     rank.report_progress(0, AT_SYNC)
+    rank.report_readiness(0, PLANNING)
     assert not rank.refresh(WAIT_S)
     assert not mirror.client.ended(5, 1)
 
     keep(RegistryServer(HOST, port_of(registry.url), TOKEN))
     newcomer = keep(RegistryClient(registry.url, TOKEN))
     wait_until(lambda: newcomer.bulletin.progress == {0: AT_SYNC} and newcomer.known.ended == {5: 1})
+    wait_until(lambda: newcomer.bulletin.readiness == {0: PLANNING})
+
+
+def test_readiness_counts_until_a_later_report_or_the_end_of_its_incarnation():
+    bulletin, successor = Bulletin(), Readiness(incarnation=1, number=1, stage=JoinStage.BUILDING)
+    for report in (PLANNING, Readiness(incarnation=0, number=1, stage=JoinStage.WAITING)):
+        bulletin.apply(Changes(readiness={0: report}))
+    assert bulletin.readiness == {0: PLANNING}
+    bulletin.apply(Changes(membership=Membership(ended={0: 0})))
+    assert bulletin.readiness == {}
+    for report in (successor, PLANNING):
+        bulletin.apply(Changes(readiness={0: report}))
+    assert bulletin.readiness == {0: successor}
 
 
 def test_a_vacancy_costs_a_request_only_if_it_is_a_members_and_is_confirmed(keep, monkeypatch):
@@ -142,6 +167,9 @@ CHANGES = st.builds(
     progress=st.dictionaries(
         SLOTS, st.builds(ReplicaProgress, NUMBERS, NUMBERS, st.booleans(), st.booleans(), NUMBERS)
     ),
+    readiness=st.dictionaries(
+        SLOTS, st.builds(Readiness, incarnation=NUMBERS, number=NUMBERS, plans=st.sampled_from([(), PLANNING.plans]))
+    ),
 )
 
 
@@ -155,6 +183,7 @@ def test_the_changes_add_up_to_the_whole_however_many_are_sent_at_once(steps):
             version, news = original.since(version)
             copy.apply(Changes.from_json(json.loads(encode(news.to_json()))))
             assert (copy.membership, copy.progress) == (original.membership, original.progress)
+            assert copy.readiness == original.readiness
             assert original.since(version) == (version, Changes())
 
 
@@ -166,7 +195,15 @@ def test_a_change_names_only_its_own_slot():
 
 
 @fuzz()
-@given(changed({"membership": {"peers": {}, "ended": {"0": 3}, "retired": [2]}, "progress": {"1": list(AT_SYNC)}}))
+@given(
+    changed(
+        {
+            "membership": {"peers": {}, "ended": {"0": 3}, "retired": [2]},
+            "progress": {"1": list(AT_SYNC)},
+            "readiness": {"1": PLANNING.to_json()},
+        }
+    )
+)
 def test_changes_are_usable_or_refused(value):
     with suppress(ValueError):
         Bulletin().apply(Changes.from_json(value))
@@ -188,6 +225,9 @@ def linked() -> Iterator[RegistryClient]:
 
 
 @fuzz()
-@given(target=st.sampled_from(["/progress", "/ended", "/other"]), body=changed({"slot": 1, **AT_SYNC._asdict()}))
+@given(
+    target=st.sampled_from(["/progress", "/readiness", "/ended", "/other"]),
+    body=changed({"slot": 1, **AT_SYNC._asdict(), **PLANNING.to_json()}),
+)
 def test_a_call_is_answered_or_refused(linked, target, body):
     assert isinstance(linked.send(target, body).exception(WAIT_S), RequestRefused | None)

@@ -59,6 +59,12 @@ def test_a_world_in_which_nothing_went_wrong() -> None:
     assert faults_of(SPEC, account()) == []
 
 
+def test_a_prepared_group_that_only_one_member_took_is_found() -> None:
+    made = {"event": "group_made", "incarnation": 0, "rank": 0, "key": 7}
+    events = {slot: [{**made, "replica": slot, "prepared": bool(slot)}, *life(slot)] for slot in (0, 1)}
+    assert "took the prepared group" in faults_of(SPEC, account(events=events))[0]
+
+
 def test_the_oracle_weighs_by_tokens_and_looks_ahead() -> None:
     spec = replace(SPEC, steps=4)
     oracle = Oracle(spec, {slot: life(slot)[:2] for slot in (0, 1)})
