@@ -325,7 +325,7 @@ def test_abandoned_groups_leave_nothing_behind(run, monkeypatch):
     # A trainer collects garbage rarely.
     gc.disable()
     try:
-        before = held()
+        before, threads = held(), set(threading.enumerate())
         for incarnation in range(20):
             joiner = run.start(3, incarnation, stage=JoinStage.BUILDING)
             wait_until(lambda joiner=joiner: joiner.group.prepared.states)
@@ -333,6 +333,7 @@ def test_abandoned_groups_leave_nothing_behind(run, monkeypatch):
                 joiner.holds(READY)
             run.kill(joiner)
         del joiner
+        wait_until(lambda: threads.issuperset(threading.enumerate()))
         wait_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
     finally:
         gc.enable()
