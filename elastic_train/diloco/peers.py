@@ -238,10 +238,11 @@ class Peers:
         own = [reports[self.slot]._replace(voters=0)] if self.slot in reports else []
         return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self.slot)])
 
-    def time_to_sync(self, outer_step: int) -> tuple[float, float]:
-        """Return the seconds until a voter of ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
+    def time_to_sync(self, outer_step: int, *, of_voter: bool = True) -> tuple[float, float]:
+        """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
         reports, known = self.reports(), self._registry.known.peers
-        voters = [slot for slot, report in reports.items() if report.voters and report.outer_step == outer_step]
+        level = [slot for slot, report in reports.items() if report.outer_step == outer_step and not report.left]
+        voters = [slot for slot in level if reports[slot].voters or not of_voter]
         for slot in _some([slot for slot in voters if slot in known], _ASKED):
             status = self._client.replica_status(known[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")

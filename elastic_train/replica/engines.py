@@ -76,6 +76,7 @@ from elastic_train.store_path import location
 logger = logging.getLogger(__name__)
 
 _client = lru_cache(maxsize=1)(RegistryClient)
+_next_groups = lru_cache(maxsize=1)(NextGroups)
 
 
 def make_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore) -> OuterSync:
@@ -97,12 +98,11 @@ def make_peer_group(trainer: RankTrainer) -> Group:
     return group
 
 
-@lru_cache(maxsize=1)
 def _next_groups_of(trainer: RankTrainer, group: Group) -> NextGroups:
     """Return this process's one preparer of groups."""
     incarnation = trainer.incarnation
     member = incarnation.slot, incarnation.number
-    return NextGroups(group.prepared, _registry_of(trainer), member=member, rank=trainer.rank, host=incarnation.host)
+    return _next_groups(group.prepared, _registry_of(trainer), member=member, rank=trainer.rank, host=incarnation.host)
 
 
 def _registry_of(trainer: RankTrainer) -> RegistryClient:
