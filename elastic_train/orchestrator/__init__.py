@@ -12,6 +12,7 @@
 - ``actor_group``: all ReplicaActors of one replica
 - ``actor_handle``: calls one ReplicaActor, and detects its loss
 - ``standbys``: when warm standbys start
+- ``compile_store``: carries compile caches to new hosts and to a resumed run
 - ``run_attempt``: the common start of all replicas, and its barrier
 - ``restore``: restarts all replicas from a checkpoint
 - ``last_state``: sees to it that the last commit is written before its last holder ends

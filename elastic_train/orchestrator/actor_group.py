@@ -48,6 +48,7 @@ class ReplicaActorGroup:
         grace_s: float,
         emit: EmitEvent,
         report_end: Callable[[int], Awaitable[None]],
+        before_build: Callable[[], Awaitable[None]],
     ) -> None:
         """
         Args:
@@ -55,12 +56,14 @@ class ReplicaActorGroup:
             grace_s: time to drain after a preemption warning.
             emit: logs an event of the whole replica; used only with several hosts.
             report_end: reports that all incarnations up to a number are dead; used only with several hosts.
+            before_build: awaited when the ranks of all hosts are prepared.
         """
         self._parts = list(parts)
         self._ranks = ranks
         self._grace_s = grace_s
         self._emit = emit
         self._report_end = report_end
+        self._before_build = before_build
         self._number = -1
         self._reported_end = -1
         self._lost: ReplicaActorHandle | None = None
@@ -109,6 +112,7 @@ class ReplicaActorGroup:
         ports = await self._together([part.prepare(incarnation) for part in self._parts])
         if isinstance(ports, ReplicaFailure):
             return ports
+        await self._before_build()
         built = await self._together([part.ask(part.actor.build, incarnation.number, ports[0]) for part in self._parts])
         if isinstance(built, ReplicaFailure):
             return built

@@ -13,11 +13,12 @@ import sys
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from elastic_train.replica.rank_proxy import SERVER_VARIABLE
+from elastic_train.replica.rank_proxy import GIVEN_UP, SERVER_VARIABLE
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +27,7 @@ _GONE_S = 10.0
 OF_RANKS = (
     "elastic_train.replica.trainer",
     "elastic_train.replica.orphan",
+    "elastic_train.replica.compile_cache",
     "elastic_train.replica.health.causes",
     "elastic_train.replica.health.wait_log",
     "elastic_train.replica.health.stacks",
@@ -79,6 +81,7 @@ class ForkSupervisor:
             if self._server is not None:
                 self._server.kill()
         self._thread.join(_GONE_S)
+        shutil.rmtree(self._folder, ignore_errors=True)
 
     def _keep(self) -> None:
         failures = 0
@@ -93,8 +96,9 @@ class ForkSupervisor:
             logger.warning("the fork server ended (%d); ranks live on", status)
         if not self._closed:
             logger.error("there is no fork server any more: each rank imports its libraries by itself")
-        # Waiting ranks give up when the folder is gone.
-        shutil.rmtree(self._folder, ignore_errors=True)
+            # The folder stays, as ranks compile in it.
+            with suppress(OSError):
+                self._socket.with_name(GIVEN_UP).touch()
 
     def _start(self) -> bool:
         """Start the server. Return False if that fails, or after ``close``."""

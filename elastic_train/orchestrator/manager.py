@@ -169,6 +169,9 @@ class OrchestrationManager:
     async def _shut_down(self, grace_s: float) -> None:
         await cancel_all(self._background)
         await self._merge_all()
+        if grace_s:
+            await self._run.compile_store.settle()
+        await self._run.compile_store.close()
         for slot in self._slots:
             if not slot.state.is_end:
                 slot.apply(Trigger.STOP)

@@ -15,6 +15,7 @@ from elastic_train.events import EventLog, Record
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.line_file import Lines
 from elastic_train.machine_limits import usable_cores
+from elastic_train.orchestrator.compile_store import CompileStore
 from elastic_train.orchestrator.evaluations import Evaluations
 from elastic_train.orchestrator.restart_policy import Failure, is_deadly
 from elastic_train.orchestrator.run_attempt import RunAttempt
@@ -79,6 +80,12 @@ class RunContext:
     def evaluations(self) -> Evaluations:
         """Asks for the evaluations that are no replica's turn. It follows the log from its first use."""
         return Evaluations(self.config, self.log)
+
+    @cached_property
+    def compile_store(self) -> CompileStore:
+        """Carries compile caches between hosts. It follows the log from its first use, in the first run attempt."""
+        checkpoint = self.run_attempt.checkpoint
+        return CompileStore(self.folder, self.log, None if checkpoint is None else checkpoint.path)
 
     @cached_property
     def registry_client(self) -> RegistryClient:

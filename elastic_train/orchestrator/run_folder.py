@@ -58,6 +58,11 @@ class RunFolder:
         return self.path / "logs" / "fork_server.log"
 
     @property
+    def compile_cache(self) -> Path:
+        """The archives of the ranks' compile caches."""
+        return self.path / "compile_cache"
+
+    @property
     def host_logs(self) -> Path:
         """The output of remote hosts."""
         return self.path / "logs" / "hosts"

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
+from functools import partial
 
 from elastic_train.events import Record
 from elastic_train.machine_limits import usable_cores
@@ -105,6 +106,7 @@ class SlotHosts:
                 grace_s=self._run.config.recovery.preemption_grace_s,
                 emit=emit,
                 report_end=self._report_end,
+                before_build=partial(self._run.compile_store.supply, self.slot, parts),
             )
         return self.actor_group
 

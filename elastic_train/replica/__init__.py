@@ -25,6 +25,10 @@
 - ``checkpoint``: writes and reads checkpoints
 - ``memory_files``: shared memory that outlives a rank
 - ``prefetch_process``: the process that fetches a joiner's state into it, beside the build
+- ``compile_cache``: what a rank has compiled, for its successors
+- ``compile_archive``: the file in which that cache travels
+- ``compile_folder``: the caches and archives on one host
+- ``compiler_fixes``: adapts torch's compiler to the model and its layout
 - ``data_events``: logs the tokens and epochs of each source
 - ``data_gate``: a barrier after each batch from a data hub
 - ``titan``: config, models and metrics for torchtitan

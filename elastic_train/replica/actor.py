@@ -21,8 +21,9 @@ from monarch.actor import Actor, MeshFailure, Port
 
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.data.run_data import RunData
-from elastic_train.futures import T, cancel_all, result
+from elastic_train.futures import T, cancel_all, from_storage, result
 from elastic_train.process_setup import redirect_output
+from elastic_train.replica.compile_folder import HostArchives, compile_folder
 from elastic_train.replica.health.failure import ReplicaFailure
 from elastic_train.replica.health.process_watch import ProcessId, is_alive
 from elastic_train.replica.incarnation_spec import (
@@ -57,6 +58,7 @@ class ReplicaActor(Actor):
         """
         redirect_output(supervisor_log_path(run_dir, slot))
         self._ranks = RankSupervisor(slot, Segment(run_dir, slot, place))
+        self._archives = HostArchives(compile_folder(run_dir, slot))
         self._fence = None if isolation_s is None else Fence(isolation_s, kill_host_processes)
         self._answers: Port[int] | None = None
         self._starting: asyncio.Task[Any] | None = None
@@ -123,6 +125,27 @@ class ReplicaActor(Actor):
         if incarnation is None or incarnation.number != number:
             return _REPLACED
         return await self._unless_replaced(self._ranks.build(incarnation, port))
+
+    @concurrent_endpoint
+    async def compile_archives(self, discard: bool) -> dict[str, int]:
+        """Return the archives that the prepared ranks will look for, each with its serial here; 0: it is missing.
+
+        Args:
+            discard: first remove those that are here.
+        """
+        if not (names := self._ranks.archive_names):
+            return {}
+        return await from_storage(self._archives.serials, names, discard=discard)
+
+    @concurrent_endpoint
+    async def read_compile_archive(self, name: str, offset: int) -> bytes:
+        """As ``HostArchives.read``."""
+        return await from_storage(self._archives.read, name, offset)
+
+    @concurrent_endpoint
+    async def write_compile_archive(self, name: str, offset: int, piece: bytes, size: int) -> None:
+        """As ``HostArchives.write``."""
+        await from_storage(self._archives.write, name, offset, piece, size)
 
     async def _unless_replaced(self, start: Awaitable[T]) -> T | ReplicaFailure:
         """Run one phase of a start, which ``_end_start`` may cancel."""

@@ -70,6 +70,8 @@ class Incarnation:
     """Where the ranks write events and metrics (``segments``); None: in the run folder."""
     events_copy: str = ""
     """The pipe of the relay that copies the events to the run folder; empty: none."""
+    compile_folder: Path | None = None
+    """Where its ranks compile and leave their archives (``compile_folder``); None: torch chooses, and none travels."""
     place: str = ""
     """Unique name of its allocation on a remote host; empty on the controller's host."""
 

@@ -33,6 +33,9 @@ NOT_FORKED_VARIABLE = "ELASTIC_TRAIN_NOT_FORKED"
 OWNER_VARIABLE = "ELASTIC_TRAIN_OWNER"
 """Holds the pid of a rank's ReplicaActor."""
 
+GIVEN_UP = "given_up"
+"""A file of this name beside the socket says that no further server is started."""
+
 OWNERLESS_S = 5.0
 """How long a proxy outlives its ReplicaActor. Its rank is then an orphan, unless the successor has killed it."""
 
@@ -57,7 +60,11 @@ def server_socket() -> Path | None:
 def is_importing() -> bool:
     """Return whether there is a fork server that is not ready yet."""
     server = server_socket()
-    return server is not None and server.parent.exists() and not server.exists()
+    return server is not None and not _is_gone(server) and not server.exists()
+
+
+def _is_gone(server: Path) -> bool:
+    return not server.parent.exists() or server.with_name(GIVEN_UP).exists()
 
 
 def exit_file(pid: int) -> Path | None:
@@ -157,7 +164,7 @@ def _connect(server: Path) -> socket.socket:
             connection.connect(str(server))
         except OSError as error:
             connection.close()
-            if not server.parent.exists():
+            if _is_gone(server):
                 raise NotForked("there is no fork server on this host any more") from error
             if time.monotonic() > deadline:
                 raise NotForked(f"the fork server was not ready within {_IMPORT_S:g} s") from error

@@ -22,6 +22,7 @@ from elastic_train.lighthouse.mirror import RegistryMirror
 from elastic_train.lighthouse.registry_client import RegistryClient
 from elastic_train.lighthouse.tunnel import Tunnel
 from elastic_train.peer_ckpt.tls import tls_of
+from elastic_train.replica.compile_folder import compile_folder
 from elastic_train.replica.health.error_text import first_line, one_line
 from elastic_train.replica.health.failure import PREEMPTED, ReplicaFailure
 from elastic_train.replica.health.failure_detector import FailureDetector
@@ -96,6 +97,8 @@ class RankSupervisor:
         """The first rank that got the warning."""
         self.detector: FailureDetector | None = None
         """Watches the current incarnation."""
+        self.archive_names: list[str] = []
+        """Of the compile caches of the ranks that were prepared last."""
 
     # -- starting ----------------------------------------------------------------------------------------------------
 
@@ -164,6 +167,7 @@ class RankSupervisor:
             memory_needs=self.segment.of_ranks,
             segment=self.segment.paths,
             events_copy=self.segment.copy,
+            compile_folder=compile_folder(incarnation.run_dir, self._slot),
         )
         self._inputs = self._inputs or InputWatch(input_folders(incarnation.data), SystemClock())
         self._warning = asyncio.Event()
@@ -173,7 +177,10 @@ class RankSupervisor:
         if failure := await self._started(incarnation, self._spawn(incarnation, handle)):
             return failure
         answers = await self.on_all_ranks(lambda trainer: trainer.prepare.call_one())
-        return answers if isinstance(answers, ReplicaFailure) else answers[0]
+        if isinstance(answers, ReplicaFailure):
+            return answers
+        self.archive_names = [answer.archive for answer in answers if answer.archive]
+        return answers[0].port
 
     async def _started(self, incarnation: Incarnation, start: Coroutine[Any, Any, None]) -> ReplicaFailure | None:
         """Start the processes. Log and return a failure, if there is one."""

@@ -15,7 +15,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Concatenate
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple
 
 import monarch.actor
 import psutil
@@ -69,6 +70,15 @@ def concurrent_endpoint(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> 
     return monarch.actor.concurrent_endpoint(method)
 
 
+class PreparedRank(NamedTuple):
+    """What a rank tells its ReplicaActor before it builds."""
+
+    port: int
+    """Of the rendezvous store; 0 but on rank 0."""
+    archive: str
+    """Name of its compile cache's archive; empty: it has none."""
+
+
 class TrainerActor(Actor):
     """Owns one rank. Reports a fatal exception to the ReplicaActor before raising it."""
 
@@ -77,12 +87,14 @@ class TrainerActor(Actor):
         self._replica_actor = replica_actor
         self._rank = incarnation.ranks[current_rank().rank]
         self._store: TCPStore | None = None
+        self._archive: Path | None = None
+        """Of its compile cache; None: it compiles nothing, or into a folder of the user's."""
         self._trainer: ElasticTrainer | None = None
         self._guard: OrphanGuard | None = None
 
     @endpoint
-    def prepare(self) -> int:
-        """Do the setup that needs no other rank. Rank 0 returns the port of the rendezvous store."""
+    def prepare(self) -> PreparedRank:
+        """Do the setup that needs no other rank."""
         with self._reporting():
             return self._prepare()
 
@@ -134,7 +146,7 @@ class TrainerActor(Actor):
         if self._trainer is not None:
             self._trainer.close()
 
-    def _prepare(self) -> int:
+    def _prepare(self) -> PreparedRank:
         incarnation, rank = self._incarnation, self._rank
         redirect_output(rank_log_path(incarnation.run_dir, incarnation.slot, rank))
         register_stack_dump(incarnation.stack_answer_file(rank))
@@ -146,12 +158,17 @@ class TrainerActor(Actor):
 
         import elastic_train.replica.trainer  # noqa: F401
         from elastic_train.exchange.store import open_store
+        from elastic_train.replica.compile_cache import archive_name, compiles, has_own_cache
 
         use_agent_store()
-        if rank != 0:
-            return 0
-        self._store = open_store(incarnation.host)
-        return int(self._store.port)
+        if incarnation.compile_folder is not None and compiles(incarnation.config) and not has_own_cache():
+            self._archive = incarnation.compile_folder / archive_name(rank, rank - incarnation.ranks.start)
+        if rank == 0:
+            self._store = open_store(incarnation.host)
+        return PreparedRank(
+            port=0 if self._store is None else int(self._store.port),
+            archive="" if self._archive is None else self._archive.name,
+        )
 
     def _build(self, port: int) -> None:
         incarnation, rank = self._incarnation, self._rank
@@ -172,8 +189,13 @@ class TrainerActor(Actor):
         fault_injection.install(plan)
         read_monitor.install(RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped, incarnation.suspects))
 
+        from elastic_train.replica.compile_cache import CompileCache
+        from elastic_train.replica.compiler_fixes import adapt_compiler
         from elastic_train.replica.trainer import ElasticTrainer
 
+        cache = CompileCache(events)
+        if self._archive is not None:
+            cache.open(self._archive, incarnation.number)
         set_torchrun_env(incarnation, rank, port)
         self._trainer = ElasticTrainer(
             incarnation,
@@ -183,6 +205,9 @@ class TrainerActor(Actor):
             faults=plan,
             drain_request=drain_request.current_request(),
         )
+        adapt_compiler(self._trainer.model_parts, incarnation.config)
+        for optimizer in self._trainer.optimizers:
+            optimizer.register_step_post_hook(lambda *_: cache.step_ended())
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:

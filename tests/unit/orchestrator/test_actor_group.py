@@ -88,7 +88,14 @@ class Scene:
         self.said: list[dict[str, Any]] = []
         self.actors = [Actor(name, self.told) for name in "ab"[:hosts]]
         parts: Any = self.actors
-        self.actor_group = ReplicaActorGroup(parts, ranks=4, grace_s=7.0, emit=self._emit, report_end=self._report_end)
+        self.actor_group = ReplicaActorGroup(
+            parts,
+            ranks=4,
+            grace_s=7.0,
+            emit=self._emit,
+            report_end=self._report_end,
+            before_build=lambda: asyncio.sleep(0),
+        )
         self.incarnation = Incarnation(
             config=RunConfig(orchestrator=OrchestratorConfig(procs_per_replica=4, hosts_per_replica=hosts)),
             run_dir=Path("run"),

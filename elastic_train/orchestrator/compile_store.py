@@ -1,0 +1,211 @@
+"""Carries the ranks' compile caches to new hosts and to a resumed run, as archives (``replica/compile_archive.py``).
+
+The controller fetches an archive when a rank announces a better one, and sends it to each host that needs it before
+the ranks build. It serves them from memory, and copies them to the run folder whenever that disk allows.
+Archives are code, so they travel only through Monarch and that folder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from pathlib import Path
+
+from elastic_train import lineage
+from elastic_train.atomic_file import write_atomically
+from elastic_train.events import EventLog, Record
+from elastic_train.futures import cancel_all, from_storage
+from elastic_train.orchestrator.actor_handle import ReplicaActorHandle, ReplicaActorLost
+from elastic_train.orchestrator.run_folder import RunFolder
+from elastic_train.replica.compile_archive import Archive, DamagedArchive
+from elastic_train.replica.compile_folder import PIECE_BYTES
+from elastic_train.store_path import Location
+
+logger = logging.getLogger(__name__)
+
+LIMIT_BYTES = 1 << 30
+"""Of all archives. Those that no host has needed for the longest time go first."""
+
+_SUPPLY_S = 60.0
+"""After this time a start goes on without the remaining archives."""
+_EARLIER_S = 5.0
+"""How long starts wait for an archive in the folder of the run before."""
+_RETRY_S = 30.0
+_SETTLE_S = 3.0
+
+_MAY_BE_THE_CACHE = frozenset({"exception", "device_error", "non_finite", "hang", "proc_exit", "signal"})
+"""Causes of a failure before the first step after which the replica's archives are discarded."""
+
+
+class CompileStore:
+    """The best archive of each name that the run has seen."""
+
+    def __init__(self, folder: RunFolder, log: EventLog, resumed: Location | None) -> None:
+        """``resumed`` is the checkpoint that the run began from; None: there is none."""
+        self._folder = folder
+        self._resumed = resumed
+        self._archives: dict[str, Archive] = {}
+        """In the order of their last use."""
+        self._earlier: dict[str, asyncio.Future[None]] = {}
+        """The one look into the earlier run's folder for each name."""
+        self._hosts: dict[tuple[int, str], ReplicaActorHandle] = {}
+        """By slot and name."""
+        self._untried: dict[int, set[str]] = {}
+        """By slot: the archives of an incarnation that has not made a step yet."""
+        self._suspects: set[int] = set()
+        """Slots whose hosts must discard their archives."""
+        self._announced = asyncio.Queue[tuple[ReplicaActorHandle, str, int]]()
+        self._changed = asyncio.Queue[str]()
+        self._unwritten: set[str] = set()
+        """The names in ``_changed``, which must not grow while the disk is away."""
+        self._tasks = [asyncio.ensure_future(work) for work in (self._keep_fetching(), self._keep_writing())]
+        log.subscribe(self._apply)
+
+    async def supply(self, slot: int, hosts: list[ReplicaActorHandle]) -> None:
+        """Send the hosts of a prepared incarnation the archives that its ranks lack. The next call finds a lost one."""
+        discard = slot in self._suspects
+        self._suspects.discard(slot)
+        self._untried[slot] = set()
+        await asyncio.gather(*(self._supply(slot, host, discard) for host in hosts))
+
+    async def settle(self) -> None:
+        """Give the archives that are under way a moment to reach the run folder."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_SETTLE_S):
+                await self._announced.join()
+                await self._changed.join()
+
+    async def close(self) -> None:
+        """Stop fetching and writing."""
+        await cancel_all([*self._tasks, *self._earlier.values()])
+
+    async def _supply(self, slot: int, host: ReplicaActorHandle, discard: bool) -> None:
+        try:
+            async with asyncio.timeout(_SUPPLY_S):
+                serials = await host.ask_soon(host.actor.compile_archives, discard)
+                self._hosts |= {(slot, name): host for name in serials}
+                self._untried[slot] |= {name for name, serial in serials.items() if serial}
+                await asyncio.gather(*map(self._inherit, serials))
+                for name, serial in serials.items():
+                    if (archive := self._use(name)) is not None and archive.serial > serial:
+                        self._untried[slot].add(name)
+                        await _send(host, archive)
+        except (ReplicaActorLost, TimeoutError) as error:
+            logger.warning("%s has not got its compile archives: %r", host.host_name, error)
+
+    def _apply(self, event: Record) -> None:
+        slot = event.get("replica", -1)
+        if event["event"] == "compiled" and (host := self._hosts.get((slot, event.get("archive", "")))):
+            self._announced.put_nowait((host, event["archive"], event["serial"]))
+        elif event["event"] == "first_step":
+            self._untried.pop(slot, None)
+        elif event["event"] == "failure_detected":
+            untried = self._untried.pop(slot, None)
+            # A checksum does not show that the code in an archive runs on this host.
+            if untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") != "SIGKILL":
+                logger.warning("replica %d failed before its first step, so its compile archives are discarded", slot)
+                self._suspects.add(slot)
+                for name in untried:
+                    self._drop(name)
+
+    def _use(self, name: str) -> Archive | None:
+        if name in self._archives:
+            self._archives[name] = self._archives.pop(name)
+        return self._archives.get(name)
+
+    def _is_better(self, name: str, serial: int) -> bool:
+        return serial > (self._archives[name].serial if name in self._archives else 0)
+
+    def _keep(self, archive: Archive) -> None:
+        if not self._is_better(archive.name, archive.serial):
+            return
+        self._archives.pop(archive.name, None)
+        self._archives[archive.name] = archive
+        self._write_later(archive.name)
+        while sum(len(each.content) for each in self._archives.values()) > LIMIT_BYTES:
+            self._drop(next(iter(self._archives)))
+
+    def _drop(self, name: str) -> None:
+        if self._archives.pop(name, None) is not None:
+            self._write_later(name)
+
+    async def _keep_fetching(self) -> None:
+        """Fetch one archive at a time. At a cold start all replicas announce the same, and the first one serves."""
+        while True:
+            host, name, serial = await self._announced.get()
+            try:
+                if self._is_better(name, serial):
+                    self._keep(await asyncio.to_thread(Archive.of, name, await _receive(host, name)))
+            except (ReplicaActorLost, TimeoutError, DamagedArchive) as error:
+                logger.info("a compile archive of %s was not fetched: %r", host.host_name, error)
+            self._announced.task_done()
+
+    # -- the run folder ----------------------------------------------------------------------------------------------
+
+    async def _inherit(self, name: str) -> None:
+        """Take an archive of the run before, when a rank first asks for it. Those that none asks for stay behind."""
+        if self._resumed is None:
+            return
+        if name not in self._earlier:
+            self._earlier[name] = asyncio.ensure_future(self._read_earlier(self._resumed, name))
+        await asyncio.wait({self._earlier[name]})
+
+    async def _read_earlier(self, checkpoint: Location, name: str) -> None:
+        try:
+            async with asyncio.timeout(_EARLIER_S):
+                archive = await from_storage(_archive_beside, checkpoint, name, self._folder.path)
+        except (OSError, DamagedArchive) as error:
+            logger.warning("the compile archive %s of the run before is not used: %r", name, error)
+        else:
+            if archive is not None:
+                self._keep(archive)
+
+    def _write_later(self, name: str) -> None:
+        if name not in self._unwritten:
+            self._unwritten.add(name)
+            self._changed.put_nowait(name)
+
+    async def _keep_writing(self) -> None:
+        while True:
+            name = await self._changed.get()
+            self._unwritten.remove(name)
+            try:
+                await from_storage(_store, self._folder.compile_cache / name, self._archives.get(name))
+            except OSError as error:
+                logger.warning("a compile archive cannot be written, which is retried: %s", error)
+                asyncio.get_running_loop().call_later(_RETRY_S, self._write_later, name)
+            self._changed.task_done()
+
+
+async def _send(host: ReplicaActorHandle, archive: Archive) -> None:
+    size = len(archive.content)
+    for offset in range(0, size, PIECE_BYTES):
+        piece = archive.content[offset : offset + PIECE_BYTES]
+        await host.ask_soon(host.actor.write_compile_archive, archive.name, offset, piece, size)
+
+
+async def _receive(host: ReplicaActorHandle, name: str) -> bytes:
+    content = bytearray()
+    while piece := await host.ask_soon(host.actor.read_compile_archive, name, len(content)):
+        content += piece
+    return bytes(content)
+
+
+def _store(path: Path, archive: Archive | None) -> None:
+    if archive is None:
+        path.unlink(missing_ok=True)
+    else:
+        path.parent.mkdir(exist_ok=True)
+        write_atomically(path, archive.content, mode=0o644)
+
+
+def _archive_beside(checkpoint: Location, name: str, run_dir: Path) -> Archive | None:
+    """Return an archive of the run that wrote a checkpoint, if it has one."""
+    earlier = lineage.run_beside(checkpoint)
+    if earlier is None or not (path := RunFolder(earlier).compile_cache / name).exists():
+        return None
+    # Compared with a file of this run, as a file server may store another user than that of the process.
+    if path.stat().st_uid != RunFolder(run_dir).events.stat().st_uid:
+        raise PermissionError(f"{path} belongs to another user")
+    return Archive.read(path)
