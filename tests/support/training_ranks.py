@@ -29,6 +29,7 @@ from torchtitan.trainer import Trainer
 
 from elastic_train.config import load_config
 from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.compiler_fixes import adapt_compiler
 from elastic_train.replica.titan.step_metrics import logging_rank
 from elastic_train.replica.titan.steps import throw_away_step
 from elastic_train.replica.titan.translate import translate
@@ -75,6 +76,7 @@ def train(rank: int, ranks: int, flags: Mapping[str, str], store: str, results: 
     validation = {"validation.enable": "true", "validation.dataset": "stdlib", "validation.steps": "1"}
     config = load_config(CONFIG, given | validation | flags, {}).config
     trainer = Trainer(translate(config, slot=0, run_dir=Path(store).parent))
+    adapt_compiler(trainer.model_parts, config)
     logged: dict[str, list[Any]] = {"losses": [], "grad_norms": [], "evaluated": []}
     joins = ranks > 1 or config.compile.enable
     if joins:

@@ -1,0 +1,63 @@
+"""What one rank has compiled serves all later ones, with a real torch.compile."""
+
+import pytest
+
+from elastic_train.events import Record
+from elastic_train.observe.invariants import violations
+from scripts.testbed.launched_run import LaunchedRun
+from tests.process.conftest import LEISURELY, Launch
+from tests.process.test_parallelism import LAYOUTS, trained
+
+END_S = 240
+COMPILED = (
+    *LEISURELY,
+    *("--compile.enable", "true", "--activation_checkpoint.mode", "selective"),
+    *("--checkpoint.enable", "true", "--training.steps", "100000"),
+)
+
+
+def compilations(run: LaunchedRun, incarnation: int) -> list[Record]:
+    """Stop the run once such an incarnation has committed, and return the events of its compilations."""
+    run.wait_for_event("sync_committed", END_S, lambda event: event["incarnation"] == incarnation)
+    assert run.command("stop").returncode == 0
+    run.process.wait(END_S)
+    assert not any(violations(run.events()).values())
+    return [event for event in run.events() if event["event"] == "compiled"]
+
+
+@pytest.mark.timeout(3 * END_S)
+def test_a_resumed_run_and_its_joiner_compile_nothing_anew(launch: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TORCH_LOGS", "torch._functorch._aot_autograd.autograd_cache")
+    first = launch("llama3_tiny.toml", *COMPILED, "--orchestrator.replicas", "1", name="first")
+    (cold,) = compilations(first, 0)
+    # Its replicas have empty folders, as on new hosts.
+    again = ("--resume", str(first.run_dir), "--orchestrator.replicas", "2")
+    second = launch("llama3_tiny.toml", *COMPILED, *again, name="second", own_server=True)
+    second.wait_for_event("sync_committed", END_S)
+    assert second.command("inject", "--replica", "1", "--rank", "0", "--kind", "kill").returncode == 0
+    warm = compilations(second, 1)
+
+    assert not cold["cached"]
+    # One each: the joiner's real steps found what its throw-away step had compiled. None has added a file.
+    assert [(event["incarnation"], event["cached"], event["serial"]) for event in warm] == [
+        (incarnation, True, cold["serial"]) for incarnation in (0, 0, 1)
+    ]
+    log = (second.run_dir / "logs" / "replica_1" / "rank_0.log").read_text()
+    # The model's block and the loss, in two incarnations.
+    assert log.count("AOTAutograd cache hit") == 4
+    assert [path.name for path in (second.run_dir / "compile_cache").iterdir()] == [cold["archive"]]
+
+
+def test_layouts_that_need_a_fix_of_the_compiler_train_as_one_rank_does_uncompiled() -> None:
+    # Without their fixes, both fail with any backend that uses AOTAutograd.
+    traced = {"compile.enable": "true", "compile.backend": "aot_eager", "training.local_batch_size": "4"}
+    tensor = {"parallelism.tensor_parallel_degree": "2", "activation_checkpoint.mode": "full"}
+
+    (expected, *others), output = trained(
+        [LAYOUTS["one rank"], (2, traced | tensor), (2, traced | LAYOUTS["zero bubble"][1])]
+    )
+
+    assert len(others) == 2
+    for logged in others:
+        for figure in ("losses", "grad_norms", "evaluated"):
+            assert logged.get(figure) == pytest.approx(expected[figure], rel=1e-4), f"{figure} {output}"
