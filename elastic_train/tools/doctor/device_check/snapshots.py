@@ -134,7 +134,7 @@ def check_channel(rank: CheckedRank) -> Figures:
     if fetched.by_channel != given.nbytes:
         raise CheckFailed(f"{fetched.by_channel} of {given.nbytes} bytes came by process groups")
     require_same(fetched.snapshot.sections[OUTER]["state"], given, f"the state of rank {donor}")
-    return {"library": library_of(device), "gb_s": round(given.nbytes / 1e9 / seconds, 3)}
+    return {"library": library_of(device), "bytes": given.nbytes, "with_set_up_s": round(seconds, 3)}
 
 
 class _Trainer:
