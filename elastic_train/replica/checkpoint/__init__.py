@@ -8,5 +8,6 @@
 - ``job_record``: marks the runs of one job, whose checkpoints are pruned together
 - ``content``: copies the trainer's state for a checkpoint, and loads it again
 - ``disk_space``: whether a checkpoint fits on its disk
+- ``host_copies``: the copy that a checkpoint is written from, mostly made of the snapshot
 - ``writer``: when to save, and the background write
 """

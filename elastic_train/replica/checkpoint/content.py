@@ -30,8 +30,10 @@ from elastic_train.config import ConfigError
 from elastic_train.data.position import POSITIONS, PositionTable
 from elastic_train.diloco.model_tensors import persistent_buffers, synced_tensors
 from elastic_train.diloco.outer_state import split
+from elastic_train.diloco.publisher import OUTER
 from elastic_train.diloco.recent_syncs import RecentSyncs
 from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.storage import Checkpoint
 from elastic_train.replica.checkpoint.tensor_files import tensor_reader
 from elastic_train.replica.titan.muon import Muon
@@ -61,23 +63,39 @@ class OuterContent:
     recent: RecentSyncs
 
 
-def whole_state(trainer: RankTrainer) -> dict[str, Any]:
-    """Return host copies of all that a resume needs. All ranks must call this, after a commit."""
-    diloco = trainer.run_config.diloco
-    state: dict[str, Any] = {
-        **parameters(trainer),
-        OPTIMIZER: host_copy(trainer.optimizers.state_dict()),
-        LR_SCHEDULER: host_copy(trainer.lr_schedulers.state_dict()),
+def whole_state(trainer: RankTrainer, copies: HostCopies | None = None) -> dict[str, Any]:
+    """Return host copies of all that a resume needs. All ranks must call this, after a commit.
+
+    Args:
+        copies: makes them, and must ``complete`` them. None: they are made at once.
+    """
+    diloco, parts, copies = trainer.run_config.diloco, trainer.model_parts, copies or HostCopies()
+    state: dict[str, Any] = {}
+    if diloco.engine == "elastic":
+        engine = trainer.engine
+        _find_in_snapshot(trainer, copies)
+        state[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum(), copies)
+        if _has_own_anchor(trainer):
+            state[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor(), copies)
+    return {
+        **copies.of(ModelWrapper(parts).state_dict()),
+        OPTIMIZER: copies.of(trainer.optimizers.state_dict()),
+        LR_SCHEDULER: copies.of(trainer.lr_schedulers.state_dict()),
         # Not the current positions: data read during a sync is not in the anchor.
         DATALOADER: trainer.dataloader.committed.tensors(),
         TRAIN_STATE: trainer.state_dict(),
+        **state,
     }
-    if diloco.engine == "elastic":
-        parts, engine = trainer.model_parts, trainer.engine
-        state[OUTER_MOMENTUM] = by_parameter(parts, diloco.fragments, engine.momentum())
-        if _has_own_anchor(trainer):
-            state[OUTER_ANCHOR] = by_parameter(parts, diloco.fragments, engine.anchor())
-    return state
+
+
+def _find_in_snapshot(trainer: RankTrainer, copies: HostCopies) -> None:
+    """Note where the snapshot has the outer state, and the parameters if they are the anchor."""
+    flats, are_anchor = (trainer.engine.anchor(), trainer.engine.momentum()), not _has_own_anchor(trainer)
+    for parameter, fragment, span in _spans(trainer.model_parts, trainer.run_config.diloco.fragments):
+        for kind, flat in zip(("anchor", "momentum"), flats, strict=True):
+            copies.has_place(flat[fragment][span], (OUTER, f"{fragment}.{kind}", span.start))
+        if are_anchor:
+            copies.has_place(parameter, (OUTER, f"{fragment}.anchor", span.start))
 
 
 def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> int:
@@ -98,24 +116,12 @@ def estimated_bytes(trainer: RankTrainer, dtype: torch.dtype | None = None) -> i
     return sum(sizes) * trainer.run_config.parallelism.pipeline_parallel_degree // len(sizes)
 
 
-def parameters(trainer: RankTrainer, dtype: torch.dtype | None = None) -> dict[str, Any]:
+def parameters(trainer: RankTrainer, dtype: torch.dtype) -> dict[str, Any]:
     """Return host copies of the parameters, in ``dtype``, and of the buffers. All ranks must call this."""
-    state: dict[str, Any] = host_copy(ModelWrapper(trainer.model_parts).state_dict())
-    if dtype is None:
-        return state
+    state: dict[str, Any] = HostCopies().of(ModelWrapper(trainer.model_parts).state_dict())
     # The experts' bias keeps its type: its steps are finer than bfloat16.
     buffers = {canonical_fqn(name) for part in trainer.model_parts for name, _ in persistent_buffers(part)}
     return {name: value if name in buffers else value.to(dtype) for name, value in state.items()}
-
-
-@torch.no_grad()
-def host_copy(state: Any) -> Any:
-    """Copy a nested state to the host, keeping the sharding."""
-    if isinstance(state, torch.Tensor):
-        return state.detach().to("cpu", copy=True)
-    if isinstance(state, Mapping):
-        return {key: host_copy(value) for key, value in state.items()}
-    return state
 
 
 @torch.no_grad()
@@ -159,12 +165,13 @@ def read(trainer: RankTrainer, checkpoint: Checkpoint) -> OuterContent:
     return OuterContent(momentum=momentum, anchor=anchor, recent=recent)
 
 
-def by_parameter(model_parts: Sequence[nn.Module], fragments: int, flat: Flat) -> dict[str, torch.Tensor]:
-    """Return host copies by parameter, each with its parameter's shape and sharding."""
-    named = like_parameters(model_parts)
+def by_parameter(
+    model_parts: Sequence[nn.Module], fragments: int, flat: Flat, copies: HostCopies | None = None
+) -> dict[str, torch.Tensor]:
+    """Return host copies by parameter, each with its parameter's shape and sharding. See ``whole_state``."""
+    named, copies = like_parameters(model_parts), copies or HostCopies()
     for name, part in _parts(model_parts, fragments, flat):
-        shard = local(named[name])
-        shard.copy_(part.view(shard.shape))
+        copies.fill(named[name], part)
     return named
 
 
@@ -192,11 +199,17 @@ def named_parameters(model_parts: Sequence[nn.Module]) -> Iterator[tuple[str, to
 def _parts(model_parts: Sequence[nn.Module], fragments: int, flat: Flat) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield each parameter's name and its slice of ``flat``."""
     names = {id(parameter): name for name, parameter in named_parameters(model_parts)}
+    for parameter, fragment, span in _spans(model_parts, fragments):
+        yield names[id(parameter)], flat[fragment][span]
+
+
+def _spans(model_parts: Sequence[nn.Module], fragments: int) -> Iterator[tuple[torch.Tensor, str, slice]]:
+    """Yield each parameter, the number of its fragment, and its range in the fragment's flat tensors."""
     for index, module in enumerate(split(model_parts, fragments)):
         start = 0
         for _, parameter in synced_tensors(module):
             stop = start + local(parameter.detach()).numel()
-            yield names[id(parameter)], flat[str(index)][start:stop]
+            yield parameter, str(index), slice(start, stop)
             start = stop
 
 

@@ -1,7 +1,8 @@
 """Decides when to save a checkpoint, and writes one at a time in a background thread.
 
-The state is copied first, so training continues during the write. A failed write loses only that checkpoint: the
-replicas still hold the state. A write has no time limit. It hangs only if no rank makes progress or waits for storage.
+The state is copied first (``host_copies``), so training continues during the write. A failed write loses only that
+checkpoint: the replicas still hold the state. A write has no time limit. It hangs only if no rank makes progress or
+waits for storage.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.replica_group import ReplicaGroup
 from elastic_train.replica.checkpoint.content import estimated_bytes, parameters, what_failed, whole_state
 from elastic_train.replica.checkpoint.disk_space import lack_of_room, room_warning
+from elastic_train.replica.checkpoint.host_copies import HostCopies
 from elastic_train.replica.checkpoint.job_record import earlier_checkpoint_folders
 from elastic_train.replica.checkpoint.storage import (
     CONFIG_FILE,
@@ -134,10 +136,19 @@ class CheckpointWriter:
         """Show in the folder that a write is alive, during the block. It waits for no storage."""
         return self._pulse.beating() if self._leads else contextlib.nullcontext()
 
-    def start(self, state: Mapping[str, Any], facts: CheckpointInfo, *, size: int = 0, report: bool = True) -> None:
+    def start(
+        self,
+        state: Mapping[str, Any],
+        facts: CheckpointInfo,
+        *,
+        copies: HostCopies | None = None,
+        size: int = 0,
+        report: bool = True,
+    ) -> None:
         """Wait for the previous write, then start writing ``state``. Its host tensors must not change any more.
 
         Args:
+            copies: of ``state``, which the write completes first. None: it is whole.
             size: estimated bytes of all ranks, for the message about a full disk.
             report: whether a failure goes to ``on_note``.
         """
@@ -148,7 +159,7 @@ class CheckpointWriter:
             self._group = _new_group()
         self._progress, self._writes = WriteProgress(), self._writes + 1
         staging = Staging.of(self._folder, self._slot, self._incarnation, facts.step, self._writes)
-        arguments = (state, facts, staging, self._progress, size, report)
+        arguments = (state, copies or HostCopies(), facts, staging, self._progress, size, report)
         self._thread = threading.Thread(target=self._write, args=arguments, name="checkpoint", daemon=True)
         self._thread.start()
 
@@ -213,6 +224,7 @@ class CheckpointWriter:
     def _write(
         self,
         state: Mapping[str, Any],
+        copies: HostCopies,
         facts: CheckpointInfo,
         staging: Staging,
         progress: WriteProgress,
@@ -222,6 +234,8 @@ class CheckpointWriter:
         began, group = time.monotonic(), self._group
         with self.under_way():
             try:
+                with _all_fail_together(group):
+                    copies.complete(progress.advanced)
                 with side_stream(self._device):
                     with _all_fail_together(group), progress.in_storage():
                         # No rank may write before the staging folder is cleared.
@@ -350,14 +364,16 @@ def save_checkpoint(trainer: RankTrainer, writer: CheckpointWriter, *, whole: bo
         # Keep only one copy on the host at a time.
         writer.join(is_well)
         model_as = None if whole else TORCH_DTYPE_MAP[settings.export_dtype]
-        state = _copy_state(trainer, model_as)
+        copies = HostCopies(trainer.engine.lend_snapshot() if whole else None)
+        state = _copy_state(trainer, model_as, copies)
         if state is None:
+            copies.abandon()
             failure = f"no checkpoint of step {trainer.step}: a rank could not copy its state; see its log"
             if wait:
                 raise NotWritten(failure)
             trainer.sync_events.note(failure)
             return
-        writer.start(state, facts, size=estimated_bytes(trainer, model_as), report=not wait)
+        writer.start(state, facts, copies=copies, size=estimated_bytes(trainer, model_as), report=not wait)
     if wait:
         with trainer.heartbeat.during(Phase.SAVE):
             writer.wait(is_well)
@@ -368,11 +384,11 @@ def _committed_tokens(trainer: RankTrainer) -> int:
     return int(trainer.dataloader.committed.samples) * trainer.run_config.training.seq_len
 
 
-def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None) -> dict[str, Any] | None:
+def _copy_state(trainer: RankTrainer, model_as: torch.dtype | None, copies: HostCopies) -> dict[str, Any] | None:
     """Copy the whole state, or only the parameters as ``model_as``, to the host. Return None if any rank fails."""
     state: dict[str, Any] | None = None
     try:
-        state = whole_state(trainer) if model_as is None else parameters(trainer, model_as)
+        state = whole_state(trainer, copies) if model_as is None else parameters(trainer, model_as)
     except (RuntimeError, MemoryError):  # torch's allocators raise a RuntimeError
         logger.exception("the state of step %d could not be copied to the host", trainer.step)
     return state if trainer.control.all(state is not None) else None

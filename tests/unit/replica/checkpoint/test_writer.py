@@ -432,6 +432,8 @@ class Saving(SimpleNamespace):
     def __init__(self, **fields: Any) -> None:
         self.notes: list[str] = []
         self.started: list[Any] = []
+        self.ended: list[None] = []
+        self.loan = SimpleNamespace(moments={}, end=lambda: self.ended.append(None))
         super().__init__(
             step=7,
             outer_step=3,
@@ -439,7 +441,9 @@ class Saving(SimpleNamespace):
             run_config=RunConfig(),
             dataloader=SimpleNamespace(committed=PositionTable.start(SHARDS)),
             heartbeat=SimpleNamespace(during=lambda phase: contextlib.nullcontext()),
-            engine=SimpleNamespace(anchor_hash=lambda gather: "00ff", recent_losses=list),
+            engine=SimpleNamespace(
+                anchor_hash=lambda gather: "00ff", recent_losses=list, lend_snapshot=lambda: self.loan
+            ),
             control=ReplicaGroup(END_S),
             sync_events=SimpleNamespace(note=self.notes.append),
             _writer=SimpleNamespace(
@@ -464,7 +468,7 @@ def test_without_memory_for_a_copy_the_replica_trains_on(monkeypatch: pytest.Mon
         with pytest.raises(NotWritten, match="could not copy its state"):
             ElasticTrainer.save(trainer, whole=False, wait=True)
 
-    assert (len(trainer.notes), trainer.started) == (1, [])
+    assert (len(trainer.notes), trainer.started, len(trainer.ended)) == (1, [], 1)
     assert "no checkpoint of step 7: a rank could not copy its state" in trainer.notes[0]
 
 

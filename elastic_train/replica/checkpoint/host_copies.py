@@ -1,0 +1,92 @@
+"""Makes the host copy that a checkpoint is written from, with little work in the training thread.
+
+The snapshot of the last commit has the moments and the outer state on the host already. The writer's thread copies them
+from there before it touches the storage, so a slow write holds no snapshot. Whatever else is on an accelerator passes
+through page-locked memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from elastic_train.diloco.publisher import INNER
+from elastic_train.peer_ckpt.shards import local
+from elastic_train.peer_ckpt.snapshot import Loan
+
+_STAGING_BYTES = 32 << 20
+
+Place = tuple[str, str, int]
+"""In a snapshot: a section, the name of a tensor, and the number of an element in it."""
+
+
+class HostCopies:
+    """The copies for one checkpoint. They are whole once ``complete`` has returned."""
+
+    def __init__(self, loan: Loan | None = None) -> None:
+        """
+        Args:
+            loan: of the snapshot that has the trainer's current state. None: copy everything at once.
+        """
+        self._loan = loan
+        self._places: dict[object, Place] = {}
+        self._pending: list[tuple[torch.Tensor, Place]] = []
+        for name, tensor in loan.moments.items() if loan is not None else ():
+            self.has_place(tensor, (INNER, name, 0))
+
+    def has_place(self, tensor: torch.Tensor, place: Place) -> None:
+        """Note where the snapshot has the numbers of a live tensor."""
+        if self._loan is not None:
+            self._places[_identity(tensor)] = place
+
+    @torch.no_grad()
+    def of(self, state: Any) -> Any:
+        """Return the host copy of a nested state, with the same sharding."""
+        if isinstance(state, Mapping):
+            return {key: self.of(value) for key, value in state.items()}
+        if not isinstance(state, torch.Tensor):
+            return state
+        copy = torch.empty_like(state.detach(), device="cpu", memory_format=torch.contiguous_format)
+        self.fill(copy, state)
+        return copy
+
+    @torch.no_grad()
+    def fill(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        """Copy this rank's part of ``source`` into that of a contiguous host tensor with as many numbers."""
+        flat = local(target).view(-1)
+        if flat.numel() and (place := self._places.get(_identity(source))) is not None:
+            self._pending.append((flat, place))
+        else:
+            _copy_to_host(flat, local(source.detach()).reshape(-1))
+
+    def complete(self, advanced: Callable[[], None] = lambda: None) -> None:
+        """Make the copies from the snapshot, and return it to its owner. For any thread."""
+        if self._loan is None:
+            return
+        with self._loan as snapshot:
+            for target, (section, name, start) in self._pending:
+                target.copy_(snapshot.sections[section][name].view(-1)[start : start + target.numel()])
+                advanced()
+
+    def abandon(self) -> None:
+        """Return the snapshot unread."""
+        if self._loan is not None:
+            self._loan.end()
+
+
+def _identity(tensor: torch.Tensor) -> object:
+    """Return what all views of the same numbers share: ``state_dict`` makes new tensor objects."""
+    shard = local(tensor.detach())
+    return shard.device, shard.data_ptr(), shard.dtype, shard.shape, shard.stride()
+
+
+def _copy_to_host(target: torch.Tensor, source: torch.Tensor) -> None:
+    if source.is_cpu or not source.numel():
+        target.copy_(source)
+        return
+    # Of one size, so that torch's allocator of locked memory keeps only one block.
+    staging = torch.empty(_STAGING_BYTES // source.itemsize, dtype=source.dtype, pin_memory=True)
+    for into, piece in zip(torch.split(target, staging.numel()), torch.split(source, staging.numel()), strict=True):
+        into.copy_(staging[: piece.numel()].copy_(piece))
