@@ -8,61 +8,80 @@ import shlex
 import signal
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import click
 
 from elastic_train.events import Record
+from elastic_train.machine_limits import usable_memory
 from scripts.testbed.command_line import CONTEXT, FLAGS, PASSED, main
 from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, command_in, host_network
 
 _WAIT_S = 600.0
-_STEPS = 10
+_STEPS = 12
 _DONOR, _JOINER = 0, 1
 _RUN = (
-    *("--orchestrator.replicas", "2", "--training.steps", "1000000", "--diloco.sync_every", str(_STEPS)),
+    *("--orchestrator.replicas", "2", "--training.steps", "1000000"),
     *("--training.seq_len", "16", "--training.local_batch_size", "1", "--compile.enable", "true"),
     *("--model.dim", "1024", "--model.n_heads", "8", "--recovery.standby", "false"),
     *("--recovery.restarts_in_place", "10", "--recovery.backoff_initial_s", "0.1", "--recovery.backoff_max_s", "0.1"),
-    *("--faults.at", f'["{_JOINER}.0@{_STEPS}:garbage"]'),
 )
+# The donor cannot commit alone, and without shared memory nothing is fetched beside the build.
+_SERIAL = (
+    *("--diloco.sync_every", "2", "--lighthouse.min_replicas", "2", "--peer_ckpt.shared_memory", "false"),
+    *("--faults.at", f'["{_JOINER}.0@4:kill"]'),
+)
+# After an exception the state on the host is not used.
+_OVERLAPPED = ("--diloco.sync_every", str(_STEPS), "--faults.at", f'["{_JOINER}.0@{_STEPS + 2}:exception"]')
+_BYTES_OF_A_LAYER = 1.6e9
+"""Of both replicas together."""
 
 
 @click.command(context_settings=CONTEXT)
-@click.option("--layers", default=9, show_default=True, type=click.IntRange(min=1), help="0.2 GB of state each.")
+@click.option("--layers", default=9, show_default=True, type=click.IntRange(min=1), help="0.22 GB of state each.")
 @click.option("--mbit", default=2000, show_default=True, type=click.IntRange(min=1), help="The joiner's link.")
 @click.option(
-    "--interval_s", default=50.0, show_default=True, type=click.FloatRange(min=1), help="Must hold three returns."
+    "--interval_s", default=42.0, show_default=True, type=click.FloatRange(min=1), help="Must hold two returns."
 )
 @FLAGS
 def bench_join(layers: int, mbit: int, interval_s: float, flags: tuple[str, ...]) -> int:
     """Train a compiled model on two hosts under TLS, and let one replica fail four times. Print one JSON object.
 
     \b
-    fetch_s       the fetch alone: a fenced replica, which is built, takes its peer's whole state
-    build_s       the build alone: model, data, throw-away step and engine, with nothing to fetch
-    return_s      from the start of the processes to a verified state in place:
-      in_memory     the state is still on the host
-      no_state      it is not
-      overtaken     it is, but the donor commits during the build, after commit_s
-    ratio         return_s to the longer of fetch_s and build_s
-    serial_ratio  the same for their sum
+    fetch_s    the fetch alone, up to a verified state in place
+    build_s    the build alone: model, data, throw-away step and engine, with nothing to fetch
+    return_s   from the start of the processes to a verified state in place; built_s: to the build's end; gb: fetched
+      serial     without shared memory, so the fetch follows the build
+      in_memory  the state is still on the host
+      no_state   it is not
+      overtaken  it is, but the donor commits during the build, after commit_s
+    ratio      return_s to the longer of fetch_s and build_s
 
-    The hosts are network namespaces, so it needs root. It takes seven times the state in memory. FLAGS go to the run.
-    Nothing else should use the machine.
+    The hosts are network namespaces, so it needs root. FLAGS go to the runs. Nothing else should use the machine.
     """
-    sizes = ("--model.n_layers", str(layers), "--debug.min_step_s", str(interval_s / _STEPS))
+    if _BYTES_OF_A_LAYER * layers > usable_memory().available:
+        raise click.UsageError(f"it takes {_BYTES_OF_A_LAYER * layers / 1e9:.0f} GB of free memory: lower --layers")
     try:
         with host_network(2) as network, tempfile.TemporaryDirectory() as folder:
             for host in range(2):
                 network.slow_down(host, mbit)
-            words, prefix = [*_RUN, *sizes, *_scheduler(network), *flags], command_in(network.middle.name)
-            with LaunchedRun("llama3_tiny.toml", Path(folder) / "run", words, prefix=prefix) as run:
-                figures = _measure(run)
+
+            def launch(name: str, *own: str) -> LaunchedRun:
+                words = [*_RUN, "--model.n_layers", str(layers), *own, *_scheduler(network), *flags]
+                prefix = command_in(network.middle.name)
+                return LaunchedRun("llama3_tiny.toml", Path(folder) / name, words, prefix=prefix)
+
+            with launch("serial", *_SERIAL) as run:
+                returns = {"serial": _return(run, 1)}
+            with launch("overlapped", *_OVERLAPPED, "--debug.min_step_s", str(interval_s / _STEPS)) as run:
+                returns |= _overlapped(run)
     except NoNamespaces as error:
         raise click.ClickException(str(error)) from error
-    click.echo(json.dumps({"mbit": mbit, **figures}))
+    fetch_s = round(returns["serial"]["return_s"] - returns["serial"]["built_s"], 2)
+    build_s = returns["in_memory"]["built_s"]
+    for figures in returns.values():
+        figures["ratio"] = round(figures["return_s"] / max(fetch_s, build_s), 2)
+    click.echo(json.dumps({"mbit": mbit, "fetch_s": fetch_s, "build_s": build_s, **returns}))
     return PASSED
 
 
@@ -74,33 +93,21 @@ def _scheduler(network: HostNetwork) -> tuple[str, ...]:
     )
 
 
-def _measure(run: LaunchedRun) -> dict[str, Any]:
-    fetch = _await(run, "heal_finished", replica=_JOINER, incarnation=0)
-    outer_step = _await(run, "sync_committed", replica=_DONOR)["outer_step"]
-    run.wait_until(lambda: _last_step(run, _JOINER) > _STEPS, _WAIT_S)
+def _overlapped(run: LaunchedRun) -> dict[str, dict[str, float]]:
+    _await_step(run, _JOINER, _STEPS + 1)
     _kill(run)
     in_memory = _return(run, 1)
-    # After an exception the state on the host is not used.
-    run.command("inject", "--replica", str(_JOINER), "--rank", "0", "--kind", "exception").check_returncode()
     no_state = _return(run, 2)
     if in_memory["gb"] or _last_step(run, _DONOR) >= 2 * _STEPS:
         raise click.ClickException("the donor has committed too early: raise --interval_s")
-    run.wait_until(lambda: _last_step(run, _DONOR) >= 2 * _STEPS, _WAIT_S)
+    _await_step(run, _DONOR, 2 * _STEPS)
     _kill(run)
     overtaken = _return(run, 3)
-    commit = _await(run, "sync_committed", replica=_DONOR, outer_step=outer_step + 1)
+    commit = _await(run, "sync_committed", replica=_DONOR, outer_step=2)
     overtaken["commit_s"] = round(commit["t"] - _await(run, "procs_started", replica=_JOINER, incarnation=3)["t"], 2)
     if not overtaken["gb"]:
         raise click.ClickException("the donor has committed only after the build: lower --interval_s")
-    fetch_s, build_s = fetch["duration_s"], in_memory["built_s"]
-    longer_s, returns = max(fetch_s, build_s), {"in_memory": in_memory, "no_state": no_state, "overtaken": overtaken}
-    return {
-        "state_gb": round(fetch["bytes"] / 1e9, 2),
-        "fetch_s": fetch_s,
-        "build_s": build_s,
-        "serial_ratio": round((fetch_s + build_s) / longer_s, 2),
-        **{name: found | {"ratio": round(found["return_s"] / longer_s, 2)} for name, found in returns.items()},
-    }
+    return {"in_memory": in_memory, "no_state": no_state, "overtaken": overtaken}
 
 
 def _return(run: LaunchedRun, incarnation: int) -> dict[str, float]:
@@ -124,6 +131,10 @@ def _kill(run: LaunchedRun) -> None:
 
 def _last_step(run: LaunchedRun, replica: int) -> int:
     return max((record["step"] for record in run.metrics() if record["replica"] == replica), default=0)
+
+
+def _await_step(run: LaunchedRun, replica: int, step: int) -> None:
+    run.wait_until(lambda: run.process.poll() is not None or _last_step(run, replica) >= step, _WAIT_S)
 
 
 def _await(run: LaunchedRun, name: str, **fields: int) -> Record:
