@@ -7,6 +7,7 @@ import os
 import shlex
 import signal
 import tempfile
+import time
 from pathlib import Path
 
 import click
@@ -18,21 +19,24 @@ from scripts.testbed.launched_run import LaunchedRun, process_of_rank
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, command_in, host_network
 
 _WAIT_S = 600.0
-_STEPS = 12
+_STEPS = 2
+"""Of an interval. They mostly sleep, as on a host with an accelerator."""
+_LEAD_S = 3.0
+"""From the last kill to the end of the donor's interval."""
 _DONOR, _JOINER = 0, 1
 _RUN = (
-    *("--orchestrator.replicas", "2", "--training.steps", "1000000"),
+    *("--orchestrator.replicas", "2", "--training.steps", "1000000", "--diloco.sync_every", str(_STEPS)),
     *("--training.seq_len", "16", "--training.local_batch_size", "1", "--compile.enable", "true"),
     *("--model.dim", "1024", "--model.n_heads", "8", "--recovery.standby", "false"),
     *("--recovery.restarts_in_place", "10", "--recovery.backoff_initial_s", "0.1", "--recovery.backoff_max_s", "0.1"),
 )
 # The donor cannot commit alone, and without shared memory nothing is fetched beside the build.
 _SERIAL = (
-    *("--diloco.sync_every", "2", "--lighthouse.min_replicas", "2", "--peer_ckpt.shared_memory", "false"),
-    *("--faults.at", f'["{_JOINER}.0@4:kill"]'),
+    *("--lighthouse.min_replicas", "2", "--peer_ckpt.shared_memory", "false"),
+    *("--faults.at", f'["{_JOINER}.0@{_STEPS + 1}:kill"]'),
 )
 # After an exception the state on the host is not used.
-_OVERLAPPED = ("--diloco.sync_every", str(_STEPS), "--faults.at", f'["{_JOINER}.0@{_STEPS + 2}:exception"]')
+_OVERLAPPED = ("--faults.at", f'["{_JOINER}.0@{_STEPS + 1}:exception"]')
 _BYTES_OF_A_LAYER = 1.6e9
 """Of both replicas together."""
 
@@ -41,7 +45,7 @@ _BYTES_OF_A_LAYER = 1.6e9
 @click.option("--layers", default=9, show_default=True, type=click.IntRange(min=1), help="0.22 GB of state each.")
 @click.option("--mbit", default=2000, show_default=True, type=click.IntRange(min=1), help="The joiner's link.")
 @click.option(
-    "--interval_s", default=42.0, show_default=True, type=click.FloatRange(min=1), help="Must hold two returns."
+    "--interval_s", default=48.0, show_default=True, type=click.FloatRange(min=1), help="Must hold two returns."
 )
 @FLAGS
 def bench_join(layers: int, mbit: int, interval_s: float, flags: tuple[str, ...]) -> int:
@@ -74,7 +78,7 @@ def bench_join(layers: int, mbit: int, interval_s: float, flags: tuple[str, ...]
             with launch("serial", *_SERIAL) as run:
                 returns = {"serial": _return(run, 1)}
             with launch("overlapped", *_OVERLAPPED, "--debug.min_step_s", str(interval_s / _STEPS)) as run:
-                returns |= _overlapped(run)
+                returns |= _overlapped(run, interval_s)
     except NoNamespaces as error:
         raise click.ClickException(str(error)) from error
     fetch_s = round(returns["serial"]["return_s"] - returns["serial"]["built_s"], 2)
@@ -93,14 +97,16 @@ def _scheduler(network: HostNetwork) -> tuple[str, ...]:
     )
 
 
-def _overlapped(run: LaunchedRun) -> dict[str, dict[str, float]]:
-    _await_step(run, _JOINER, _STEPS + 1)
+def _overlapped(run: LaunchedRun, interval_s: float) -> dict[str, dict[str, float]]:
+    no_state = _return(run, 1)
+    # By the end of its first step it has published the state.
+    run.wait_until(lambda: any(record["incarnation"] == 1 for record in run.metrics()), _WAIT_S)
     _kill(run)
-    in_memory = _return(run, 1)
-    no_state = _return(run, 2)
-    if in_memory["gb"] or _last_step(run, _DONOR) >= 2 * _STEPS:
-        raise click.ClickException("the donor has committed too early: raise --interval_s")
-    _await_step(run, _DONOR, 2 * _STEPS)
+    in_memory = _return(run, 2)
+    left_s = _await(run, "sync_committed", replica=_DONOR)["t"] + interval_s - _LEAD_S - time.time()
+    if in_memory["gb"] or left_s < _LEAD_S:
+        raise click.ClickException(f"two returns took too long, raise --interval_s: {no_state}, {in_memory}")
+    time.sleep(left_s)
     _kill(run)
     overtaken = _return(run, 3)
     commit = _await(run, "sync_committed", replica=_DONOR, outer_step=2)
@@ -111,9 +117,9 @@ def _overlapped(run: LaunchedRun) -> dict[str, dict[str, float]]:
 
 
 def _return(run: LaunchedRun, incarnation: int) -> dict[str, float]:
-    began, built, healed, _ = (
+    began, built, healed = (
         _await(run, name, replica=_JOINER, incarnation=incarnation)
-        for name in ("procs_started", "heal_started", "heal_finished", "first_step")
+        for name in ("procs_started", "heal_started", "heal_finished")
     )
     return {
         "built_s": round(built["t"] - began["t"], 2),
@@ -127,14 +133,6 @@ def _kill(run: LaunchedRun) -> None:
     process = process_of_rank(run.events(), _JOINER, 0)
     assert process is not None
     os.kill(process[0], signal.SIGKILL)
-
-
-def _last_step(run: LaunchedRun, replica: int) -> int:
-    return max((record["step"] for record in run.metrics() if record["replica"] == replica), default=0)
-
-
-def _await_step(run: LaunchedRun, replica: int, step: int) -> None:
-    run.wait_until(lambda: run.process.poll() is not None or _last_step(run, replica) >= step, _WAIT_S)
 
 
 def _await(run: LaunchedRun, name: str, **fields: int) -> Record:
