@@ -21,6 +21,7 @@
 - ``outer_optimizer``: the outer step, and the warm-up of its momentum
 - ``commit``: the two-phase commit, its guard, and the committed state
 - ``grace``: the majority that may commit without a late replica, and a slow replica's shorter intervals
+- ``arrival``: ends a joiner's interval just before its peers reach their sync
 - ``in_doubt``: how a survivor decides when a peer dies during the vote
 - ``publisher``: publishes a snapshot after each outer step
 - ``peer_endpoint``: what a rank shows to its peers and reports to the registry

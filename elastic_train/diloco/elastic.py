@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from elastic_train.config import DilocoConfig
+from elastic_train.diloco.arrival import Arrival
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import (
     CommitOutcome,
@@ -150,7 +151,8 @@ class ElasticEngine(OuterSync):
             memory=memory,
         )
         self._early = False
-        """A quorum request is pending in mid-interval. The interval ends with the step in which the quorum arrives."""
+        """A quorum request is pending in mid-interval. The interval ends with the last step before the quorum."""
+        self._arrival = Arrival(self._interval, control, self._peers)
         self._ahead: PeerState | None = None
         self._fences = Fences(
             control=control,
@@ -219,9 +221,10 @@ class ElasticEngine(OuterSync):
             self._ahead = self._pacer.step_ended(phases.overlap_of(self.outer_step), has_quorum=phases.request.fired)
             if self._ahead is not None:
                 return
+        self._show_arrival()
         if self._early and not phases.in_background:
             fired, self._ahead = self._waiter.poll(phases.request, self.outer_step)
-            if fired and self._ahead is None:
+            if self._ahead is None and (fired or self._arrival.is_near()):
                 interval.end_after(phases.overlap_of(self.outer_step))
                 phases.start_in_background()
         elif not phases.in_background and interval.done == interval.quota - phases.overlap_of(self.outer_step):
@@ -240,6 +243,7 @@ class ElasticEngine(OuterSync):
         if self.outer_step == self._interval.schedule.outer_steps:
             # A peer that retries the last sync must not wait for this replica. It fetches the state instead.
             self._phases.close()
+        self._show_arrival()
         self._publisher.publish(self._committed_state.header(self.outer_step))
         self._peer_endpoint.show(self.outer_step, self._committed_state.state_hash)
 
@@ -379,6 +383,13 @@ class ElasticEngine(OuterSync):
                     self._waiter.start(FAST_POLL_S)
         finally:
             self._waiter.stop()
+
+    def _show_arrival(self) -> None:
+        """Tell joiners when this replica reaches its sync, unless it is one itself. A pacer does so on its own."""
+        interval = self._interval
+        if self._pacer is None:
+            steps = interval.quota - self._phases.overlap_of(self.outer_step) - interval.done
+            self._peer_endpoint.expect_sync(steps, 0.0 if self._early else interval.pace_s)
 
     def _waiting(self) -> None:
         self._sync_events.waits("the quorum", self._guard.wait_reason)

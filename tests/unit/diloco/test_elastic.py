@@ -27,6 +27,7 @@ from elastic_train.diloco import fences
 from elastic_train.diloco.elastic import ElasticEngine
 from elastic_train.diloco.engine import NonFinite, Outlier, Sync, SyncFailed, SyncKind
 from elastic_train.diloco.interval import Trained
+from elastic_train.diloco.next_groups import planner_of
 from elastic_train.diloco.outer_state import FlatFragment, flatten
 from elastic_train.diloco.peers import DonorOffer, EngineSettings, Peers, Transfers
 from elastic_train.diloco.publisher import INNER
@@ -34,6 +35,7 @@ from elastic_train.diloco.quorum import Quorum, QuorumRequest
 from elastic_train.diloco.recent_syncs import LossSpike
 from elastic_train.diloco.schedule import OuterSchedule
 from elastic_train.exchange.group import Group
+from elastic_train.exchange.prepared import PreparedState
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.shards import load_tensors
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -422,7 +424,7 @@ def test_one_that_had_less_time_brings_less_and_keeps_no_member_waiting(overlap_
 
 def test_a_replica_is_given_up_once_all_members_know_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
     known: dict[int, tuple[int, ...]] = {0: (), 1: (), 2: ()}
-    monkeypatch.setattr(Peers, "retired", property(lambda peers: known[peers._slot]))
+    monkeypatch.setattr(Peers, "retired", property(lambda peers: known[peers.slot]))
     with world(2) as run:
         known[0] = (7, 5)
         assert [sync.retired for sync in run.interval()] == [(), ()]
@@ -743,6 +745,33 @@ def test_a_joiner_takes_a_peers_state_and_is_in_the_next_sync() -> None:
         # With the steps that it had done when the quorum was there.
         assert syncs[2][-1].tokens in (TOKENS[2], 2 * TOKENS[2])
         assert len(late.sync_events.of("heal_finished")) == 1
+
+
+@pytest.mark.parametrize(("peers_steps", "is_due"), [(0, False), (3, False), (4, True)])
+def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int, is_due: bool) -> None:
+    config = replace(CONFIG, sync_every=5)
+    with world(1, config) as run:
+        peer, joiner = run.replicas[0], run.add()
+        peer.train(1.0, steps=config.sync_every, seconds=1e3)
+        peer.sync()
+        peer.train(1.0, steps=peers_steps, seconds=1e3)
+        run.lighthouse.expect(0, 1)
+        joiner.engine.join()
+        joiner.engine.settled()
+        joiner.train(1.0, steps=1)
+        assert joiner.engine.due == is_due
+        assert {syncs[-1].participants for syncs in run.each(Replica.until_committed)} == {(0, 1)}
+
+
+def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_train.diloco.next_groups._UNPLANNED_S", TIMEOUT_S)
+    with world(1) as run:
+        run.interval()
+        joiner, states = run.add(), []
+        wait_until(lambda: planner_of(joiner.engine._peers._registry.bulletin.readiness) == 0)
+        monkeypatch.setattr(joiner.seat, "announce", lambda _: states.extend(joiner.group.prepared.states.values()))
+        joiner.engine.join()
+    assert states == [PreparedState.READY]
 
 
 @pytest.mark.parametrize("knows", ["waits", "votes"])
