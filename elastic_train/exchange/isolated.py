@@ -126,8 +126,10 @@ def _serve(pipe: Connection, file: int) -> None:
     staging = _Staging(file, device)
     with side_stream(device, after_main=False):
         alone = _Alone(address="", rank=0, world=1, connect_s=_ALONE_S, timeout_s=_ALONE_S)
-        # It is kept, because the library's destructors may hang.
-        _warm = None if pipe.poll() else _connected(connect, alone, device)
+        # No caller reads an error yet. If its cause lasts, the real set-up reports it.
+        with suppress(Exception):
+            # It is kept, because the library's destructors may hang.
+            _warm = None if pipe.poll() else _connected(connect, alone, device)
         communicator = _connected(connect, pipe.recv()[0], device)
         while True:
             pipe.send(None)

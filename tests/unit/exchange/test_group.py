@@ -361,10 +361,12 @@ def test_a_prepared_group_leaves_the_spare_alone_and_its_process_ends_with_it():
 def noting_connect(path, setup):
     with path.open("a") as file:
         print(setup.world, file=file)
+    if setup.world == 1:
+        raise RuntimeError("out of memory")
     return DEADLY(setup)
 
 
-def test_a_process_that_waits_starts_its_library_alone_meanwhile(tmp_path):
+def test_a_process_that_waits_starts_its_library_alone_meanwhile_and_survives_a_failure_of_that(tmp_path):
     worlds = tmp_path / "worlds"
     spare = IsolatedCommunicator(partial(noting_connect, worlds), CPU)
     libraries = iter([spare, IsolatedCommunicator(DEADLY, CPU)])
