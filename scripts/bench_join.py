@@ -90,7 +90,12 @@ def bench_join(layers: int, mbit: int, interval_s: float, flags: tuple[str, ...]
 
 
 def _scheduler(network: HostNetwork) -> tuple[str, ...]:
-    cases = "".join(f'{host.host}) exec {shlex.join(command_in(host.name))} sh -c "$1";; ' for host in network.hosts)
+    # The donor's host keeps to one core, so that its training and sending do not take the build's.
+    prefixes = [("taskset", "-c", str(max(os.sched_getaffinity(0)))), ()]
+    cases = "".join(
+        f'{host.host}) exec {shlex.join([*prefix, *command_in(host.name)])} sh -c "$1";; '
+        for host, prefix in zip(network.hosts, prefixes, strict=True)
+    )
     return (
         *("--scheduler.kind", "ssh", "--scheduler.hosts", json.dumps([host.host for host in network.hosts])),
         *("--scheduler.ssh_command", json.dumps(shlex.join(["sh", "-c", f"case $0 in {cases}esac"]))),
