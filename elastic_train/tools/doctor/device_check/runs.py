@@ -41,8 +41,8 @@ class _WatchedRun:
         self.state = RunState()
         self.commits: list[Record] = []
         self.steps: list[Record] = []
-        self.victim: int | None = None
-        """The replica whose injected faults are no failure of the check."""
+        self.kills = 0
+        """So many failures of the victim are no failure of the check."""
         self._trial = trial
         self._tree = tree
         self._log = RunLog(self.folder, on_event=self._on_event, on_metrics=self.steps.append)
@@ -56,8 +56,8 @@ class _WatchedRun:
         def is_over() -> object:
             code = self._tree.process.poll()
             self._log.read()
-            for failure in self.state.recoveries:
-                if failure.replica != self.victim or not failure.fault:
+            for number, failure in enumerate(self.state.recoveries):
+                if failure.replica != _VICTIM or number >= self.kills:
                     self._trial.logs += sorted(self.folder.glob(f"logs/replica_{failure.replica}/rank_*.log"))
                     raise CheckFailed(f"replica {failure.replica} failed: {failure.detail or failure.cause}")
             if code is not None:
@@ -156,7 +156,6 @@ def check_survival(trial: DeviceTrial, backend: Literal["gloo", "nccl"], found: 
     trial.figures["backend"] = backend
     with _running(trial, survival_config(backend, len(found.ids)), variables) as run:
         run.wait_for_sync_of_all()
-        run.victim = _VICTIM
         try:
             for point in POINTS:
                 _kill(run, point)
@@ -172,10 +171,10 @@ def check_survival(trial: DeviceTrial, backend: Literal["gloo", "nccl"], found: 
 
 def _kill(run: _WatchedRun, point: str) -> None:
     """Kill the victim at a point, and wait until it is back."""
-    before = len(run.state.recoveries)
-    reply = send_request(run.folder, {"op": "inject", "replica": _VICTIM, "rank": 0, "kind": "kill", "point": point})
-    if not reply["ok"]:
-        raise CheckFailed(f"the kill at {point} was refused: {reply['text']}")
+    before, run.kills = run.kills, run.kills + 1
+    request = {"op": "inject", "replica": _VICTIM, "rank": 0, "kind": "kill", "point": point}
+    # A peer may log a sync of all before the controller knows that the victim has joined. It refuses until then.
+    run.wait_for(f"the kill at {point}", lambda: send_request(run.folder, request)["ok"])
     run.wait_for(
         f"the return from the kill at {point}",
         lambda: any(recovery.recovered_s is not None for recovery in run.state.recoveries[before:]),
