@@ -31,6 +31,7 @@
 - ``timeline``: where a replica's time goes, and the time left
 - ``device``: access to the CPU or accelerator
 - ``host_kernels``: the outer sync's fused loops over host memory
+- ``kernel_compiler``: how numba compiles and caches them
 - ``titan_fixes``: patches torchtitan for the installed torch and device; import it first
 - ``clock``: time as an argument
 - ``futures``: helpers for asyncio tasks, and for Monarch's futures and endpoints

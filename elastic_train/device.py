@@ -135,8 +135,13 @@ def side_stream(
     torch.cuda.set_device(device)
     if after_main:
         stream.wait_stream(torch.cuda.default_stream(device))
-    with torch.cuda.stream(stream):
-        yield
+    try:
+        with torch.cuda.stream(stream):
+            yield
+    except torch.OutOfMemoryError:
+        # Its queued copies would write into memory that a retry uses. After other errors the stream may never end.
+        stream.synchronize()
+        raise
     stream.synchronize()
 
 

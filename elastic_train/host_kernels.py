@@ -4,27 +4,36 @@ A chain of torch's operations would read and write all numbers once for each ope
 through the whole chain while they are in the core's cache. It gives the same bits as the chain does on any device:
 every operation rounds by itself as IEEE 754 says, and none is fused or reordered.
 
-All kernels are in this one file, because numba renews its cache only when a kernel's own file changes. They compile on
-import, so that no sync waits for the compiler, and ranks inherit them from the fork server. They check no bounds.
+They compile on import, so that no sync waits for the compiler, and ranks inherit them from the fork server. They check
+no bounds.
 """
 
 from __future__ import annotations
 
 import hashlib
-import operator
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache, reduce
-from typing import Any, TypeVar, cast
+from functools import cache
+from typing import TypeVar
 
-import numba
 import numpy as np
 import torch
-from llvmlite import ir
-from numba.extending import intrinsic, models, overload, register_model
 from numpy.typing import NDArray
 
+from elastic_train.kernel_compiler import (
+    LINE,
+    Line,
+    add_products,
+    fence,
+    kernel,
+    kernel_part,
+    line_of,
+    load,
+    store,
+    store_past_cache,
+    sum_of_pairs,
+)
 from elastic_train.machine_limits import usable_cores
 
 BLOCK = 128
@@ -36,8 +45,6 @@ ROW_KEY_FACTORS = (0x1E3779B97F4A7C15, 0x3F58476D1CE4E5B9)
 NOTHING = np.empty(0, np.float32)
 """Stands for an optional array that is not given."""
 
-_LINE = 16
-"""Numbers in a cache line."""
 _MAGNITUDE = 0x7FFFFFFF
 _INFINITY = 0x7F800000
 _WORTH_A_THREAD = 1 << 18
@@ -47,7 +54,6 @@ Words = NDArray[np.int32]
 Bytes = NDArray[np.uint8]
 Settings = tuple[np.float32, np.float32, bool, np.float32]
 """The outer optimizer's lr, momentum, nesterov and weight decay."""
-Function = TypeVar("Function", bound=Callable[..., Any])
 T = TypeVar("T")
 
 
@@ -76,180 +82,45 @@ def _pool(pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(_cores(pid), thread_name_prefix="kernel")
 
 
-def _kernel(signature: str, **options: Any) -> Callable[[Function], Function]:
-    """Compile a function that Python calls. It releases the GIL."""
-
-    def compiled(function: Function) -> Function:
-        jit = numba.njit
-        try:
-            return cast(Function, jit(signature, cache=True, nogil=True, error_model="numpy", **options)(function))
-        except Exception:
-            # No folder is writable, the disk is full, or the cache is damaged.
-            return cast(Function, jit(signature, nogil=True, error_model="numpy", **options)(function))
-
-    return compiled
+# -- copies ------------------------------------------------------------------------------------------------------------
 
 
-def _part(function: Function) -> Function:
-    """Mark a function that only kernels call."""
-    return cast(Function, numba.njit(error_model="numpy", forceinline=True)(function))
-
-
-def _instruction(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Mark a function that returns a signature and a generator of LLVM's code. Kernels call it without its context."""
-    return cast(Callable[..., Any], intrinsic(function))
-
-
-# -- whole cache lines ---------------------------------------------------------------------------------------------
-#
-# numba's own loops cannot write past the cache, and use half a register once they also hash.
-
-Line = Any
-"""In a kernel: the 16 float32 of a cache line in registers. It adds, subtracts, and is multiplied by a float32."""
-
-
-class _LineType(numba.types.Type):
-    pass
-
-
-_LINE_TYPE = _LineType("Line")
-_FLOATS = ir.VectorType(ir.FloatType(), _LINE)
-_PAIRS = ir.VectorType(ir.IntType(64), _LINE // 2)
-register_model(_LineType)(lambda manager, kind: models.PrimitiveModel(manager, kind, _FLOATS))  # type: ignore[no-untyped-call]
-
-
-def _address(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
-    """Generate the address of the line that begins at a flat index."""
-    first = context.make_array(kind)(context, builder, array).data
-    return builder.bitcast(builder.gep(first, [at]), _FLOATS.as_pointer())
-
-
-@_instruction
-def _load(typing_context: Any, array: Any, at: Any) -> Any:
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        return builder.load(_address(context, builder, array, *arguments), align=4)
-
-    return _LINE_TYPE(array, numba.int64), generate
-
-
-@_instruction
-def _store(typing_context: Any, line: Any, array: Any, at: Any) -> Any:
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
-        builder.store(arguments[0], _address(context, builder, array, *arguments[1:]), align=4)
-
-    return numba.void(line, array, numba.int64), generate
-
-
-@_instruction
-def _store_past_cache(typing_context: Any, line: Any, array: Any, at: Any) -> Any:
-    """Store without reading the old line first. It must begin a cache line, and the kernel must end with ``_fence``."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
-        store = builder.store(arguments[0], _address(context, builder, array, *arguments[1:]), align=4 * _LINE)
-        store.set_metadata("nontemporal", builder.module.add_metadata([ir.IntType(32)(1)]))
-
-    return numba.void(line, array, numba.int64), generate
-
-
-@_instruction
-def _fence(typing_context: Any) -> Any:
-    """Make the stores past the cache visible to other threads."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
-        builder.fence("seq_cst")
-
-    return numba.void(), generate
-
-
-@_instruction
-def _line_of(typing_context: Any, number: Any) -> Any:
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        first = builder.insert_element(_FLOATS(None), arguments[0], ir.IntType(32)(0))
-        return builder.shuffle_vector(first, first, ir.VectorType(ir.IntType(32), _LINE)(None))
-
-    return _LINE_TYPE(numba.float32), generate
-
-
-@_instruction
-def _add_products(typing_context: Any, sums: Any, words: Any, keys: Any) -> Any:
-    """Take the bits of ``sums`` as 8 int64, and add the 16 products of the int32 in ``words`` and ``keys``."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        total, *factors = (builder.bitcast(argument, _PAIRS) for argument in arguments)
-        half = _PAIRS([32] * (_LINE // 2))
-        for halves in (factors, [builder.shl(factor, half) for factor in factors]):
-            total = builder.add(total, builder.mul(*(builder.ashr(each, half) for each in halves)))
-        return builder.bitcast(total, _FLOATS)
-
-    return _LINE_TYPE(sums, words, keys), generate
-
-
-@_instruction
-def _total(typing_context: Any, sums: Any) -> Any:
-    """Return the sum of a line's bits as 8 int64."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        pairs = builder.bitcast(arguments[0], _PAIRS)
-        return reduce(builder.add, [builder.extract_element(pairs, ir.IntType(32)(n)) for n in range(_LINE // 2)])
-
-    return numba.uint64(sums), generate
-
-
-def _define(python_operator: Any, instruction: str) -> None:
-    @_instruction
-    def apply(typing_context: Any, left: Any, right: Any) -> Any:
-        return _LINE_TYPE(left, right), lambda context, builder, _, lines: getattr(builder, instruction)(*lines)
-
-    @overload(python_operator, strict=False)
-    def for_lines(left: Any, right: Any) -> Any:
-        if left != _LINE_TYPE:
-            return None
-        if right == _LINE_TYPE:
-            return lambda left, right: apply(left, right)  # noqa: PLW0108
-        return lambda left, right: apply(left, _line_of(right))
-
-
-_define(operator.add, "fadd")
-_define(operator.sub, "fsub")
-_define(operator.mul, "fmul")
-
-
-@_part
+@kernel_part
 def _until_line(array: Floats) -> int:
     """Return how many numbers come before the first that begins a cache line."""
-    return -int(np.int64(array.ctypes.data)) // 4 % _LINE
+    return -int(np.int64(array.ctypes.data)) // 4 % LINE
 
 
-@_part
+@kernel_part
 def _stream(source: Floats, target: Floats) -> None:
     first = min(_until_line(target), source.size)
-    last = source.size - (source.size - first) % _LINE
+    last = source.size - (source.size - first) % LINE
     for i in range(first):
         target[i] = source[i]
-    for i in range(first, last, _LINE):
-        _store_past_cache(_load(source, i), target, i)
+    for i in range(first, last, LINE):
+        store_past_cache(load(source, i), target, i)
     for i in range(last, source.size):
         target[i] = source[i]
 
 
-@_kernel("void(f4[::1], f4[::1])")
+@kernel("void(f4[::1], f4[::1])")
 def copy(source: Floats, target: Floats) -> None:
     """Copy numbers that will not be read soon."""
     _stream(source, target)
-    _fence()
+    fence()
 
 
 # -- the hash ------------------------------------------------------------------------------------------------------
 
 
-@_part
+@kernel_part
 def _row_key(offset: int) -> np.uint64:
     key = np.int64(np.uint64(offset // ROW + 1) * np.uint64(ROW_KEY_FACTORS[0]))
     key = np.int64(np.uint64(key ^ (key >> 32)) * np.uint64(ROW_KEY_FACTORS[1]))
     return np.uint64(key ^ (key >> 32) | 1)
 
 
-@_kernel("i8(i4[::1], i8)")
+@kernel("i8(i4[::1], i8)")
 def hash_sum(words: Words, start: int) -> int:
     """Return what words add to their tensor's hash (``peer_ckpt/tensor_hash.py``), given the first one's offset."""
     total = np.uint64(0)
@@ -266,7 +137,7 @@ def hash_sum(words: Words, start: int) -> int:
 # -- codecs: the formats of ``diloco/compress.py``, by their bits a number ------------------------------------------
 
 
-@_part
+@kernel_part
 def _largest_bits(values: Floats) -> np.int32:
     """Return the bits of the largest magnitude. Magnitudes are ordered as their bits are, NaN last."""
     words, largest = values.view(np.int32), np.int32(0)
@@ -275,14 +146,14 @@ def _largest_bits(values: Floats) -> np.int32:
     return largest
 
 
-@_part
+@kernel_part
 def _quantized(message: Bytes, bits: int, total: int, start: int) -> tuple[Floats, Bytes]:
     """Return the scales and the integers of a message of ``total`` numbers, from number ``start`` on."""
     scales_end = 4 * -(-total // BLOCK)
     return message[start // BLOCK * 4 : scales_end].view(np.float32), message[scales_end + start * bits // 8 :]
 
 
-@_part
+@kernel_part
 def _encode_row(values: Floats, bits: int, message: Bytes, total: int, start: int, spare: NDArray[np.int8]) -> None:
     if bits == 32:
         _stream(values, message[4 * start :].view(np.float32))
@@ -308,7 +179,7 @@ def _encode_row(values: Floats, bits: int, message: Bytes, total: int, start: in
                 numbers[i] = spare[2 * i] + 8 | spare[2 * i + 1] + 8 << 4
 
 
-@_part
+@kernel_part
 def _add_decoded(
     message: Bytes, bits: int, total: int, start: int, weight: np.float32, sums: Floats, spare: NDArray[np.int8]
 ) -> None:
@@ -332,7 +203,7 @@ def _add_decoded(
                 block[i] += np.float32(rounded[i]) * scale * weight
 
 
-@_kernel("void(f4[::1], f4[::1], f4, f4[::1], f4[::1], i8, u1[::1], i8, i8)")
+@kernel("void(f4[::1], f4[::1], f4, f4[::1], f4[::1], i8, u1[::1], i8, i8)")
 def encode(
     minuend: Floats,
     subtrahend: Floats,
@@ -352,9 +223,9 @@ def encode(
     row, spare, done = np.empty(ROW, np.float32), np.empty(ROW + 1, np.int8), 0
     if bits == 32 and subtrahend.size and not kept.size and not held.size:
         out = message[4 * start :].view(np.float32)
-        done = 0 if _until_line(out) else minuend.size // _LINE * _LINE
-        for i in range(0, done, _LINE):
-            _store_past_cache((_load(minuend, i) - _load(subtrahend, i)) * factor, out, i)
+        done = 0 if _until_line(out) else minuend.size // LINE * LINE
+        for i in range(0, done, LINE):
+            store_past_cache((load(minuend, i) - load(subtrahend, i)) * factor, out, i)
     for at in range(done, minuend.size, ROW):
         left, right, errors = minuend[at : at + ROW], subtrahend[at:], kept[at:]
         values = row[: left.size]
@@ -365,10 +236,10 @@ def encode(
         if held.size:
             _add_decoded(message, bits, total, start + at, np.float32(-1), values, spare)
             _stream(values, held[at:])
-    _fence()
+    fence()
 
 
-@_part
+@kernel_part
 def _sum_row(
     messages: Bytes, weights: Floats, bits: int, total: int, start: int, sums: Floats, spare: NDArray[np.int8]
 ) -> None:
@@ -380,7 +251,7 @@ def _sum_row(
             _add_decoded(messages[member], bits, total, start, weights[member], sums, spare)
 
 
-@_kernel("void(u1[:, ::1], f4[::1], i8, i8, i8, f4[::1])")
+@kernel("void(u1[:, ::1], f4[::1], i8, i8, i8, f4[::1])")
 def weighted_sum(messages: Bytes, weights: Floats, bits: int, total: int, start: int, out: Floats) -> None:
     """Write the weighted sum of messages of ``total`` numbers into ``out``, from number ``start`` on."""
     spare = np.empty(ROW + 1, np.int8)
@@ -391,7 +262,7 @@ def weighted_sum(messages: Bytes, weights: Floats, bits: int, total: int, start:
 # -- the outer step ------------------------------------------------------------------------------------------------
 
 
-@_part
+@kernel_part
 def _stepped(mean: Line, anchor: Line, momentum: Line, settings: Settings) -> tuple[Line, Line]:
     """Return the new anchor and momentum, of a line or of one number."""
     lr, mu, nesterov, decay = settings
@@ -400,7 +271,7 @@ def _stepped(mean: Line, anchor: Line, momentum: Line, settings: Settings) -> tu
     return anchor - (gradient + momentum * mu if nesterov else momentum) * lr, momentum
 
 
-@_kernel(
+@kernel(
     "Tuple((i8, i8, b1))(u1[:, ::1], f4[::1], i8, i8, i8, Tuple((f4, f4, b1, f4)),"
     " f4[::1], f4[::1], f4[::1], f4[::1], i8)"
 )
@@ -432,31 +303,31 @@ def outer_step(
         # An aligned piece ends where a row of the hash does.
         column = (offset + at) % ROW if is_aligned else 0
         size = min(ROW - column, anchor.size - at)
-        in_lines = is_aligned and size % _LINE == 0
+        in_lines = is_aligned and size % LINE == 0
         if in_lines and bits == 32:
             terms, factors, first = messages.view(np.float32), weights, start + at
         else:
             _sum_row(messages, weights, bits, total, start + at, decoded[0, :size], spare)
             terms, factors, first = decoded, one, 0
         if in_lines:
-            anchor_sums = momentum_sums = zeros = _line_of(0)
-            for i in range(0, size, _LINE):
-                mean = _line_of(-0.0)
+            anchor_sums = momentum_sums = zeros = line_of(0)
+            for i in range(0, size, LINE):
+                mean = line_of(-0.0)
                 for member in range(factors.size):
                     if factors[np.uint64(member)] > 0:
-                        mean = mean + _load(terms, member * terms.shape[1] + first + i) * factors[np.uint64(member)]
-                new_anchor, new_momentum = _stepped(mean, _load(anchor, at + i), _load(momentum, at + i), settings)
-                _store(new_anchor, anchor_out, at + i)
+                        mean = mean + load(terms, member * terms.shape[1] + first + i) * factors[np.uint64(member)]
+                new_anchor, new_momentum = _stepped(mean, load(anchor, at + i), load(momentum, at + i), settings)
+                store(new_anchor, anchor_out, at + i)
                 # Two streams past the cache would be slower than one.
-                _store_past_cache(new_momentum, momentum_out, at + i)
-                keys = _load(KEYS, column + i)
-                anchor_sums = _add_products(anchor_sums, new_anchor, keys)
-                momentum_sums = _add_products(momentum_sums, new_momentum, keys)
+                store_past_cache(new_momentum, momentum_out, at + i)
+                keys = load(KEYS, column + i)
+                anchor_sums = add_products(anchor_sums, new_anchor, keys)
+                momentum_sums = add_products(momentum_sums, new_momentum, keys)
                 # It becomes NaN if a number is not finite.
                 zeros = zeros + (new_anchor - new_anchor)
-            anchor_sum += _total(anchor_sums) * _row_key(offset + at)
-            momentum_sum += _total(momentum_sums) * _row_key(offset + at)
-            is_finite &= bool(_total(_add_products(_line_of(0), zeros, zeros)) == 0)
+            anchor_sum += sum_of_pairs(anchor_sums) * _row_key(offset + at)
+            momentum_sum += sum_of_pairs(momentum_sums) * _row_key(offset + at)
+            is_finite &= bool(sum_of_pairs(add_products(line_of(0), zeros, zeros)) == 0)
         else:
             for i in range(at, at + size):
                 anchor_out[i], momentum_out[i] = _stepped(decoded[0, i - at], anchor[i], momentum[i], settings)
@@ -464,11 +335,11 @@ def outer_step(
             momentum_sum += np.uint64(hash_sum(momentum_out[at : at + size].view(np.int32), offset + at))
             is_finite &= bool(_largest_bits(anchor_out[at : at + size]) < _INFINITY)
         at += size
-    _fence()
+    fence()
     return int(np.int64(anchor_sum)), int(np.int64(momentum_sum)), is_finite
 
 
-@_kernel("UniTuple(f8, 2)(f4[::1], f4[::1])", fastmath={"reassoc"})
+@kernel("UniTuple(f8, 2)(f4[::1], f4[::1])", fastmath={"reassoc"})
 def difference_size(minuend: Floats, subtrahend: Floats) -> tuple[float, float]:
     """Return the sum of squares and the largest magnitude of a difference. The sum's bits depend on the processor."""
     squares, largest = 0.0, np.int32(0)

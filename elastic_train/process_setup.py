@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import resource
 import socket
 import stat
 import sys
@@ -135,3 +136,9 @@ def current_folder() -> str:
         return os.getcwd()
     except FileNotFoundError:
         return "/"
+
+
+def raise_open_file_limit() -> None:
+    """Allow as many descriptors as the hard limit does. The usual soft limit is 1024."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

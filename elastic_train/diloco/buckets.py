@@ -97,7 +97,7 @@ def run_stages(
 ) -> None:
     """Pass buckets through the stages, each on its own stream. ``exchange`` runs in this thread.
 
-    A stage ends when its work on the device has. No stage outlives this call.
+    A stage ends when its work on the device has. No thread outlives this call.
     """
     if device.type != "cpu":
         torch.cuda.current_stream(device).synchronize()

@@ -70,7 +70,6 @@ class Float32(Codec):
     """No compression."""
 
     name = "none"
-    kernel_bits = 32
 
     def encoded_size(self, numel: int) -> int:
         return 4 * numel
@@ -84,14 +83,10 @@ class Float32(Codec):
         out.copy_(encoded.view(torch.float32))
 
 
-FLOAT32 = Float32()
-
-
 class Bfloat16(Codec):
     """Two bytes a number, rounded to nearest even; the range of float32."""
 
     name = "bf16"
-    kernel_bits = 16
 
     def encoded_size(self, numel: int) -> int:
         return _aligned(2 * numel)
@@ -114,7 +109,6 @@ class BlockQuantizer(Codec):
 
     def __init__(self, name: str, *, bits: int) -> None:
         self.name = name
-        self.kernel_bits = bits
         self._largest = 2 ** (bits - 1) - 1
         self._per_byte = 8 // bits
         self._values = Scratch(torch.float32)
@@ -177,6 +171,15 @@ class BlockQuantizer(Codec):
         return scales, encoded[start : start - (-numel // self._per_byte)]
 
 
+def _with_kernels(codec: Codec, bits: int) -> Codec:
+    """Mark an object and not its class, whose subclasses may have another format."""
+    codec.kernel_bits = bits
+    return codec
+
+
+FLOAT32 = _with_kernels(Float32(), 32)
+
+
 def make_codec(name: str) -> Codec | None:
     """Return the codec that ``diloco.compression`` names: "bf16", "int8" or "int4"; None for "none".
 
@@ -186,9 +189,10 @@ def make_codec(name: str) -> Codec | None:
     if name == "none":
         return None
     if name == "bf16":
-        return Bfloat16()
+        return _with_kernels(Bfloat16(), 16)
     if name in ("int8", "int4"):
-        return BlockQuantizer(name, bits=int(name[3:]))
+        bits = int(name[3:])
+        return _with_kernels(BlockQuantizer(name, bits=bits), bits)
     raise ValueError(f"unknown compression {name!r}: use none, bf16, int8 or int4")
 
 

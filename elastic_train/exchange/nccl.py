@@ -44,6 +44,10 @@ class NcclCommunicator:
     def run(self, operation: Operation) -> None:
         backend = self._backend
         self._check(backend)
+        if operation.tensor.is_cuda:
+            # After an abort the caller frees them, while the library's kernel may still run.
+            for tensor in (operation.tensor, operation.result):
+                tensor.record_stream(torch.cuda.current_stream())
         work = operation.start(backend, self._setup.backstop)
         # Only the stream waits here.
         work.wait()

@@ -6,7 +6,6 @@ import asyncio
 import importlib.util
 import logging
 import os
-import resource
 import sys
 import threading
 from collections.abc import Callable, Iterable
@@ -28,7 +27,7 @@ from elastic_train.lighthouse.liveness import HEARTBEATS_PER_TIMEOUT
 from elastic_train.lighthouse.members import Membership
 from elastic_train.lighthouse.registry import RegistryServer
 from elastic_train.peer_ckpt.tls import Tls
-from elastic_train.process_setup import redirect_output
+from elastic_train.process_setup import raise_open_file_limit, redirect_output
 
 logger = logging.getLogger(__name__)
 
@@ -115,9 +114,8 @@ class LighthouseServices:
     """What ``LighthouseActor`` runs, with the same arguments and errors."""
 
     def __init__(self, config: RunConfig, token: str, tls: Tls | None, page_token: str = "") -> None:
-        # Each replica takes up to four descriptors, and the usual soft limit is 1024.
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        # Each replica takes up to four descriptors.
+        raise_open_file_limit()
         self._config = config.lighthouse
         self._timeout_ms = config.known_death_ms
         self._grace_s = config.diloco.grace_s

@@ -54,7 +54,8 @@ def _words(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor's bytes as int32 ``[n]``, filled up with zeros. Without a copy, if they are whole words."""
     if not tensor.numel():
         return torch.empty(0, dtype=torch.int32, device=tensor.device)
-    content = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    # A single number is contiguous with any stride.
+    content = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
     if content.numel() % 4 or content.storage_offset() % 4:
         content = torch.cat([content, content.new_zeros(-content.numel() % 4)])
     return content.view(torch.int32)

@@ -6,6 +6,7 @@ import os
 
 from elastic_train import titan_fixes
 from elastic_train.config import ConfigError
+from elastic_train.process_setup import raise_open_file_limit
 from elastic_train.replica.checkpoint.writer import warn_of_little_room
 from elastic_train.replica.incarnation_spec import Incarnation
 from elastic_train.replica.trainer_state import RankTrainer
@@ -21,7 +22,9 @@ _AUTO_IS_GLOO = (
 
 
 def set_environment(incarnation: Incarnation) -> None:
-    """Set the variables that torchtitan and NCCL read, unless the user has."""
+    """Set the variables that torchtitan and NCCL read, unless the user has, and the limit of open files."""
+    # Each group, also a prepared one, has connections to every peer. A planner's stores have one from every rank.
+    raise_open_file_limit()
     config = incarnation.config
     if config.diloco.backend == "nccl":
         # NCCL would connect replicas of one host by shared memory, which a death leaves broken.

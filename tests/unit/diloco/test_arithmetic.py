@@ -83,6 +83,23 @@ def test_kernels_and_torch_give_the_same_bits(name, numel, seed, scale, weights,
     assert fused[3] == plain[3]
 
 
+@pytest.mark.parametrize("name", CODECS)
+@given(numel=st.integers(1, 4200), shift=st.sampled_from([0, 1, 16]))
+def test_kernels_write_nothing_beside_their_tensors(name, numel, shift):
+    codec, (anchor, momentum, parameters) = with_kernels(name), numbers(3, numel, 0)
+    room, words = torch.full((4, 4400), 7.0), codec.encoded_size(numel) // 4
+    inside = [row[16 + shift :][:size] for row, size in zip(room, (words, numel, numel, numel), strict=True)]
+    message = inside[0].view(torch.uint8)
+
+    encode(codec, [Difference(anchor, parameters)], message, held=None if name == "none" else inside[1])
+    before, after = OuterState(anchor=anchor, momentum=momentum), OuterState(anchor=inside[2], momentum=inside[3])
+    outer_step(OUTER, [WeightedSum(codec, message[None], [1.0], numel)], before, after, 0)
+
+    for tensor in inside:
+        tensor.fill_(7.0)
+    assert (room == 7).all()
+
+
 def test_every_operation_rounds_by_itself():
     values, single = numbers(6, 5000, 1), np.float32
     anchor, momentum, first, _, second, kept = values.numpy()
@@ -142,6 +159,18 @@ def test_the_probe_notices_subnormal_numbers_that_are_flushed(request):
     request.addfinalizer(lambda: torch.set_flush_denormal(False))
     assert torch.set_flush_denormal(True)
     assert probe(CPU) != PROBE
+
+
+def test_unlike_processors_and_releases_share_no_cache_file(tmp_path):
+    source = "from elastic_train.kernel_compiler import kernel\nprint(kernel('i8()')(lambda: {})())"
+
+    def run(number, **settings):
+        (tmp_path / "tiny.py").write_text(source.format(number))
+        environment = os.environ | settings | {"NUMBA_CACHE_DIR": str(tmp_path / "cache")}
+        ran = subprocess.run([sys.executable, tmp_path / "tiny.py"], env=environment, capture_output=True, check=True)
+        return int(ran.stdout), len(list(tmp_path.glob("cache/**/*.nbi")))
+
+    assert [run(1), run(1), run(1, NUMBA_CPU_NAME="generic"), run(2)] == [(1, 1), (1, 1), (1, 2), (2, 3)]
 
 
 def test_kernels_for_the_oldest_processor_give_the_same_probe_without_a_cache(tmp_path):

@@ -168,8 +168,6 @@ def test_weight_zero_keeps_anything_out(joined: Members, codec: str, poison: flo
 
 def test_weight_zero_is_not_even_looked_at(two: Members) -> None:
     class Garbage(Bfloat16):
-        kernel_bits = None
-
         def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
             super().encode(torch.full_like(values, float("nan")), out)
 
@@ -350,6 +348,17 @@ def test_a_peer_that_is_gone_is_a_wire_error(codec: str) -> None:
             joined.wires[rank].abort()
 
         joined.each(act)
+
+
+def test_a_codec_that_extends_ours_is_not_bypassed_by_a_kernel(peers: Members) -> None:
+    class Signs(Bfloat16):
+        def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
+            super().encode(values.sign(), out)
+
+    buckets, weights = [torch.full((300,), 7.0) for _ in peers.wires], some_weights(peers.world)
+    peers.each(lambda rank: reduce_in_place(Reducer(peers.wires[rank], Signs()), buckets[rank], weights))
+
+    assert torch.equal(the_same(buckets), torch.ones(300))
 
 
 def test_weights_must_be_those_of_the_members(two: Members) -> None:

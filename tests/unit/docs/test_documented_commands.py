@@ -43,9 +43,13 @@ def test_elastic_train_knows_what_is_shown():
 
 def test_scripts_that_are_shown_are_there():
     names = {words[0] for _, words in shown("python -m")}
-    names |= set(re.findall(r"`python -m (scripts\.\w+)", "".join(page.read_text() for page in PAGES)))
+    names |= set(re.findall(r"`python -m (scripts(?:\.\w+)+)", "".join(page.read_text() for page in PAGES)))
     assert len(names) > 10
-    missing = [name for name in names if not Path(ROOT, *name.split(".")).with_suffix(".py").exists()]
+    missing = [
+        name
+        for name in names
+        if not any(Path(ROOT, name.replace(".", "/") + end).exists() for end in (".py", "/__main__.py"))
+    ]
     assert missing == []
 
 

@@ -53,6 +53,10 @@ def test_flipped_bits_and_swapped_numbers_change_the_hash():
     assert len({int(hash_sum(each)) for each in (values, *changed)}) == 7
 
 
+def test_a_single_number_may_have_any_stride():
+    assert hash_sum(torch.ones(4)[::4]) == hash_sum(torch.ones(1))
+
+
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.uint8, torch.float64])
 @pytest.mark.parametrize("numel", [1, 6, 7])
 def test_a_view_of_any_type_and_offset_has_the_hash_of_its_copy(dtype, numel):
