@@ -35,7 +35,8 @@ _RETRY_S = 30.0
 _SETTLE_S = 3.0
 
 _MAY_BE_THE_CACHE = frozenset({"exception", "device_error", "non_finite", "hang", "proc_exit", "signal"})
-"""Causes of a failure before the first step after which the replica's archives are discarded."""
+"""Causes of a failure before the first step after which the replica starts without archives."""
+_FROM_OUTSIDE = frozenset({"SIGKILL", "SIGTERM"})
 
 
 class CompileStore:
@@ -54,7 +55,9 @@ class CompileStore:
         self._untried: dict[int, set[str]] = {}
         """By slot: the archives of an incarnation that has not made a step yet."""
         self._suspects: set[int] = set()
-        """Slots whose hosts must discard their archives."""
+        """Slots whose next start is without archives."""
+        self._proven: set[str] = set()
+        """The archives with which a rank has made a step. No failure drops them."""
         self._announced = asyncio.Queue[tuple[ReplicaActorHandle, str, int]]()
         self._changed = asyncio.Queue[str]()
         self._unwritten: set[str] = set()
@@ -81,15 +84,18 @@ class CompileStore:
         await cancel_all([*self._tasks, *self._earlier.values()])
 
     async def _supply(self, slot: int, host: ReplicaActorHandle, discard: bool) -> None:
+        untried = self._untried.setdefault(slot, set())
         try:
             async with asyncio.timeout(_SUPPLY_S):
                 serials = await host.ask_soon(host.actor.compile_archives, discard)
                 self._hosts |= {(slot, name): host for name in serials}
-                self._untried[slot] |= {name for name, serial in serials.items() if serial}
+                if discard:
+                    return
+                untried |= {name for name, serial in serials.items() if serial}
                 await asyncio.gather(*map(self._inherit, serials))
                 for name, serial in serials.items():
                     if (archive := self._use(name)) is not None and archive.serial > serial:
-                        self._untried[slot].add(name)
+                        untried.add(name)
                         await _send(host, archive)
         except (ReplicaActorLost, TimeoutError) as error:
             logger.warning("%s has not got its compile archives: %r", host.host_name, error)
@@ -97,16 +103,18 @@ class CompileStore:
     def _apply(self, event: Record) -> None:
         slot = event.get("replica", -1)
         if event["event"] == "compiled" and (host := self._hosts.get((slot, event.get("archive", "")))):
+            # A rank packs only after a step.
+            self._proven.add(event["archive"])
             self._announced.put_nowait((host, event["archive"], event["serial"]))
         elif event["event"] == "first_step":
-            self._untried.pop(slot, None)
+            self._proven |= self._untried.pop(slot, set())
         elif event["event"] == "failure_detected":
             untried = self._untried.pop(slot, None)
             # A checksum does not show that the code in an archive runs on this host.
-            if untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") != "SIGKILL":
-                logger.warning("replica %d failed before its first step, so its compile archives are discarded", slot)
+            if untried and event["cause"] in _MAY_BE_THE_CACHE and event.get("signal") not in _FROM_OUTSIDE:
+                logger.warning("replica %d failed before its first step, so it starts without compile archives", slot)
                 self._suspects.add(slot)
-                for name in untried:
+                for name in untried - self._proven:
                     self._drop(name)
 
     def _use(self, name: str) -> Archive | None:

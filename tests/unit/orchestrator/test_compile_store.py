@@ -125,12 +125,15 @@ def test_a_lost_host_and_a_damaged_archive_leave_the_last_one(tmp_path: Path) ->
     [
         ({"cause": "signal", "signal": "SIGILL"}, False, False),
         ({"cause": "exception"}, False, False),
+        ({"cause": "device_error"}, False, False),
+        ({"cause": "hang"}, False, False),
         ({"cause": "exception"}, True, True),
+        ({"cause": "signal", "signal": "SIGTERM"}, False, True),
         ({"cause": "signal", "signal": "SIGKILL"}, False, True),
         ({"cause": "heal_failed"}, False, True),
     ],
 )
-def test_an_archive_is_discarded_if_it_may_have_ended_a_rank(
+def test_an_archive_is_withheld_from_one_start_if_it_may_have_ended_a_rank(
     tmp_path: Path, failure: dict[str, str], has_stepped: bool, is_kept: bool
 ) -> None:
     async def scene() -> None:
@@ -143,7 +146,28 @@ def test_an_archive_is_discarded_if_it_may_have_ended_a_rank(
         await run.start(1, on=host)
         await run.store.settle()
 
-        assert (host.serial, run.stored) == ((5, {A: 5}) if is_kept else (0, {}))
+        assert (host.serial, run.stored) == (5 if is_kept else 0, {A: 5})
+        assert (await run.start(2)).serial == (await run.start(1, on=host)).serial == 5
+
+    play(scene)
+
+
+@pytest.mark.parametrize("is_proven", [False, True])
+def test_an_earlier_runs_archive_is_dropped_only_if_no_rank_has_trained_with_it(
+    tmp_path: Path, is_proven: bool
+) -> None:
+    async def scene() -> None:
+        before = Run(tmp_path / "before")
+        await before.compile(0, await before.start(0), 4)
+        run = Run(tmp_path / "after", before.folder.path / "checkpoint" / "step-5")
+        for slot in (0, 1):
+            await run.start(slot)
+        if is_proven:
+            run.log.emit("first_step", replica=0)
+        run.log.emit("failure_detected", replica=1, cause="device_error")
+        await run.store.settle()
+
+        assert ((await run.start(2)).serial, run.stored) == ((4, {A: 4}) if is_proven else (0, {}))
 
     play(scene)
 
