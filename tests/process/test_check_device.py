@@ -101,7 +101,7 @@ def test_a_crash_and_a_hang_stop_no_other_check(tmp_path: Path, monkeypatch: pyt
     assert crashed["error"] == "rank 0: it ended with signal 6 (Aborted)"
     assert crashed["logs"] == {"rank_0.log": ["the last words, with (hidden)"]}
     assert hung["error"] == "rank 0: it did not end within 5 s (2 of 2 ranks failed)"
-    assert "host memory" in last["skipped"]
+    assert "host memory" in last["error"]
 
 
 @pytest.mark.gpu

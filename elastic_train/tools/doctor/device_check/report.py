@@ -29,7 +29,7 @@ _MOST_LOGS = 9
 """The console and the ranks of one host."""
 _DRIVERS = (Path("/proc/driver/nvidia/version"), Path("/sys/module/amdgpu/version"))
 _OF_LIBRARIES = re.compile(r"(NCCL|RCCL|GLOO|CUDA|HIP|HSA|ROCR|PYTORCH|TORCH|TORCHINDUCTOR|OMP)_\w+")
-_SECRET_NAME = re.compile("TOKEN(?!IZER)|SECRET|PASSW|CREDENTIAL|AUTH|KEY|COOKIE", re.IGNORECASE)
+_SECRET_NAME = re.compile("TOKEN(?!IZER)|SECRET|PASS|CREDENTIAL|AUTH|KEY|COOKIE", re.IGNORECASE)
 _SHORTEST_SECRET = 6
 """Hiding every "1" or "true" would leave no log."""
 _LABELLED_SECRET = re.compile(r"(\b(?:token|secret|password)['\"]?\s*[=:]\s*['\"]?|\bBearer )[^\s'\",]+", re.IGNORECASE)

@@ -22,7 +22,12 @@ from elastic_train.run_log import RunLog
 from elastic_train.run_state import RunState
 from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, DeviceTrial, Figures, exit_text
-from elastic_train.tools.doctor.device_check.trial_configs import SURVIVAL_REPLICAS, model_config, survival_config
+from elastic_train.tools.doctor.device_check.trial_configs import (
+    SURVIVAL_REPLICAS,
+    model_config,
+    survival_config,
+    with_replicas,
+)
 from elastic_train.tools.planning.memory import memory_of, needed_on_host
 
 POINTS = ("reduce", "quorum", "step")
@@ -105,19 +110,16 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
         raise CheckFailed(
             f"{setting_text(given, key)} asks for accelerators, and torch sees none: check on a host of the run"
         )
-    config = model_config(given, accelerators)
+    filled = model_config(given, accelerators)
+    config = within_host_memory(filled, given, accelerated=bool(accelerators))
     replicas, procs = config.orchestrator.replicas, config.orchestrator.procs_per_replica
-    needed, has = needed_on_host(config, accelerated=bool(accelerators)), usable_memory()
-    if needed > has.total:
-        raise CheckSkipped(
-            f"its {replicas * procs} ranks need about {size(needed)} of host memory, and {has.owner} has "
-            f"{size(has.total)}: give a smaller model by flags"
-        )
     memory = memory_of(config, accelerated=bool(accelerators))
     estimate = memory.on_device + (0 if accelerators else memory.on_host)
     trial.figures |= {"replicas": replicas, "procs_per_replica": procs, "estimate_bytes": estimate}
     trial.figures["settings"] = changed(config)
     warnings = trial.figures["warnings"] = []
+    if replicas < filled.orchestrator.replicas:
+        warnings.append(f"the host's memory holds only {replicas} of {filled.orchestrator.replicas} replicas")
     if procs < given.orchestrator.procs_per_replica:
         warnings.append(
             f"a replica has {given.orchestrator.procs_per_replica} ranks, so this tried {procs} with "
@@ -138,6 +140,25 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
     }
     if peak > estimate:
         warnings.append(f"a rank took {size(peak)}, more than the dry run's estimate of {size(estimate)}")
+
+
+def within_host_memory(tried: RunConfig, given: RunConfig, *, accelerated: bool) -> RunConfig:
+    """Return ``tried`` with as many of its replicas as the host's memory holds.
+
+    Raises:
+        CheckFailed: it does not hold one replica of ``given``.
+        CheckSkipped: it does not hold one that was reduced, which says little about the real one.
+    """
+    has, procs = usable_memory(), tried.orchestrator.procs_per_replica
+    for replicas in range(tried.orchestrator.replicas, 0, -1):
+        config = with_replicas(tried, replicas)
+        if (needed := needed_on_host(config, accelerated=accelerated)) <= has.total:
+            return config
+    verdict = CheckSkipped if procs < given.orchestrator.procs_per_replica else CheckFailed
+    raise verdict(
+        f"one replica of {procs} ranks needs about {size(needed)} of host memory, and {has.owner} has "
+        f"{size(has.total)}: use a host with more, or give a smaller model by flags"
+    )
 
 
 def _beside_tensors(steps: Sequence[Record]) -> int:

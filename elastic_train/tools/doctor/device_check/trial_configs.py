@@ -56,9 +56,7 @@ def model_config(config: RunConfig, accelerators: int) -> RunConfig:
         ranks = candidate.orchestrator.procs_per_replica
         replicas = accelerators // ranks if accelerators else min(2, config.orchestrator.replicas)
         filled = replace(
-            candidate,
-            orchestrator=replace(candidate.orchestrator, replicas=replicas),
-            lighthouse=replace(candidate.lighthouse, min_replicas=replicas),
+            with_replicas(candidate, replicas),
             training=replace(candidate.training, global_batch_size=_batch(config, candidate)),
         )
         if not (found := check(filled)):
@@ -67,6 +65,15 @@ def model_config(config: RunConfig, accelerators: int) -> RunConfig:
     raise CheckSkipped(
         f"a replica of {procs} ranks does not fit {accelerators} accelerators, also not with fewer ranks "
         f"({problems[0].text}): give a smaller layout by flags"
+    )
+
+
+def with_replicas(config: RunConfig, replicas: int) -> RunConfig:
+    """Return the config with that many replicas, all of which a sync needs."""
+    return replace(
+        config,
+        orchestrator=replace(config.orchestrator, replicas=replicas),
+        lighthouse=replace(config.lighthouse, min_replicas=replicas),
     )
 
 

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from elastic_train.config import RunConfig, load_config, to_toml
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model_schema import shape_of
-from elastic_train.tools.doctor.device_check import stages
+from elastic_train.tools.doctor.device_check import runs, stages
 from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped
-from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config
-from elastic_train.tools.planning.memory import share_of
+from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config, with_replicas
+from elastic_train.tools.planning.memory import needed_on_host, share_of
 from tests.support.mutations import fuzz
 
 CONFIGS = Path(__file__).parents[4] / "configs"
@@ -78,6 +78,23 @@ def test_a_replica_of_several_hosts_loses_ranks_and_layers_in_proportion() -> No
         model_config(config, 2)
 
 
+def test_a_host_with_little_memory_tries_fewer_replicas_and_fails_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = loaded("llama3_8b", orchestrator__procs_per_replica="2")
+    filled, host = model_config(config, 8), SimpleNamespace(total=0, owner="this machine")
+    monkeypatch.setattr(runs, "usable_memory", lambda: host)
+
+    for replicas in (4, 3, 1):
+        host.total = needed_on_host(with_replicas(filled, replicas), accelerated=True)
+        tried = runs.within_host_memory(filled, config, accelerated=True)
+        assert tried.orchestrator.replicas == tried.lighthouse.min_replicas == replicas
+    host.total -= 1
+    with pytest.raises(CheckFailed, match="one replica of 2 ranks needs"):
+        runs.within_host_memory(filled, config, accelerated=True)
+    host.total = 1
+    with pytest.raises(CheckSkipped, match="host memory"):
+        runs.within_host_memory(model_config(config, 1), config, accelerated=True)
+
+
 @pytest.mark.parametrize(("accelerators", "ranks"), [(0, 1), (2, 1), (8, 2)])
 def test_three_replicas_share_out_the_accelerators(accelerators: int, ranks: int, tmp_path: Path) -> None:
     assert reloaded(survival_config("nccl", accelerators), tmp_path).orchestrator.procs_per_replica == ranks
@@ -104,6 +121,11 @@ def test_a_report_has_the_libraries_variables_and_no_secret(tmp_path: Path) -> N
         "missing": [],
     }
     assert (content["failed"], content["complete"]) == (["model"], False)
+
+
+@pytest.mark.parametrize("name", ["TORCH_HUB_PASS", "NCCL_PASSPHRASE", "CUDA_PASSWD", "db_pass"])
+def test_a_password_is_hidden_whatever_its_variable_begins_with(tmp_path: Path, name: str) -> None:
+    assert "letmein" not in json.dumps(reported(tmp_path, "sent letmein", {name: "letmein"}))
 
 
 @fuzz(30)
