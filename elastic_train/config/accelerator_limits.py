@@ -6,8 +6,7 @@ and for any config on a machine that has some.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from elastic_train.config.errors import EnvironmentProblem
@@ -22,8 +21,6 @@ _ROW_MULTIPLE = 8
 _MOST_EXPERTS = 1023
 """Of one rank: the grouped matmul prepares them in one block of threads."""
 _FLEX_COMPILERS = ("inductor", "aot_eager")
-_CUDA_WITHOUT_RECONFIGURE = re.compile(r"2\.13\.\d+(\+cu\d+)?")
-"""PyPI's build, which names no platform, is for CUDA."""
 
 
 def asks_for_accelerators(config: RunConfig) -> str:
@@ -56,8 +53,8 @@ def refused_by_accelerators(config: RunConfig) -> Iterator[Problem]:
         )
 
 
-def check_shared_torch(config: RunConfig, version: str) -> None:
-    """Check this environment's torch, if SLURM's hosts will train with it.
+def check_shared_torch(config: RunConfig, version: str, requirements: Iterable[str]) -> None:
+    """Check this environment's torch, if SLURM's hosts will train with it. Its metadata has the two arguments.
 
     Raises:
         EnvironmentProblem: their ranks would refuse to start.
@@ -71,7 +68,10 @@ def check_shared_torch(config: RunConfig, version: str) -> None:
         raise EnvironmentProblem(
             f"{setting_text(config, key)} asks for accelerators, but {here}: install a build for them, {other}"
         )
-    if config.diloco.backend == "nccl" and _CUDA_WITHOUT_RECONFIGURE.fullmatch(version):
+    # PyPI's build for CUDA names no platform, and neither do some builds for ROCm.
+    platform = version.partition("+")[2]
+    is_cuda = platform.startswith("cu") if platform else any(each.startswith("nvidia-") for each in requirements)
+    if config.diloco.backend == "nccl" and is_cuda and version.startswith("2.13."):
         raise EnvironmentProblem(
             f'diloco.backend = "nccl" needs torch 2.14 or newer with CUDA, but {here}: install that, use "gloo", '
             f"{other}"

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from importlib.metadata import version
+from importlib.metadata import requires, version
 from pathlib import Path
 
 from elastic_train.config import RunConfig
@@ -80,7 +80,7 @@ def check_scheduler(config: RunConfig) -> None:
     match config.scheduler.kind:
         case "slurm":
             slurm_commands.check()
-            check_shared_torch(config, version("torch"))
+            check_shared_torch(config, version("torch"), requires("torch") or ())
         case "kubernetes":
             from elastic_train.orchestrator.scheduler.kubernetes import KubernetesQueue
 

@@ -12,6 +12,7 @@ from elastic_train.config.parallelism import lacking
 CONFIGS = Path(__file__).parents[3] / "configs"
 EXPERTS = {"model.name": "qwen3", "model.flavor": "tiny_moe"}
 TENSOR = {"orchestrator.procs_per_replica": "2", "parallelism.tensor_parallel_degree": "2"}
+OF_PYPI = ["filelock", 'nvidia-nccl-cu13; platform_system == "Linux"']
 SLURM = {"scheduler.kind": "slurm", "scheduler.slurm.gpus_per_node": "1"}
 ASYNCHRONOUS = TENSOR | {"parallelism.enable_async_tensor_parallel": "true", "compile.enable": "true"}
 
@@ -85,6 +86,14 @@ def test_the_torch_that_slurms_hosts_share_must_fit(flags: dict[str, str], versi
     config = loaded(flags)
     if reason:
         with pytest.raises(EnvironmentProblem, match=reason):
-            check_shared_torch(config, version)
+            check_shared_torch(config, version, OF_PYPI)
     else:
-        check_shared_torch(config, version)
+        check_shared_torch(config, version, OF_PYPI)
+
+
+def test_a_torch_that_names_no_platform_is_for_cuda_only_if_it_needs_nvidias_packages() -> None:
+    config = loaded(SLURM | {"diloco.backend": "nccl"})
+
+    check_shared_torch(config, "2.13.0", ["filelock", "triton-rocm"])
+    with pytest.raises(EnvironmentProblem, match=r"needs torch 2\.14"):
+        check_shared_torch(config, "2.13.0+cu130", [])
