@@ -125,8 +125,8 @@ class Healer:
                 if (newer := self.find_donors(offer.outer_step + 1, None)) is not None:
                     return self._heal(newer)
                 logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
-            if confirmer == _NO_SLOT or not self._stage_outer(remains, offer):
-                remains = self._remains = None
+            elif not self._stage_outer(remains, offer):
+                confirmer = _NO_SLOT
         if remains is None:
             if (fetched := self._fetch(offer, [INNER, OUTER])) is None:
                 return None

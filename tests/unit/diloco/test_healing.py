@@ -746,7 +746,9 @@ def test_any_doubt_about_it_means_the_network_for_all_ranks(left: Left, why: str
         moved = torch.equal(replica.rank.moment, torch.full((4,), 100.0 * (rank + 1) + 1))
         return moved, replica.market.fetched, replica.sync_events.sources
 
-    assert each(2, act) == [(True, [DONOR], [StateSource.PEERS])] * 2
+    # Sound moments stay, whatever becomes of the outer state.
+    are_fetched = why in ("one rank has none", "a moment", "index")
+    assert each(2, act) == [(are_fetched, [DONOR], [StateSource.PEERS])] * 2
 
 
 def test_memory_is_looked_at_once(left: Left) -> None:

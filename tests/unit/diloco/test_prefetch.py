@@ -267,11 +267,11 @@ def test_the_moments_outlast_a_failed_fetch_of_the_rest(joiner: Joiner) -> None:
     assert joiner.heal() == [(3, OUTER), (3, OUTER)]
 
 
-def test_a_state_that_no_donor_confirms_is_not_loaded(joiner: Joiner) -> None:
+def test_an_outer_state_that_no_donor_confirms_is_fetched_again(joiner: Joiner) -> None:
     joiner.prefetch()
     joiner.now.clear()
 
-    assert joiner.heal() == [(FIRST, INNER, OUTER)]
+    assert joiner.heal() == [(FIRST, OUTER)]
 
 
 @pytest.mark.parametrize("section", [INNER, OUTER])
@@ -328,7 +328,8 @@ def test_all_ranks_use_their_prefetch_or_none_does(why: str) -> None:
             older = Snapshot({**moments.snapshot.header, "outer_step": FIRST - 1}, moments.snapshot.sections)
             memory.keep(replace(remains, moments=replace(moments, snapshot=older)).to_snapshot())
 
-    assert each(2, lambda rank: joiners[rank].heal()) == [[] if why == "sound" else [(FIRST, INNER, OUTER)]] * 2
+    fetched = {"sound": [], "an anchor": [(FIRST, OUTER)]}.get(why, [(FIRST, INNER, OUTER)])
+    assert each(2, lambda rank: joiners[rank].heal()) == [fetched] * 2
     for joiner in joiners:
         os.close(joiner.file)
 
