@@ -1,14 +1,19 @@
 """A joiner fetches its state while it builds, on the simulated device. A stopped rank stands for a long build."""
 
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import psutil
 import pytest
 
+from elastic_train.diloco.publisher import INNER, OUTER
 from elastic_train.events import Record
+from elastic_train.orchestrator.control_socket import send_request
+from elastic_train.peer_ckpt.shared_memory import HEAD_BYTES, Index, IndexDamaged, read_index, write_index
 from elastic_train.replica.prefetch_process import NAME
 from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.simulated_device.machine import SimulatedMachine
@@ -29,11 +34,16 @@ def of(run: LaunchedRun, incarnation: int, *names: str) -> list[Record]:
 
 
 @contextmanager
-def long_build(run: LaunchedRun, incarnation: int) -> Iterator[psutil.Process]:
-    """Kill replica 1, and hold up rank 1 of that next incarnation in its build. Yield the rank's prefetch."""
+def long_build(run: LaunchedRun, incarnation: int, fault: str = "") -> Iterator[psutil.Process]:
+    """End replica 1 by a kill or a fault, and hold up rank 1 of that next incarnation. Yield the rank's prefetch."""
     run.wait_until(lambda: all(of(run, incarnation - 1, name) for name in ("standby_ready", "sync_committed")), END_S)
     rank = psutil.Process(of(run, incarnation - 1, "standby_started")[-1]["pids"][1])
-    psutil.Process(of(run, incarnation - 1, "procs_started")[-1]["pids"][0]).kill()
+    if fault:
+        assert send_request(run.run_dir, {"op": "inject", "replica": 1, "rank": 0, "kind": fault, "point": "step"})[
+            "ok"
+        ]
+    else:
+        psutil.Process(of(run, incarnation - 1, "procs_started")[-1]["pids"][0]).kill()
     prefetch, end = None, time.monotonic() + END_S
     while prefetch is None and time.monotonic() < end:
         with suppress(psutil.NoSuchProcess):
@@ -73,3 +83,53 @@ def test_a_joiner_follows_its_donor_while_it_builds_and_comes_back_without_that_
     assert len(named(run, "failure_detected")) == 2
     check_the_states(run)
     assert checked(run)[1]["failed"] == []
+
+
+def memory_file_of(process: psutil.Process) -> Path | None:
+    for link in Path(f"/proc/{process.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "elastic_train rank" in os.readlink(link) and link.stat().st_size > HEAD_BYTES:
+                return link
+    return None
+
+
+def next_index(run: LaunchedRun, file: int, where: Callable[[Index], bool]) -> Index:
+    found: list[Index] = []
+
+    def is_there() -> bool:
+        with suppress(IndexDamaged):
+            if (index := read_index(file)) is not None and OUTER in index.sections and where(index):
+                found.append(index)
+        return bool(found)
+
+    run.wait_until(is_there, END_S)
+    return found[0]
+
+
+def anchor_at(index: Index) -> int:
+    return index.sections[OUTER]["0.anchor"][1]
+
+
+@pytest.mark.timeout(3 * END_S)
+def test_a_joiner_loads_what_the_prefetch_brought_and_trains_in_that_memory(
+    launch: Launch, simulated: Callable[[], SimulatedMachine], request: pytest.FixtureRequest
+) -> None:
+    # The donor cannot commit alone, so what was fetched stays current.
+    run = launch("llama3_tiny.toml", *FLAGS, "--lighthouse.min_replicas", "2", machine=simulated(), standby=True)
+
+    # After an exception the replica's own state is not used.
+    with long_build(run, 1, "exception") as prefetch:
+        run.wait_until(lambda: memory_file_of(prefetch) is not None, END_S)
+        file = os.open(str(memory_file_of(prefetch)), os.O_RDWR)
+        request.addfinalizer(lambda: os.close(file))
+        fetched = next_index(run, file, lambda index: "parts" in index.header)
+        # A second transfer would bring the same bytes. So mark these, by durations that heal_finished adds up.
+        fetched.header["parts"][INNER]["duration_s"] = 1000
+        fetched.header["parts"][OUTER]["duration_s"] = 2000
+        write_index(file, fetched)
+    # The committed state and the candidate change places at each commit.
+    one = anchor_at(next_index(run, file, lambda index: "parts" not in index.header))
+    other = anchor_at(next_index(run, file, lambda index: anchor_at(index) != one))
+
+    (heal,) = of(run, 1, "heal_finished")
+    assert (heal["source"], heal["duration_s"] // 1000, anchor_at(fetched) in (one, other)) == ("peers", 3, True)
