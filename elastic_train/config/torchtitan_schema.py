@@ -343,7 +343,8 @@ class CommConfig:
     """Communication between the ranks of one replica."""
 
     init_timeout_seconds: PositiveInt = 300
-    """Timeout of one collective until the first inner step is done."""
+    """Timeout of one collective until the first inner step is done. With compile.enable or on an accelerator it is at
+    least a minute more than recovery.first_step_hang_timeout_s, as ranks wait for one that compiles."""
 
     train_timeout_seconds: PositiveInt = 100
     """Timeout of one collective after the first inner step."""

@@ -111,7 +111,7 @@ class ElasticTrainer(Trainer):
             first=incarnation.resume.facts.outer_step if incarnation.resume else 0,
             first_step=incarnation.resume.facts.step if incarnation.resume else 0,
         )
-        self.control = ReplicaGroup(config.comm.init_timeout_seconds)
+        self.control = ReplicaGroup(self.config.comm.init_timeout_seconds)
         self.rank = self.control.rank
         self.sync_events = SyncEvents(events, self.control)
         self.metrics_processor.note = lambda text: events.emit("note", text=text)

@@ -21,7 +21,7 @@ from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
 from elastic_train.config import ActivationCheckpointConfig, ConfigError, RunConfig
-from elastic_train.config.derived import loss_chunks
+from elastic_train.config.derived import init_timeout_s, loss_chunks
 from elastic_train.config.model_schema import shape_of
 from elastic_train.config.optimizer_checks import rounds_stochastically
 from elastic_train.config.parallelism import lacking, schedule_name, stages
@@ -110,7 +110,8 @@ def translate(
             enable_async_tensor_parallel=parallelism.enable_async_tensor_parallel,
         ),
         comm=CommConfig(
-            **_fields(config.comm, without=("trace_buf_size", "save_traces_folder")),
+            **_fields(config.comm, without=("init_timeout_seconds", "trace_buf_size", "save_traces_folder")),
+            init_timeout_seconds=init_timeout_s(config, accelerated=not on_cpu),
             save_traces_folder=f"{config.comm.save_traces_folder}/replica_{slot}",
             trace_buf_size=0 if on_cpu else config.comm.trace_buf_size,
         ),

@@ -26,6 +26,7 @@ from elastic_train.config import (
     OrchestratorConfig,
     ParallelismConfig,
     ProfilingConfig,
+    RecoveryConfig,
     RunConfig,
     TrainingConfig,
     ValidationConfig,
@@ -237,6 +238,16 @@ def test_timeouts_inside_a_replica() -> None:
 
     assert (made.init_timeout_seconds, made.train_timeout_seconds) == (33, 22)
     assert made.save_traces_folder == "flights/replica_2"
+
+
+@pytest.mark.parametrize(("device", "is_compiled"), [("cuda", False), ("cpu", True)])
+def test_ranks_outwait_one_that_compiles(monkeypatch: pytest.MonkeyPatch, device: str, is_compiled: bool) -> None:
+    monkeypatch.setattr(titan_fixes, "DEVICE", Device(device))
+    compiler, patient = CompileConfig(enable=is_compiled), RecoveryConfig(first_step_hang_timeout_s=899.5)
+
+    assert titan(compile=compiler).comm.init_timeout_seconds == 660
+    assert titan(compile=compiler, recovery=patient).comm.init_timeout_seconds == 960
+    assert titan(compile=compiler, comm=CommConfig(init_timeout_seconds=2000)).comm.init_timeout_seconds == 2000
 
 
 def test_debugging() -> None:
