@@ -28,6 +28,8 @@ def compilations(run: LaunchedRun, incarnation: int) -> list[Record]:
 @pytest.mark.timeout(3 * END_S)
 def test_a_resumed_run_and_its_joiner_compile_nothing_anew(launch: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCH_LOGS", "torch._functorch._aot_autograd.autograd_cache")
+    # Kernels for a CPU depend on the threads, of which one replica would get more than two.
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
     first = launch("llama3_tiny.toml", *COMPILED, "--orchestrator.replicas", "1", name="first")
     (cold,) = compilations(first, 0)
     # Its replicas have empty folders, as on new hosts.

@@ -755,6 +755,10 @@ def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int,
         peer.train(1.0, steps=config.sync_every, seconds=1e3)
         peer.sync()
         peer.train(1.0, steps=peers_steps, seconds=1e3)
+        # A snapshot is published in the background. With the one before, the joiner would be behind.
+        peers = joiner.engine._peers
+        wait_until(lambda: (offer := peers.offer(0)) is not None and offer.outer_step == 1)
+        wait_until(lambda: peers.time_to_sync(1, of_voter=False)[1] > 0)
         run.lighthouse.expect(0, 1)
         joiner.engine.join()
         joiner.engine.settled()
