@@ -112,6 +112,8 @@ def bench_sync(
     """
     if 0 < long_syncs <= _LONG_FIRST or (only_long and not long_syncs):
         raise click.UsageError(f"--long_syncs must be more than {_LONG_FIRST}")
+    # torchft reads it on import, and would log every quorum.
+    os.environ.setdefault("RUST_LOG", "error")
     from scripts.benchmarks.sync_replica import ReplicaFailed
 
     figures: dict[str, Any] = {

@@ -86,13 +86,13 @@ class Rates:
 
 
 MEASURED = Rates(
-    pseudo_gradient=1.73,
-    gloo=5.55,
-    codecs={"none": 0.0, "bf16": 9.32, "int8": 13.19, "int4": 20.46},
-    outer_step=7.65,
-    new_parameters=1.21,
+    pseudo_gradient=0.64,
+    gloo=1.53,
+    codecs={"none": 0.0, "bf16": 0.55, "int8": 0.61, "int4": 0.62},
+    outer_step=1.30,
+    new_parameters=0.39,
 )
-"""The ``rates`` of ``python -m scripts.bench_sync`` on a Xeon at 2.0 GHz."""
+"""The ``rates`` of ``python -m scripts.bench_sync`` on an AMD EPYC."""
 
 
 def sync_seconds(numel: int, *, replicas: int, compression: str, cores: float, rates: Rates = MEASURED) -> float:
