@@ -79,7 +79,8 @@ class Prefetcher:
         self._keep(self._inherited())
         at_least, misses = 0, 0
         while misses < _MISSES and not self._control.any(self._built.is_set()):
-            if (offer := self._fetcher.find_donors(at_least, None)) is None:
+            # Until a commit's snapshot is published, the registry offers the one before, which would be a miss.
+            if (offer := self._fetcher.find_donors(max(at_least, self._newest_commit()), None)) is None:
                 continue
             if not have_moments(self._remains, offer, self._control):
                 misses += not self._fetch_moments(offer)
@@ -90,6 +91,9 @@ class Prefetcher:
             self._peers.released()
         if misses == _MISSES:
             logger.info("the prefetch stops: its transfers fail, or the donors commit faster")
+
+    def _newest_commit(self) -> int:
+        return max((report.outer_step for report in self._peers.reports().values()), default=0)
 
     def _inherited(self) -> Remains | None:
         """Return what earlier incarnations have left, without the bytes and seconds of their transfers."""
@@ -105,7 +109,7 @@ class Prefetcher:
         if (moments := self._fetch(offer, INNER)) is None:
             return False
         # Their age counts from their arrival, or a slow link would never bring usable ones.
-        newest = max([offer.outer_step, *(report.outer_step for report in self._peers.reports().values())])
+        newest = max(offer.outer_step, self._newest_commit())
         self._keep(Remains(moments=moments, outer=None, usable_until=newest + self._moments_last))
         return True
 

@@ -250,6 +250,14 @@ def test_the_lack_of_moments_at_a_runs_start_does_not_last(joiner: Joiner) -> No
     assert joiner.prefetch() == [(3, INNER), (3, OUTER)]
 
 
+def test_a_prefetch_that_starts_between_a_commit_and_its_snapshot_fetches_that_one(joiner: Joiner) -> None:
+    old = next(iter(joiner.offers))
+    joiner.commit()
+    joiner.offers = {old: joiner.offers.pop(old)} | joiner.offers
+
+    assert joiner.prefetch() == [(3, INNER), (3, OUTER)]
+
+
 def test_a_commit_that_the_registry_does_not_offer_yet_is_found(joiner: Joiner) -> None:
     joiner.prefetch()
     old = next(iter(joiner.offers))
