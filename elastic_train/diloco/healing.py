@@ -117,35 +117,35 @@ class Healer:
     def _heal(self, offer: DonorOffer) -> Sync | None:
         """Load the full state. Return None if the transfer failed on any rank."""
         self._sync_events.heal_started(offer.slots, offer.outer_step)
-        began, confirmer = time.monotonic(), _NO_SLOT
+        began = time.monotonic()
         remains = self._remains_for(offer)
-        if remains is not None and have_outer(remains, offer, self._control):
-            if (confirmer := self._confirmer(offer)) == _NO_SLOT:
-                # The registry learns of a commit only once its snapshot is published.
-                if (newer := self.find_donors(offer.outer_step + 1, None)) is not None:
-                    return self._heal(newer)
-                logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
-            elif not self._stage_outer(remains, offer):
-                confirmer = _NO_SLOT
-        if remains is None:
-            if (fetched := self._fetch(offer, [INNER, OUTER])) is None:
-                return None
-            parts = [StatePart.of(fetched)]
-        elif confirmer == _NO_SLOT:
-            # This overwrites the outer state in memory. The moments stay for the next offer, if it fails.
-            self._remains = replace(remains, outer=None)
-            if (fetched := self._fetch(offer, [OUTER])) is None:
-                return None
-            parts = [remains.moments, StatePart.of(fetched)]
-        else:
-            assert remains.outer is not None
-            parts = [remains.moments, remains.outer]
+        has_outer = remains is not None and have_outer(remains, offer, self._control)
+        confirmer = self._confirmer(offer) if has_outer else _NO_SLOT
+        if has_outer and confirmer == _NO_SLOT:
+            # The registry learns of a commit only once its snapshot is published.
+            if (newer := self.find_donors(offer.outer_step + 1, None)) is not None:
+                return self._heal(newer)
+            logger.info("outer step %d in this host's memory is stale: no peer confirms it", offer.outer_step)
+        if (parts := self._complete(remains, offer, is_confirmed=confirmer != _NO_SLOT)) is None:
+            return None
         self._remains = None
         self._load(parts[0].snapshot, parts[-1].snapshot)
         self._report(parts, confirmer, time.monotonic() - began)
         self._interval.settle_all()
         self._interval.begin(offer.outer_step)
         return Sync(kind=SyncKind.HEALED, outer_step=offer.outer_step)
+
+    def _complete(self, remains: Remains | None, offer: DonorOffer, *, is_confirmed: bool) -> list[StatePart] | None:
+        """Fetch what the remains lack, and stage the outer state. Return None if a transfer failed on any rank."""
+        if remains is None:
+            fetched = self._fetch(offer, [INNER, OUTER])
+            return None if fetched is None else [StatePart.of(fetched)]
+        if is_confirmed and remains.outer is not None and self._stage_outer(remains.outer, offer):
+            return [remains.moments, remains.outer]
+        # This overwrites the outer state in memory. The moments stay for the next offer, if it fails.
+        self._remains = replace(remains, outer=None)
+        fetched = self._fetch(offer, [OUTER])
+        return None if fetched is None else [remains.moments, StatePart.of(fetched)]
 
     def _load(self, moments: Snapshot, outer: Snapshot) -> None:
         """Load the staged outer state, and moments of its outer step or an earlier one.
@@ -213,11 +213,10 @@ class Healer:
         confirmer = self._peers.confirms(offer) if self._control.rank == 0 else None
         return self._control.broadcast([confirmer[0] if confirmer is not None else _NO_SLOT]).wait()[0]
 
-    def _stage_outer(self, remains: Remains, offer: DonorOffer) -> bool:
+    def _stage_outer(self, outer: StatePart, offer: DonorOffer) -> bool:
         """Stage the outer state of the remains. Return whether that of all ranks has the offer's hash."""
-        assert remains.outer is not None
         try:
-            row = [1, self._committed_state.stage(remains.outer.snapshot)]
+            row = [1, self._committed_state.stage(outer.snapshot)]
         except (KeyError, StateMismatch):
             row = [0, 0]
         self._hooks.alive()

@@ -25,8 +25,7 @@ import torch.distributed as dist
 
 from elastic_train import titan_fixes
 from elastic_train.config import RunConfig
-from elastic_train.config.model_schema import shape_of
-from elastic_train.config.parameter_count import total
+from elastic_train.config.derived import init_timeout_s
 from elastic_train.device import numa_node_of
 from elastic_train.diloco.peers import Peers, Transfers
 from elastic_train.diloco.prefetch import Prefetcher
@@ -40,14 +39,12 @@ from elastic_train.replica.incarnation_spec import Incarnation
 from elastic_train.replica.memory_files import keeps_memory
 from elastic_train.replica.rank_proxy import end_with
 from elastic_train.replica.sync_events import SyncEvents
+from elastic_train.replica.titan.steps import builds_slowly
 
 logger = logging.getLogger(__name__)
 
 NAME = "prefetch"
 """The process name, as ``ps`` shows it."""
-
-_LARGE_NUMEL = 10_000_000
-"""Parameters of a rank. A smaller model on a CPU is built and fetched in less time than a prefetch would save."""
 
 Work = Callable[[threading.Event, Callable[[], None]], None]
 """Runs in the process. Its event is set once the rank waits, and its function tells the rank that it makes progress."""
@@ -86,10 +83,8 @@ class PrefetchProcess:
 
 def prefetches(config: RunConfig) -> bool:
     """Return whether a joiner of this run fetches while it builds."""
-    numel = total(shape_of(config.model)) // config.orchestrator.procs_per_replica
-    is_slow = titan_fixes.DEVICE.kind != "cpu" or config.compile.enable or numel >= _LARGE_NUMEL
     # The channels of NCCL need the accelerator.
-    return is_slow and keeps_memory(config) and config.peer_ckpt.transport != "process_group"
+    return builds_slowly(config) and keeps_memory(config) and config.peer_ckpt.transport != "process_group"
 
 
 def start_prefetch(incarnation: Incarnation, events: EventWriter) -> PrefetchProcess | None:
@@ -140,13 +135,13 @@ def _prefetch(
     alive: Callable[[], None],
 ) -> None:
     config, rank = incarnation.config, int(os.environ["RANK"])
-    timeout = timedelta(seconds=config.comm.init_timeout_seconds)
+    timeout = timedelta(seconds=init_timeout_s(config, accelerated=titan_fixes.DEVICE.kind != "cpu"))
     store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=timeout)
     ranks = config.orchestrator.procs_per_replica
     dist.init_process_group(
         "gloo", store=dist.PrefixStore("prefetch", store), rank=rank, world_size=ranks, timeout=timeout
     )
-    control, tls = ReplicaGroup(config.comm.init_timeout_seconds), tls_of(config.peer_ckpt)
+    control, tls = ReplicaGroup(timeout.total_seconds()), tls_of(config.peer_ckpt)
     peers = Peers(
         incarnation.slot,
         rank,

@@ -51,7 +51,7 @@ from elastic_train.replica.sync_events import SyncEvents
 from elastic_train.replica.titan.comm_traces import with_traces_folder_made_later
 from elastic_train.replica.titan.garbage import GarbageCollector
 from elastic_train.replica.titan.step_metrics import logging_rank
-from elastic_train.replica.titan.steps import lr_step, needs_warm_up, set_lr_step, throw_away_step
+from elastic_train.replica.titan.steps import builds_slowly, lr_step, set_lr_step, throw_away_step
 from elastic_train.replica.titan.translate import translate
 from elastic_train.replica.trainer_state import anchor_hash
 from elastic_train.replica.weights.loading import load_weights
@@ -207,7 +207,7 @@ class ElasticTrainer(Trainer):
         """
         self.heartbeat.record_progress(Phase.BUILD)
         if self.incarnation.joining:
-            if self.control.any(needs_warm_up(self)):
+            if builds_slowly(self.run_config):
                 self._warm_up()
             if self._prefetch is not None:
                 silence_s = self.run_config.peer_ckpt.idle_timeout_s

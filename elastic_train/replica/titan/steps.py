@@ -13,16 +13,20 @@ import torch
 from torchtitan.components.optimizer import LRSchedulersContainer
 from torchtitan.trainer import Trainer
 
+from elastic_train.config import RunConfig
+from elastic_train.config.model_schema import shape_of
+from elastic_train.config.parameter_count import total
 from elastic_train.peer_ckpt.shards import local
 from elastic_train.replica.titan.models import routing_evenly
 
 _LARGE_NUMEL = 10_000_000
+"""Parameters of a rank."""
 
 
-def needs_warm_up(trainer: Trainer) -> bool:
-    """Return False for a small model on a CPU. Its first step is fast, so a warm-up would only delay recovery."""
-    numel = sum(local(p.detach()).numel() for part in trainer.model_parts for p in part.parameters())
-    return titan_fixes.DEVICE.kind != "cpu" or trainer.config.compile.enable or numel >= _LARGE_NUMEL
+def builds_slowly(config: RunConfig) -> bool:
+    """Return False for a small model on a CPU. A throw-away step or a prefetch would only delay its return."""
+    numel = total(shape_of(config.model)) // config.orchestrator.procs_per_replica
+    return titan_fixes.DEVICE.kind != "cpu" or config.compile.enable or numel >= _LARGE_NUMEL
 
 
 def throw_away_step(trainer: Trainer) -> None:
