@@ -89,14 +89,24 @@ def numa_node_of(device: torch.device, buses: Path = Path("/sys/bus/pci/devices"
     return node if node >= 0 else None
 
 
-def page_lock(address: int, size: int) -> None:
+def current_accelerator() -> torch.device | None:
+    """Return the accelerator that this thread has selected, if there is any."""
+    return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else None
+
+
+def page_lock(address: int, size: int, device: torch.device | None = None) -> None:
     """Page-lock host memory of this process, whole pages, so that an accelerator copies from and to it at full speed.
+
+    Args:
+        device: the thread selects it. A new thread would otherwise make a context on the first accelerator.
 
     Raises:
         RuntimeError: the accelerator's driver refuses it, or there is none.
     """
     if not torch.cuda.is_available():
         raise RuntimeError("there is no accelerator")
+    if device is not None:
+        torch.cuda.set_device(device)
     runtime: Any = torch.cuda.cudart()  # type: ignore[no-untyped-call]
     failure = int(runtime.cudaHostRegister(address, size, 0))
     if failure:
@@ -106,8 +116,10 @@ def page_lock(address: int, size: int) -> None:
     torch.cuda.check_error(failure)
 
 
-def page_unlock(address: int) -> None:
+def page_unlock(address: int, device: torch.device | None = None) -> None:
     """Undo ``page_lock``, before the memory is unmapped."""
+    if device is not None:
+        torch.cuda.set_device(device)
     torch.cuda.cudart().cudaHostUnregister(address)  # type: ignore[no-untyped-call]
 
 

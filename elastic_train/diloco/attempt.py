@@ -250,7 +250,7 @@ class BackgroundAttempt:
     def __init__(
         self, quorum: QuorumRequest, wire: PeerGroup, attempt: Callable[[], AttemptResult], device: torch.device
     ) -> None:
-        """The thread selects ``device``. Otherwise it would page-lock memory through the first accelerator."""
+        """The thread works on a stream of its own on ``device``."""
         self._device = device
         self._quorum = quorum
         self._wire = wire

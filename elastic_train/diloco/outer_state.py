@@ -209,9 +209,10 @@ class FlatFragment:
             if parameters.device == part.device != origin.device:
                 origin = part.copy_(origin)
             origin = self._origin(origin, view)
+            # torch would round the difference of two coarser numbers to their type, even with ``out``.
             if origin.device != part.device:
-                part.copy_(origin - parameters)
-            elif parameters.device != part.device:
+                part.copy_(origin.float() - parameters)
+            elif parameters.device != part.device or origin.dtype != part.dtype:
                 # They pass through ``out``, so that they need no memory of their own.
                 torch.sub(origin, part.copy_(parameters), out=part)
             else:

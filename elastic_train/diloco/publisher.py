@@ -277,13 +277,10 @@ class SnapshotPublisher:
     ) -> torch.Tensor:
         """Return the host buffer of that name. Allocate it on first use."""
         if name not in buffers or (buffers[name].shape, buffers[name].dtype) != (shape, dtype):
-            fragment = self._fragments[0]
-            # A new thread would lock the pages through the first accelerator, and make a context there.
-            with side_stream(fragment.parameter_device, after_main=False):
-                if self._memory is not None:
-                    buffers[name] = self._memory.allocate(shape, dtype)
-                else:
-                    buffers[name] = torch.empty(shape, dtype=dtype, pin_memory=fragment.pin_memory)
+            if self._memory is not None:
+                buffers[name] = self._memory.allocate(shape, dtype)
+            else:
+                buffers[name] = torch.empty(shape, dtype=dtype, pin_memory=self._fragments[0].pin_memory)
         return buffers[name]
 
 

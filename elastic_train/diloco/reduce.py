@@ -8,10 +8,8 @@ A failed collective raises ``ExchangeError``, and its tensors must not be reused
 
 from __future__ import annotations
 
-import mmap
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from copy import deepcopy
 from typing import NamedTuple
 
@@ -22,10 +20,7 @@ from elastic_train.diloco.compress import BLOCK, FLOAT32, Codec
 from elastic_train.diloco.outer_state import Difference
 from elastic_train.exchange.communicator import Collective, ExchangeError, Operation
 from elastic_train.exchange.group import Group
-from elastic_train.peer_ckpt.shared_memory import HUGE_PAGE
-
-_MADV_HUGEPAGE = 14
-"""Not every build of Python names it."""
+from elastic_train.peer_ckpt.shared_memory import HUGE_PAGE, private_huge_pages
 
 
 class PeerGroup:
@@ -72,11 +67,8 @@ class PeerGroup:
         size = numel * dtype.itemsize
         if self.device.type != "cpu" or self.pin_memory or size < HUGE_PAGE:
             return torch.empty(numel, dtype=dtype, device=self.device, pin_memory=self.pin_memory)
-        memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
-        # A sync takes a tenth less with huge pages. The kernel may have none.
-        with suppress(OSError):
-            memory.madvise(_MADV_HUGEPAGE)
-        return torch.frombuffer(memory, dtype=dtype)
+        # A sync takes a tenth less with them.
+        return torch.frombuffer(private_huge_pages(size), dtype=dtype)
 
     def all_reduce(self, tensor: torch.Tensor, *, metadata: bool = False) -> None:
         """Replace ``tensor`` by the sum over the members. Metadata lies on the host."""

@@ -83,7 +83,7 @@ class _Staging:
 
     def __init__(self, file: int, device: torch.device) -> None:
         self.file = file
-        self._pin = device.type != "cpu"
+        self._device = device
         self._bytes = torch.empty(0, dtype=torch.uint8)
         weakref.finalize(self, os.close, file)
 
@@ -99,11 +99,11 @@ class _Staging:
         os.posix_fallocate(self.file, 0, size)
         memory = mmap.mmap(self.file, size)
         self._bytes = torch.frombuffer(memory, dtype=torch.uint8)
-        if self._pin:
+        if self._device.type != "cpu":
             # Ignore a failure: without the lock, copies are only slower.
             with suppress(RuntimeError):
-                page_lock(self._bytes.data_ptr(), size)
-                weakref.finalize(memory, page_unlock, self._bytes.data_ptr())
+                page_lock(self._bytes.data_ptr(), size, self._device)
+                weakref.finalize(memory, page_unlock, self._bytes.data_ptr(), self._device)
 
 
 class _Alone(Setup):

@@ -31,7 +31,7 @@ from typing import Any
 import torch
 import xxhash
 
-from elastic_train.device import host_memory, page_lock
+from elastic_train.device import current_accelerator, host_memory, page_lock
 from elastic_train.peer_ckpt.bounded_json import parse_json
 from elastic_train.peer_ckpt.layout import DTYPE_NAMES, TensorSpec
 from elastic_train.peer_ckpt.snapshot import Snapshot
@@ -49,6 +49,7 @@ _PREFIX = _LENGTH_BYTES + _CHECKSUM_BYTES
 
 HUGE_PAGE = 2 << 20
 
+_HUGEPAGE = 14
 _POPULATE_WRITE = 23
 """Since Linux 5.14."""
 _COLLAPSE = 25
@@ -84,7 +85,7 @@ class SharedMemory:
         """
         Args:
             path: of the file, as ``/proc/<pid>/fd/<n>``.
-            pin: page-lock what is allocated, for copies from and to an accelerator.
+            pin: page-lock what is allocated, for copies from and to the calling thread's accelerator.
             node: the NUMA node that new pages should come from.
             room: the most that can be allocated, in bytes; None: as much as the machine has memory.
 
@@ -92,6 +93,7 @@ class SharedMemory:
             OSError: it cannot be opened or mapped.
         """
         self._pin = pin
+        self._accelerator = current_accelerator() if pin else None
         self._end = self._made = HEAD_BYTES
         self._allocations: list[int] = []
         """The sizes of all allocations up to ``_end``, in the file's order."""
@@ -236,7 +238,7 @@ class SharedMemory:
     def _lock(self, start: int, size: int) -> None:
         if self._pin:
             try:
-                page_lock(self._address + start, size)
+                page_lock(self._address + start, size, self._accelerator)
             except RuntimeError as error:
                 self._pin = False
                 logger.warning("shared memory cannot be page-locked, so copies are slower: %s", error)
@@ -411,6 +413,13 @@ def make_huge_pages(target: memoryview) -> bool:
     for start in range(0, len(target), HUGE_PAGE):
         prefault(target[start : start + 1])
     return bool(_libc.madvise(address_of(target), len(target), _COLLAPSE) == 0)
+
+
+def private_huge_pages(size: int) -> memoryview:
+    """Return memory of this process alone, in huge pages if the kernel has any."""
+    memory = memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE))
+    _libc.madvise(address_of(memory), size, _HUGEPAGE)
+    return memory
 
 
 def prefer_node(target: memoryview, node: int) -> bool:

@@ -106,7 +106,7 @@ CASES = {
     ),
     "ROCm, RCCL's process, offload": (
         {"rocm": True},
-        {"diloco.backend": "nccl", "training.enable_cpu_offload": True, "faults.at": ["1.0@4/reduce:kill"]},
+        TWO_RANKS | {"diloco.backend": "nccl", "training.enable_cpu_offload": True, "faults.at": ["1.0@4/reduce:kill"]},
     ),
     "CUDA, torchft's engine": ({}, {"diloco.engine": "torchft", "faults.at": ["1.0@3:kill"]}),
 }

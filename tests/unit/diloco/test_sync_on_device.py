@@ -1,12 +1,12 @@
 """Syncs between ranks with and without an accelerator, on the simulated device."""
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from torch import nn
 
 from elastic_train.diloco.arithmetic import probe
-from elastic_train.diloco.attempt import BackgroundAttempt
 from elastic_train.diloco.buckets import Averager
 from elastic_train.diloco.compress import make_codec
 from elastic_train.diloco.outer_optimizer import OuterOptimizer
@@ -14,6 +14,8 @@ from elastic_train.diloco.outer_state import FlatFragment
 from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.exchange.group import Group
 from elastic_train.peer_ckpt.shards import hash_tensors
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
+from elastic_train.replica.memory_files import MemoryFiles
 from scripts.testbed.simulated_device.runtime import copied_bytes
 from tests.support.peer_groups import members
 
@@ -73,17 +75,30 @@ def count_copies():
 
 
 def lock_memory_in_the_background():
-    class Ready:
-        def wait(self, timeout_s):
-            return True
-
+    """With offload over gloo, no tensor tells a thread of the sync or of the snapshot which accelerator is its own."""
     torch.cuda.set_device(DEVICE)
-    wire = PeerGroup(Group(connect_s=1, timeout_s=1), pin_memory=True)
-    fragment = FlatFragment(nn.ParameterList([torch.ones(9, device=DEVICE)]), device=CPU, pin_memory=True)
-    assert BackgroundAttempt(Ready(), wire, fragment.new_state, DEVICE).wait(lambda: None).anchor.is_pinned()
+    files = MemoryFiles()
+    memory = SharedMemory(*files.paths(1), pin=True)
+    fragment = FlatFragment(
+        nn.ParameterList([torch.ones(1 << 17)]), device=CPU, pin_memory=True, allocate=memory.allocate
+    )
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(fragment.new_state).result().anchor.is_pinned()
+
+
+def subtract_bfloat16():
+    torch.cuda.set_device(DEVICE)
+    before, after = torch.randn(2, 1000, generator=torch.Generator().manual_seed(0)).bfloat16()
+    for held, anchored, wanted in itertools.product((CPU, DEVICE), repeat=3):
+        model = nn.ParameterList([before.to(held, copy=True)])
+        fragment = FlatFragment(model, device=anchored, pin_memory=True, from_rounded=True)
+        model[0].data.copy_(after)
+        fragment.pseudo_gradient(out := torch.empty(1000, device=wanted))
+        assert torch.equal(out.cpu(), before.float() - after.float()), (held, anchored, wanted)
 
 
 def check_all():
+    subtract_bfloat16()
     compare_with_hosts()
     count_copies()
     lock_memory_in_the_background()
