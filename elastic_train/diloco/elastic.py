@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.arrival import Arrival
+from elastic_train.diloco.arrival import Arrival, EmptyInterval
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import (
     CommitOutcome,
@@ -25,7 +25,7 @@ from elastic_train.diloco.commit import (
 )
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.fences import Fences
-from elastic_train.diloco.grace import EmptyInterval, Pacer
+from elastic_train.diloco.grace import Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
@@ -217,11 +217,11 @@ class ElasticEngine(OuterSync):
     def step_ended(self, trained: Trained) -> None:
         interval, phases = self._interval, self._phases
         interval.add(trained)
+        self._show_arrival()
         if self._pacer is not None and not phases.in_background:
-            self._ahead = self._pacer.step_ended(phases.overlap_of(self.outer_step), has_quorum=phases.request.fired)
+            self._ahead = self._pacer.step_ended(has_quorum=phases.request.fired)
             if self._ahead is not None:
                 return
-        self._show_arrival()
         if self._early and not phases.in_background:
             fired, self._ahead = self._waiter.poll(phases.request, self.outer_step)
             if self._ahead is None and (fired or self._arrival.is_near()):
@@ -385,11 +385,11 @@ class ElasticEngine(OuterSync):
             self._waiter.stop()
 
     def _show_arrival(self) -> None:
-        """Tell joiners when this replica reaches its sync, unless it is one itself. A pacer does so on its own."""
+        """Tell joiners when this replica reaches its sync, unless it is one itself."""
         interval = self._interval
-        if self._pacer is None:
-            steps = interval.quota - self._phases.overlap_of(self.outer_step) - interval.done
-            self._peer_endpoint.expect_sync(steps, 0.0 if self._early else interval.pace_s)
+        follows = self._early if self._pacer is None else self._pacer.has_rejoined
+        steps = interval.quota - self._phases.overlap_of(self.outer_step) - interval.done
+        self._peer_endpoint.expect_sync(steps, 0.0 if follows else interval.pace_s)
 
     def _waiting(self) -> None:
         self._sync_events.waits("the quorum", self._guard.wait_reason)
@@ -459,6 +459,9 @@ class ElasticEngine(OuterSync):
                 self._phases.set_voters(0)
                 self._pacer.rejoined(has_requested=self._phases.request.pending)
                 return sync
+            # Before the request, so that no quorum waits for a peer's answer.
+            if self._arrival.leaves_no_step(self._identity.min_replicas):
+                self._interval.hurry(0)
             self._phases.request_quorum()
             self._early = True
             self._waiter.start(SLOW_POLL_S)

@@ -18,10 +18,6 @@ _MARGIN = 0.25
 """Of an inner step: how much earlier than its peers a joiner plans to arrive."""
 
 
-class EmptyInterval(RuntimeError):
-    """No participant has trained. A commit would skip the interval's steps, and move the model by its momentum."""
-
-
 def has_majority(rows: Sequence[MemberReport], voters: int) -> bool:
     """Return whether a quorum's participants include a strict majority of the last commit's ``voters``.
 
@@ -30,12 +26,6 @@ def has_majority(rows: Sequence[MemberReport], voters: int) -> bool:
     statuses = classify(rows)
     present = sum(row.is_voter for row, status in zip(rows, statuses, strict=True) if status is MemberStatus.OK)
     return 0 < voters < 2 * present
-
-
-def is_idle(rows: Sequence[MemberReport], slot: int) -> bool:
-    """Return whether ``slot`` is a participant, and no participant has trained since the last commit."""
-    counted = [row for row, status in zip(rows, classify(rows), strict=True) if status is MemberStatus.OK]
-    return any(row.slot == slot for row in counted) and not any(row.tokens for row in counted)
 
 
 def steps_in_time(
@@ -74,7 +64,7 @@ class Pacer:
         self._peer_endpoint = peer_endpoint
         self._is_joiner = True
         """Whether this incarnation has not committed yet."""
-        self._has_rejoined = False
+        self.has_rejoined = False
         """Whether it has loaded a peer's state since its last commit."""
         self._peers_sync: tuple[float, float] | None = None
         """From then on, on rank 0: when the peers reach their sync (monotonic clock), and their seconds per step."""
@@ -82,26 +72,18 @@ class Pacer:
     def committed(self, step_s: Sequence[float], quotas: Sequence[int], mine: int, overlap: int) -> None:
         """Shorten the interval that has just begun, if this replica would be late. As for ``steps_in_time``."""
         interval, self._peers_sync = self._interval, None
-        self._is_joiner = self._has_rejoined = False
+        self._is_joiner = self.has_rejoined = False
         steps = steps_in_time(step_s, quotas, mine, overlap=overlap, grace_s=self._grace_s)
         if steps is not None:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
             owes = any(map(interval.unsettled_of, range(interval.schedule.fragments)))
             interval.hurry(steps or int(not owes))
-        self._show(0 if interval.is_hurried else overlap)
 
-    def check_trained(self, rows: Sequence[MemberReport], slot: int) -> None:
-        """Raise ``EmptyInterval`` if all participants have hurried to a sync with peers that did not come."""
-        interval = self._interval
-        if interval.is_hurried and interval.schedule.quota(interval.outer_step) and is_idle(rows, slot):
-            raise EmptyInterval("no participant has trained since the last commit")
-
-    def step_ended(self, overlap: int, *, has_quorum: bool) -> PeerState | None:
+    def step_ended(self, *, has_quorum: bool) -> PeerState | None:
         """Return a peer that has gone on without this replica, if one has reported so.
 
         The interval after a peer's state ends here if no further step fits, or if its request has got a quorum.
         """
-        self._show(overlap)
         at_least, found = self._interval.outer_step + 1, None
         if self._control.rank == 0 and self._peers.is_reported(at_least):
             found = self._peers.newest(at_least)
@@ -120,11 +102,11 @@ class Pacer:
         request is pending. Only a joiner trains on with one: it is not known to be slow, and would idle an interval.
         """
         self._peers_sync = None
-        if self._control.rank == 0 and (self._is_joiner if has_requested else not self._has_rejoined):
+        if self._control.rank == 0 and (self._is_joiner if has_requested else not self.has_rejoined):
             left_s, step_s = self._peers.time_to_sync(self._interval.outer_step)
             self._peers_sync = (time.monotonic() + left_s, step_s) if step_s else None
         self._interval.hurry(self._control.broadcast([self._steps_that_fit()]).wait()[0])
-        self._has_rejoined = True
+        self.has_rejoined = True
         self._peer_endpoint.set_at_sync(has_requested)
 
     def _steps_that_fit(self) -> int:
@@ -132,7 +114,3 @@ class Pacer:
             return 0
         at, step_s = self._peers_sync
         return max(0, int((at - time.monotonic()) / max(step_s, self._interval.pace_s) - _MARGIN))
-
-    def _show(self, overlap: int) -> None:
-        interval = self._interval
-        self._peer_endpoint.expect_sync(interval.quota - overlap - interval.done, interval.pace_s)

@@ -20,7 +20,7 @@ class Joiner:
         self._clock = clock
         self.interval = Interval(OuterSchedule(steps=100, sync_every=20))
         peers: Any = SimpleNamespace(time_to_sync=lambda _: (10.5, 1.0), is_reported=lambda _: False)
-        endpoint: Any = SimpleNamespace(set_at_sync=lambda _: None, expect_sync=lambda *_: None)
+        endpoint: Any = SimpleNamespace(set_at_sync=lambda _: None)
         self.pacer = Pacer(1.0, self.interval, Alone(), peers, endpoint)
 
     def steps(self, *, has_requested: bool = False, first_s: float = 1.0, quorum_after: int = 100) -> int:
@@ -31,7 +31,7 @@ class Joiner:
             seconds = 1.0 if self.interval.tokens else first_s
             self._clock.advance(seconds)
             self.interval.add(Trained(tokens=1, seconds=seconds))
-            self.pacer.step_ended(0, has_quorum=self.interval.done >= quorum_after)
+            self.pacer.step_ended(has_quorum=self.interval.done >= quorum_after)
         return self.interval.done
 
 
@@ -75,5 +75,5 @@ def test_an_interval_that_is_begun_again_is_whole(joiner: Joiner) -> None:
     joiner.steps()
     joiner.interval.begin(joiner.interval.outer_step)
     joiner.interval.add(Trained(tokens=1, seconds=1.0))
-    joiner.pacer.step_ended(0, has_quorum=False)
+    joiner.pacer.step_ended(has_quorum=False)
     assert joiner.interval.quota == 20
