@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import io
+import json
 import os
 import struct
 import zipfile
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
@@ -61,7 +63,7 @@ class Archive:
         with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as members:
             members.comment = os.fsencode(folder)
             for file in sorted(files):
-                members.writestr(file, (folder / file).read_bytes())
+                members.writestr(file, _carried(folder / file))
         body = packed.getbuffer()
         return cls(name, serial, _HEAD.pack(_checksum(name, serial, body), serial) + body)
 
@@ -107,6 +109,18 @@ def cache_files(folder: Path) -> dict[str, int]:
         for path in (Path(parent, name) for name in names if not name.endswith(_LEFT_OUT)):
             sizes[str(path.relative_to(folder))] = path.stat().st_size
     return sizes
+
+
+def _carried(path: Path) -> bytes:
+    """Return a file's content for an archive. Triton 3.8 ignores a kernel whose group lists a file that is missing."""
+    content = path.read_bytes()
+    if path.name.startswith("__grp__"):
+        # A group of another form travels as it is.
+        with suppress(ValueError, LookupError, TypeError, AttributeError):
+            group = json.loads(content)
+            kept = {name: child for name, child in group["child_paths"].items() if not name.endswith(_LEFT_OUT)}
+            return json.dumps(group | {"child_paths": kept}).encode()
+    return content
 
 
 def _checksum(name: str, serial: int, body: memoryview) -> bytes:

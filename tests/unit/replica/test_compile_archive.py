@@ -1,6 +1,7 @@
 """An archive holds a cache's files, fits another folder, and is refused if it is damaged or of another rank."""
 
 import io
+import json
 import pickle
 import tempfile
 import zipfile
@@ -75,6 +76,9 @@ def test_triton_finds_a_kernel_for_an_h100_in_another_folder(tmp_path: Path, mon
     assert cubin(new) == compiled
     assert hits == [False, True]
     assert not list(new.rglob("*.ptx"))
+    # Triton 3.7 passes over a missing file of a group, and 3.8 compiles again.
+    (group,) = new.rglob("__grp__*")
+    assert all(Path(child).exists() for child in json.loads(group.read_bytes())["child_paths"].values())
 
 
 def test_an_archive_of_another_name_is_refused(tmp_path: Path) -> None:
