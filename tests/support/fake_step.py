@@ -62,11 +62,25 @@ class FakeMemory:
         self.allocated -= self._sizes.pop(key)
 
 
+def requiring_cache_keys() -> Any:
+    """Raise for a graph that AOTAutograd's cache would pass over. Without Inductor, torch makes no key itself."""
+    from torch._dynamo.backends import common
+    from torch._functorch._aot_autograd.autograd_cache import autograd_cache_key
+    from torch._functorch.aot_autograd import AOTConfig, aot_module_simplified
+
+    def keyed(graph: torch.fx.GraphModule, inputs: Any, **options: Any) -> Any:
+        autograd_cache_key(graph, inputs, AOTConfig(None, None, None, {}, 0, 0, False))
+        return aot_module_simplified(graph, inputs, **options)
+
+    return mock.patch.object(common, "aot_module_simplified", keyed)
+
+
 def peak_of_a_step(config: RunConfig) -> int:
     """Build rank 0 of a replica and train one step. Return the most bytes that it had on its accelerator."""
     from elastic_train import titan_fixes  # noqa: F401  # isort: skip  (before the rest of torchtitan)
     from torchtitan.trainer import Trainer
 
+    from elastic_train.replica.compiler_fixes import adapt_compiler
     from elastic_train.replica.titan.steps import throw_away_step
     from elastic_train.replica.titan.translate import translate
 
@@ -81,7 +95,8 @@ def peak_of_a_step(config: RunConfig) -> int:
 
     with tempfile.TemporaryDirectory() as folder, mock.patch.object(torch.nn.Module, "to_empty", to_fake):
         trainer = Trainer(translate(config, slot=0, run_dir=Path(folder), new_weights=False))
-    with memory.mode, memory.counting_resizes():
+    adapt_compiler(trainer.model_parts, config)
+    with memory.mode, memory.counting_resizes(), requiring_cache_keys():
         # The moments come with the optimizer's first step. In it DTensor also tries each operator on whole tensors.
         for parameter in trainer.model_parts[0].parameters():
             parameter.grad = torch.zeros_like(parameter)

@@ -78,7 +78,9 @@ def install(settings: Settings) -> None:
     def compile_(model: Callable[..., Any] | None = None, *, fullgraph: bool = False, **_: Any) -> Any:
         if model is None:
             return partial(compile_, fullgraph=fullgraph)
-        return original(model, fullgraph=fullgraph, backend="eager") if settings.trace else stand_ins.get(model, model)
+        if settings.trace:
+            return original(model, fullgraph=fullgraph, backend="aot_eager")
+        return stand_ins.get(model, model)
 
     torch.compile = compile_
     for operator in (_aten._fused_rms_norm.default, _aten._fused_rms_norm_backward.default):

@@ -25,4 +25,5 @@ def test_a_step_on_fake_tensors_takes_a_little_less_than_the_estimate(simulated,
 
     peak = simulated(trace=True, rocm="_mi3" in name).call(peak_of_a_step, config)
 
-    assert 0.85 < peak / counted_bytes(config) <= 1
+    # The estimate is of a model that is not compiled, which keeps more for the backward pass.
+    assert 0.75 < peak / counted_bytes(config) <= 1
