@@ -93,6 +93,10 @@ def checks_of(config: RunConfig | None, clock: Clock | None = None, *, probing: 
         ("lighthouse", lambda: machine.judge_lighthouse(config)),
         ("ports", machine.judge_ports),
         ("environment", machine.judge_environment),
+        (
+            "compile cache",
+            lambda: machine.judge_compile_cache(config, accelerated=bool(probing.result_or_empty().accelerators)),
+        ),
         ("scheduler", lambda: batch_system.judge_scheduler(config)),
         ("job", lambda: batch_system.judge_job(config)),
         ("hosts", lambda: _hosts(config, clock or SystemClock())),

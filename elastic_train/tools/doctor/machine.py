@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from elastic_train.config import EnvironmentProblem, RunConfig
+from elastic_train.config.accelerator_limits import asks_for_accelerators
 from elastic_train.machine_limits import usable_cores, usable_memory
 from elastic_train.observe import messages
 from elastic_train.orchestrator.addresses import address_of, lighthouse_problem, try_addresses, with_addresses
@@ -219,3 +220,27 @@ def judge_environment(environ: Mapping[str, str] = os.environ) -> Iterator[Findi
         yield warning(note)
     if has_proxy(environ):
         yield ok("a proxy is set: downloads use it, the run's own traffic does not")
+
+
+def judge_compile_cache(
+    config: RunConfig | None, *, accelerated: bool, environ: Mapping[str, str] = os.environ
+) -> Iterator[Finding]:
+    """Check that a rank can load the libraries that it compiles. On an accelerator it always compiles."""
+    if not (accelerated or (config is not None and (config.compile.enable or asks_for_accelerators(config)))):
+        return
+    settled = dict(environ)
+    settle_temporary_folder(settled)
+    refusal = error if config is None or config.scheduler.kind in ON_THIS_MACHINE else warning
+    names = ["TORCHINDUCTOR_CACHE_DIR" if settled.get("TORCHINDUCTOR_CACHE_DIR") else "TMPDIR"]
+    if accelerated and settled.get("TRITON_CACHE_DIR"):
+        names.append("TRITON_CACHE_DIR")
+    for name in names:
+        folder = Path(settled[name]).absolute()
+        existing = next(filter(os.path.exists, (folder, *folder.parents)))
+        if os.statvfs(existing).f_flag & os.ST_NOEXEC:
+            yield refusal(
+                f"{name} = {folder} is mounted noexec here, so a rank cannot load what it compiles",
+                f"set {name} to a folder that allows programs to run, on each host that trains",
+            )
+        else:
+            yield ok(f"{name} = {folder} allows programs to run")

@@ -1,9 +1,11 @@
 """What facts are worth: each judgement by itself, on facts that no machine here has."""
 
 import dataclasses
+import os
 import ssl
 from collections.abc import Iterable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -201,6 +203,19 @@ class TestMachine:
         assert machine.is_clock_synced() in (True, False, None)
         assert machine.limits().open_files > 0
         assert machine.shared_memory_bytes(Path("/no/such/place")) is None
+
+
+def test_a_run_that_compiles_needs_a_folder_in_which_programs_run(make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_NOEXEC * (path == Path("/tmp"))))
+
+    def judged(config: RunConfig, accelerated: bool = False, **environ: str) -> list[Level]:
+        return levels(machine.judge_compile_cache(config, accelerated=accelerated, environ=environ))
+
+    assert judged(make()) == []
+    assert judged(make(), True) == judged(make(compile__enable="true")) == [Level.ERROR]
+    assert judged(large(make, compile__enable="true")) == [Level.WARNING]
+    assert judged(make(), True, TORCHINDUCTOR_CACHE_DIR="/not/yet") == [Level.OK]
+    assert judged(make(), True, TMPDIR="/var/tmp", TRITON_CACHE_DIR="/tmp/not/yet") == [Level.OK, Level.ERROR]
 
 
 class TestNetwork:
