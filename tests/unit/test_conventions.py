@@ -34,6 +34,12 @@ def test_no_module_has_more_than_500_lines():
     assert not [path for path in MODULES if len(path.read_text().splitlines()) > 500]
 
 
+def test_one_module_opens_stores_and_one_ties_a_process_to_its_parent():
+    # A plain TCPStore listens on all addresses, and a plain prctl misses a parent that has ended already.
+    for text, module in (("is_master=True", "store"), ("_PR_SET_PDEATHSIG", "rank_proxy")):
+        assert [path.stem for path in MODULES if text in path.read_text()] == [module]
+
+
 def test_no_two_modules_have_one_name():
     # The first release offers both lighthouse.actor and replica.actor.
     assert repeated(path.stem for path in MODULES) == {"__init__", "actor"}

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -24,6 +24,7 @@ from rich.text import Text
 
 from elastic_train.config import EnvironmentProblem, RunConfig
 from elastic_train.orchestrator.visible_devices import Accelerators
+from elastic_train.replica.rank_proxy import end_with
 from elastic_train.run_log import RunLog
 from elastic_train.run_state import RunState
 from elastic_train.tools.planning.memory import memory_of
@@ -31,7 +32,6 @@ from elastic_train.tools.sweep.grid import Grid, Point
 from elastic_train.tools.sweep.results import SweepFolder
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
-_PR_SET_PDEATHSIG = 1
 # Exit codes of a run.
 CANNOT_START = 2
 """The run could not start. The other runs most likely have the same problem."""
@@ -118,7 +118,6 @@ class Launcher:
         self._listener = listener
         self._starts = True
         self._living: set[asyncio.subprocess.Process] = set()
-        self._prctl = ctypes.CDLL(None).prctl
 
     async def run(self, launches: Sequence[Launch]) -> dict[str, int]:
         """Run the commands in order and return the exit codes of those started. No process is left afterwards."""
@@ -168,7 +167,8 @@ class Launcher:
                 stderr=asyncio.subprocess.STDOUT,
                 env=os.environ | place,
                 process_group=0,
-                preexec_fn=self._end_with_parent,
+                # The run shuts down gracefully if the sweep is killed.
+                preexec_fn=partial(end_with, os.getpid(), signal.SIGTERM),
             )
         self._living.add(process)
         self._listener.began(launch)
@@ -181,10 +181,6 @@ class Launcher:
             self._starts = False
         self._listener.ended(launch, code)
         return code
-
-    def _end_with_parent(self) -> None:
-        """Shut the run down gracefully if the sweep is killed."""
-        self._prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
 def _interrupt(process: asyncio.subprocess.Process) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from elastic_train.config import ConfigError
@@ -22,6 +21,7 @@ from elastic_train.diloco.reduce import Feedback, PeerGroup, Reducer
 from elastic_train.exchange.communicator import Library
 from elastic_train.exchange.group import Group
 from elastic_train.exchange.libraries import accelerator_library
+from elastic_train.exchange.store import open_store
 from elastic_train.tools.doctor.device_check.ranks import CheckedRank
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, Figures
 
@@ -179,8 +179,7 @@ def _speed(wire: PeerGroup, rank: CheckedRank) -> float:
 def _connected(rank: CheckedRank, library: Library | None, device: torch.device) -> Iterator[PeerGroup]:
     """Yield this rank's connection to the others, as if each were a replica."""
     if rank.number == 0:
-        timeout = timedelta(seconds=TIMEOUT_S)
-        meeting = dist.TCPStore(LOOPBACK, 0, is_master=True, wait_for_workers=False, timeout=timeout)
+        meeting = open_store(LOOPBACK, timedelta(seconds=TIMEOUT_S))
         rank.store.set("port", str(meeting.port))
     rank.wait_for_all("started")
     group = Group(connect_s=TIMEOUT_S, timeout_s=TIMEOUT_S, library=library, device=device)

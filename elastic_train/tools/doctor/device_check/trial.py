@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ctypes
+import os
 import signal
 import sys
 import threading
@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from elastic_train.clock import Clock
+from elastic_train.replica.rank_proxy import end_with
 from elastic_train.tools.doctor.device_check.process_tree import ProcessTree
 
 Figures = dict[str, Any]
 
 _POLL_S = 0.05
-_PR_SET_PDEATHSIG = 1
 
 
 class CheckFailed(Exception):
@@ -56,7 +56,7 @@ class DeviceTrial:
         """Run a module of Python with arguments. Kill what is left of it after the block."""
         command = [sys.executable, "-P", "-m", *map(str, words)]
         # If this process is killed, a run would otherwise keep the accelerators for days.
-        end_with_parent = partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGTERM)
+        end_with_parent = partial(end_with, os.getpid(), signal.SIGTERM)
         environment = {**self.environment, **(variables or {})}
         tree = ProcessTree(command, self.folder / f"{name}.log", environment, end_with_parent)
         try:
