@@ -63,6 +63,8 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
     model = report["checks"]["model"]
     assert model["settings"]["parallelism.expert_parallel_degree"] == 2
     assert 0 < model["peak_bytes"] < model["estimate_bytes"]
+    assert "nothing was exchanged" in done.stdout
+    assert report["environment"]["PYTORCH_ALLOC_CONF"] == "expandable_segments:True"
     assert not list(own_temporary_folder.glob("check-*"))
 
 

@@ -158,13 +158,13 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
         *(outer if at_wire else ()),
         *(_sync_on_device(config, share) if accelerated else ()),
         *_outer_state(config, share, "device"),
-        *_beside_the_rank(config, "device"),
+        *beside_the_rank(config, "device"),
     )
     host = (
         *(states if offloads else ()),
         *_outer_state(config, share, "host"),
         *(() if at_wire else outer),
-        *_beside_the_rank(config, "host"),
+        *beside_the_rank(config, "host"),
         Item(
             what="Python, torch and libraries (assumed)",
             size=_PROCESS_BYTES if accelerated else _CPU_PROCESS_BYTES,
@@ -318,7 +318,7 @@ def _bucket(config: RunConfig, share: Share) -> int:
     return min(config.diloco.bucket_mb << 20, _OUTER_BYTES * share.numel)
 
 
-def _beside_the_rank(config: RunConfig, place: str) -> Iterator[Item]:
+def beside_the_rank(config: RunConfig, place: str) -> Iterator[Item]:
     """Yield what other processes take in ``place`` because of ``backend = "nccl"`` (``exchange/libraries.py``)."""
     if config.diloco.backend != "nccl":
         return

@@ -32,7 +32,16 @@ _OF_LIBRARIES = re.compile(r"(NCCL|RCCL|GLOO|CUDA|HIP|HSA|ROCR|PYTORCH|TORCH|TOR
 _SECRET_NAME = re.compile("TOKEN(?!IZER)|SECRET|PASS|CREDENTIAL|AUTH|KEY|COOKIE", re.IGNORECASE)
 _SHORTEST_SECRET = 6
 """Hiding every "1" or "true" would leave no log."""
-_LABELLED_SECRET = re.compile(r"(\b(?:token|secret|password)['\"]?\s*[=:]\s*['\"]?|\bBearer )[^\s'\",]+", re.IGNORECASE)
+_LABEL_END = (
+    "token|secret|pass(?:word|wd|phrase)|_pass|credentials?|auth(?:orization)?|cookie"
+    "|(?:[_-]|api|access|account|private|secret)key(?:_?id)?"
+)
+"""Narrower than ``_SECRET_NAME``, so that a log keeps what follows "tokens:" or "KeyError:"."""
+_LABELLED_SECRET = re.compile(
+    rf"""((?:{_LABEL_END})['"]?\s*[=:]\s*(?:b?['"])?(?:(?:Bearer|Basic|Token) )?|\bBearer )"""
+    r"""(?:(?<=')[^'\n]+|(?<=")[^"\n]+|[^\s'",]+)""",
+    re.IGNORECASE,
+)
 
 
 class DeviceReport:

@@ -28,7 +28,7 @@ from elastic_train.tools.doctor.device_check.trial_configs import (
     survival_config,
     with_replicas,
 )
-from elastic_train.tools.planning.memory import memory_of, needed_on_host
+from elastic_train.tools.planning.memory import beside_the_rank, memory_of, needed_on_host
 
 POINTS = ("reduce", "quorum", "step")
 """Where a replica is killed: inside a reduction, at a quorum, between syncs."""
@@ -131,15 +131,30 @@ def check_model(trial: DeviceTrial, given: RunConfig, accelerators: int) -> None
             f"step {last}", lambda: len({step["replica"] for step in run.steps if step["step"] >= last}) == replicas
         )
         run.wait_for("a sync", lambda: run.commits)
+        if accelerators:
+            # A rank asks the driver only every few seconds, and the libraries take their memory in the first sync.
+            run.wait_for(
+                "a measurement of memory", lambda: any("host" in step and step["step"] >= last for step in run.steps)
+            )
     peak = max(step["memory_bytes"] for step in run.steps) + _beside_tensors(run.steps)
     trial.figures |= {
         "peak_bytes": peak,
         "tokens_per_s": round(statistics.median(step["tps"] for step in run.steps if step["step"] > 1)),
         "losses": [step["loss"] for step in run.steps if step["replica"] == 0][:last],
-        **run.sync_figures(),
     }
+    took = f"a rank took {size(peak)}"
+    if replicas > 1:
+        trial.figures |= run.sync_figures()
+    elif assumed := sum(item.size for item in beside_the_rank(config, "device")):
+        # One replica exchanges nothing, so its peak lacks what the library takes for that.
+        trial.figures["assumed_exchange_bytes"] = assumed
+        peak += assumed
+        took += f" and needs about {size(peak)} with an exchange"
+        has = min(step.get("accelerator_memory_limit_bytes", peak) for step in run.steps)
+        if peak > has:
+            warnings.append(f"{took}, more than the accelerator's {size(has)}")
     if peak > estimate:
-        warnings.append(f"a rank took {size(peak)}, more than the dry run's estimate of {size(estimate)}")
+        warnings.append(f"{took}, more than the dry run's estimate of {size(estimate)}")
 
 
 def within_host_memory(tried: RunConfig, given: RunConfig, *, accelerated: bool) -> RunConfig:

@@ -27,7 +27,7 @@ from elastic_train.tools.doctor.device_check.trial_configs import SMALL
 from elastic_train.tools.doctor.finding import Level
 from elastic_train.tools.doctor.probe import Probe
 
-_OF_DOCTOR = ("libraries", "accelerators", "rdma", "shared memory", "system calls", "limits")
+_OF_DOCTOR = ("libraries", "accelerators", "rdma", "shared memory", "system calls", "limits", "compile cache")
 _STAGE_S = 300.0
 _RUN_S = 1800.0
 """A large model compiles and tunes its kernels for many minutes."""
@@ -57,6 +57,7 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
     entries = [entry.partition("=") for entry in (config.scheduler.environment if config else ())]
     # The hosts of the run would have these. torch reads some of them as it starts, also in doctor's probe.
     os.environ.update({name: value for name, has_value, value in entries if has_value})
+    os.environ.update(visible_devices.find(os.environ).allocator(os.environ))
     report = DeviceReport(options.out, os.environ, private=[name for name, _, _ in entries])
     folder = Path(tempfile.mkdtemp(prefix="check-"))
     # torchft's variables would lead a check's run to the Lighthouse of a real one.
@@ -160,9 +161,10 @@ def _summary(result: Figures) -> str:
         case {"findings": [*findings]}:
             return "; ".join(findings[:2])
         case {"peak_bytes": int(peak), "estimate_bytes": int(estimate)}:
+            sync = f"a sync takes {result['sync_s']} s" if "sync_s" in result else "nothing was exchanged"
             return (
                 f"{result['replicas']} x {result['procs_per_replica']} ranks, each {result['tokens_per_s']} tokens/s "
-                f"and {size(peak)} (estimate {size(estimate)}); a sync takes {result['sync_s']} s"
+                f"and {size(peak)} (estimate {size(estimate)}); {sync}"
             )
         case {"recovery_s": recovery_s}:
             return f"over {result['backend']}, a sync takes {result['sync_s']} s and a recovery {recovery_s} s"

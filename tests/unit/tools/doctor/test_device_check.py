@@ -1,6 +1,7 @@
 """The parts of ``check-device`` that need no process: the configs of its runs, its report and its comparisons."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +18,7 @@ from elastic_train.tools.doctor.device_check import runs, stages
 from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped
 from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config, with_replicas
-from elastic_train.tools.planning.memory import needed_on_host, share_of
+from elastic_train.tools.planning.memory import memory_of, needed_on_host, share_of
 from tests.support.mutations import fuzz
 
 CONFIGS = Path(__file__).parents[4] / "configs"
@@ -100,6 +101,31 @@ def test_three_replicas_share_out_the_accelerators(accelerators: int, ranks: int
     assert reloaded(survival_config("nccl", accelerators), tmp_path).orchestrator.procs_per_replica == ranks
 
 
+def test_one_replica_is_judged_after_its_syncs_and_with_what_an_exchange_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = loaded("llama3_8b_slurm_h100")
+    has = memory_of(model_config(config, 8)).on_device
+    steps: list[dict[str, Any]] = []
+
+    def wait_for(what: str, has_happened: Any) -> None:
+        while not has_happened():
+            steps.append({"replica": 0, "step": len(steps) + 1, "memory_bytes": 1, "tps": 1, "loss": 1})
+            if used := {1: 2, 50: has - 1}.get(len(steps)):
+                steps[-1] |= {"host": "a", "accelerator_memory_used_bytes": used, "accelerator_memory_limit_bytes": has}
+
+    run = SimpleNamespace(steps=steps, commits=[{}], wait_for=wait_for, sync_figures=lambda: {"sync_s": 1})
+    trial: Any = SimpleNamespace(figures={})
+    monkeypatch.setattr(runs, "_running", lambda *_: nullcontext(run))
+    monkeypatch.setattr(runs, "usable_memory", lambda: SimpleNamespace(total=10**15))
+
+    runs.check_model(trial, config, 8)
+
+    assert trial.figures["peak_bytes"] == has - 1
+    assert "sync_s" not in trial.figures
+    of_accelerator, of_estimate = trial.figures["warnings"]
+    assert "with an exchange, more than the accelerator's" in of_accelerator
+    assert "with an exchange, more than the dry run's" in of_estimate
+
+
 def reported(folder: Path, log: str, environment: dict[str, str], private: tuple[str, ...] = ()) -> dict[str, Any]:
     (folder / "log").write_text(log, encoding="utf-8")
     report = DeviceReport(folder / "report.json", environment, private)
@@ -126,6 +152,28 @@ def test_a_report_has_the_libraries_variables_and_no_secret(tmp_path: Path) -> N
 @pytest.mark.parametrize("name", ["TORCH_HUB_PASS", "NCCL_PASSPHRASE", "CUDA_PASSWD", "db_pass"])
 def test_a_password_is_hidden_whatever_its_variable_begins_with(tmp_path: Path, name: str) -> None:
     assert "letmein" not in json.dumps(reported(tmp_path, "sent letmein", {name: "letmein"}))
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "HF_TOKEN=letmein",
+        "api_key=letmein",
+        "access_token: letmein",
+        "aws_secret_access_key = letmein",
+        '{"SecretAccessKey": "letmein"}',
+        "X-Api-Key: letmein",
+        "Authorization: Basic letmein",
+        "db_password='please letmein'",
+    ],
+)
+def test_a_labelled_secret_is_hidden_though_no_variable_has_it(tmp_path: Path, line: str) -> None:
+    harmless = "tokens: 512 tokenizer=embedded KeyError: 'lr' backward pass: failed"
+
+    text = json.dumps(reported(tmp_path, f"{line} {harmless}", {}))
+
+    assert "letmein" not in text
+    assert harmless in text
 
 
 @fuzz(30)
