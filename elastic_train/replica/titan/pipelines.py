@@ -13,6 +13,7 @@ from torch.distributed.pipelining import schedules, stage
 
 from elastic_train.config import ConfigError, RunConfig
 from elastic_train.config.parallelism import SCHEDULES, microbatches, schedule_name, stage_count
+from elastic_train.replica.health.error_text import one_line
 
 
 def prepare_pipeline(config: RunConfig) -> None:
@@ -94,8 +95,7 @@ def _check_schedule_file(config: RunConfig) -> None:
         if strays:
             raise ValueError(f"stage {strays[0]} belongs on rank {strays[0] % ranks}")
     except (OSError, ValueError, KeyError, AssertionError, RuntimeError) as error:
-        reason = f"{type(error).__name__}: {error}".splitlines()[0]
         raise ConfigError(
             f'parallelism.pipeline_parallel_schedule_csv = "{path}" has no schedule for {count} microbatches in '
-            f"{stages} stages on {ranks} ranks ({reason})"
+            f"{stages} stages on {ranks} ranks ({one_line(error)})"
         ) from error

@@ -286,6 +286,16 @@ def test_a_pipelines_schedule_from_a_file(tmp_path: Path, rows: list[str], said:
             titan(**settings)
 
 
+def test_the_refusal_of_a_schedule_keeps_a_reason_from_the_second_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise ValueError("invalid:\nthe reason")
+
+    monkeypatch.setattr("torch.distributed.pipelining.schedules._validate_schedule", refuse)
+    test_a_pipelines_schedule_from_a_file(tmp_path, ORDER, "invalid: the reason")
+
+
 def test_every_replica_saves_a_config_of_its_own() -> None:
     saved = [titan(slot, job=JobConfig(save_config_file="made/titan.json")).debug.save_config_file for slot in (0, 1)]
 
