@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -39,6 +41,14 @@ hypothesis.settings.register_profile("ci", deadline=None, derandomize=True, data
 _EXAMPLES = int(os.environ.get(EXAMPLES_VARIABLE, "0"))
 hypothesis.settings.register_profile("long", deadline=None, max_examples=_EXAMPLES or 1)
 hypothesis.settings.load_profile("long" if _EXAMPLES else "ci" if os.environ.get("CI") else "local")
+
+
+def pytest_sessionfinish() -> None:
+    """A thread that returns from torch while Python exits aborts the process. Ranks are killed before they exit."""
+    end = time.monotonic() + LEAVE_S
+    for thread in threading.enumerate():
+        if thread.name == "exchange":
+            thread.join(max(0.0, end - time.monotonic()))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

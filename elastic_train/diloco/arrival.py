@@ -50,9 +50,7 @@ class Arrival:
         outer_step, schedule = self._interval.outer_step, self._interval.schedule
         if outer_step == 0 or schedule.start(outer_step + 1) == schedule.steps:
             return False
-        return self._by_rank_0(
-            lambda: self._is_near() and len(self._peers.level_with(outer_step)) >= min_replicas
-        )
+        return self._by_rank_0(lambda: self._is_near() and len(self._peers.level_with(outer_step)) >= min_replicas)
 
     def _by_rank_0(self, decide: Callable[[], bool]) -> bool:
         return bool(self._control.broadcast([int(self._control.rank == 0 and decide())]).wait()[0])
