@@ -6,37 +6,38 @@ import json
 import os
 import shlex
 import signal
+import statistics
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 
 from elastic_train.events import Record
 from elastic_train.machine_limits import usable_memory
 from scripts.testbed.command_line import CONTEXT, FLAGS, PASSED, main
-from scripts.testbed.launched_run import LaunchedRun, process_of_rank
+from scripts.testbed.launched_run import LaunchedRun
 from scripts.testbed.namespaces import HostNetwork, NoNamespaces, command_in, host_network
 
 _WAIT_S = 600.0
-_STEPS = 2
-"""Of an interval. They mostly sleep, as on a host with an accelerator."""
+_SETTLE_S = 3.0
+"""Before a kill. Both replicas publish a snapshot and compute a step meanwhile. The rest of that step is sleep."""
 _LEAD_S = 3.0
 """From the last kill to the end of the donor's interval."""
 _DONOR, _JOINER = 0, 1
 _RUN = (
-    *("--orchestrator.replicas", "2", "--training.steps", "1000000", "--diloco.sync_every", str(_STEPS)),
+    *("--orchestrator.replicas", "2", "--training.steps", "1000000", "--diloco.sync_every", "1"),
     *("--training.seq_len", "16", "--training.local_batch_size", "1", "--compile.enable", "true"),
     *("--model.dim", "1024", "--model.n_heads", "8", "--recovery.standby", "false"),
-    *("--recovery.restarts_in_place", "10", "--recovery.backoff_initial_s", "0.1", "--recovery.backoff_max_s", "0.1"),
+    *("--recovery.same_error_limit", "100", "--recovery.restarts_in_place", "100"),
+    *("--recovery.backoff_initial_s", "0.1", "--recovery.backoff_max_s", "0.1"),
 )
 # The donor cannot commit alone, and without shared memory nothing is fetched beside the build.
 _SERIAL = (
     *("--lighthouse.min_replicas", "2", "--peer_ckpt.shared_memory", "false"),
-    *("--faults.at", f'["{_JOINER}.0@{_STEPS + 1}:kill"]'),
+    *("--faults.at", f'["{_JOINER}.0@2:kill"]'),
 )
-# After an exception the state on the host is not used.
-_OVERLAPPED = ("--faults.at", f'["{_JOINER}.0@{_STEPS + 1}:exception"]')
 _BYTES_OF_A_LAYER = 1.6e9
 """Of both replicas together."""
 
@@ -45,21 +46,22 @@ _BYTES_OF_A_LAYER = 1.6e9
 @click.option("--layers", default=9, show_default=True, type=click.IntRange(min=1), help="0.22 GB of state each.")
 @click.option("--mbit", default=2000, show_default=True, type=click.IntRange(min=1), help="The joiner's link.")
 @click.option(
-    "--interval_s", default=48.0, show_default=True, type=click.FloatRange(min=1), help="Must hold two returns."
+    "--interval_s", default=45.0, show_default=True, type=click.FloatRange(min=1), help="Must hold three returns."
 )
+@click.option("--rounds", default=5, show_default=True, type=click.IntRange(1, 30), help="Returns of each kind.")
 @FLAGS
-def bench_join(layers: int, mbit: int, interval_s: float, flags: tuple[str, ...]) -> int:
-    """Train a compiled model on two hosts under TLS, and let one replica fail four times. Print one JSON object.
+def bench_join(layers: int, mbit: int, interval_s: float, rounds: int, flags: tuple[str, ...]) -> int:
+    """Train a compiled model on two hosts under TLS, and kill one replica again and again. Print one JSON object.
 
     \b
     fetch_s    the fetch alone, up to a verified state in place
     build_s    the build alone: model, data, throw-away step and engine, with nothing to fetch
     return_s   from the start of the processes to a verified state in place; built_s: to the build's end; gb: fetched
-      serial     without shared memory, so the fetch follows the build
+      serial     without shared memory, so the fetch follows the build; once
       in_memory  the state is still on the host
-      no_state   it is not
+      no_state   it is not, and neither are its pages
       overtaken  it is, but the donor commits during the build, after commit_s
-    ratio      return_s to the longer of fetch_s and build_s
+    ratio      return_s to the longer of fetch_s and build_s; ratios: that of each round. The other figures are medians
 
     The hosts are network namespaces, so it needs root. FLAGS go to the runs. Nothing else should use the machine.
     """
@@ -76,16 +78,21 @@ def bench_join(layers: int, mbit: int, interval_s: float, flags: tuple[str, ...]
                 return LaunchedRun("llama3_tiny.toml", Path(folder) / name, words, prefix=prefix)
 
             with launch("serial", *_SERIAL) as run:
-                returns = {"serial": _return(run, 1)}
-            with launch("overlapped", *_OVERLAPPED, "--debug.min_step_s", str(interval_s / _STEPS)) as run:
-                returns |= _overlapped(run, interval_s)
+                returns = {"serial": [_return(run, 1)]}
+            with launch("overlapped", "--debug.min_step_s", str(interval_s)) as run:
+                returns |= _overlapped(run, interval_s, rounds)
     except NoNamespaces as error:
         raise click.ClickException(str(error)) from error
-    fetch_s = round(returns["serial"]["return_s"] - returns["serial"]["built_s"], 2)
-    build_s = returns["in_memory"]["built_s"]
-    for figures in returns.values():
+    medians: dict[str, dict[str, Any]] = {
+        kind: {name: round(statistics.median(each[name] for each in own), 2) for name in own[0]}
+        for kind, own in returns.items()
+    }
+    fetch_s = round(medians["serial"]["return_s"] - medians["serial"]["built_s"], 2)
+    build_s = medians["in_memory"]["built_s"]
+    for kind, figures in medians.items():
         figures["ratio"] = round(figures["return_s"] / max(fetch_s, build_s), 2)
-    click.echo(json.dumps({"mbit": mbit, "fetch_s": fetch_s, "build_s": build_s, **returns}))
+        figures["ratios"] = [round(each["return_s"] / max(fetch_s, build_s), 2) for each in returns[kind]]
+    click.echo(json.dumps({"mbit": mbit, "fetch_s": fetch_s, "build_s": build_s, **medians}))
     return PASSED
 
 
@@ -102,23 +109,26 @@ def _scheduler(network: HostNetwork) -> tuple[str, ...]:
     )
 
 
-def _overlapped(run: LaunchedRun, interval_s: float) -> dict[str, dict[str, float]]:
-    no_state = _return(run, 1)
-    # By the end of its first step it has published the state.
-    run.wait_until(lambda: any(record["incarnation"] == 1 for record in run.metrics()), _WAIT_S)
-    _kill(run)
-    in_memory = _return(run, 2)
-    left_s = _await(run, "sync_committed", replica=_DONOR)["t"] + interval_s - _LEAD_S - time.time()
-    if in_memory["gb"] or left_s < _LEAD_S:
-        raise click.ClickException(f"two returns took too long, raise --interval_s: {no_state}, {in_memory}")
-    time.sleep(left_s)
-    _kill(run)
-    overtaken = _return(run, 3)
-    commit = _await(run, "sync_committed", replica=_DONOR, outer_step=2)
-    overtaken["commit_s"] = round(commit["t"] - _await(run, "procs_started", replica=_JOINER, incarnation=3)["t"], 2)
-    if not overtaken["gb"]:
-        raise click.ClickException("the donor has committed only after the build: lower --interval_s")
-    return {"in_memory": in_memory, "no_state": no_state, "overtaken": overtaken}
+def _overlapped(run: LaunchedRun, interval_s: float, rounds: int) -> dict[str, list[dict[str, float]]]:
+    """Measure one return of each kind in each interval."""
+    returns: dict[str, list[dict[str, float]]] = {"in_memory": [], "no_state": [], "overtaken": []}
+    commit = _await(run, "sync_committed", replica=_DONOR)
+    for _ in range(rounds):
+        for kind in ("no_state", "in_memory"):
+            time.sleep(_SETTLE_S)
+            returns[kind].append(_return(run, _kill(run, with_memory=kind == "no_state")))
+        left_s = commit["t"] + interval_s - _LEAD_S - time.time()
+        if returns["in_memory"][-1]["gb"] or left_s < _SETTLE_S:
+            raise click.ClickException(f"the returns took too long, raise --interval_s: {returns}")
+        time.sleep(left_s)
+        incarnation = _kill(run, with_memory=False)
+        overtaken = _return(run, incarnation)
+        if not overtaken["gb"]:
+            raise click.ClickException("the donor has committed only after the build: raise --layers")
+        commit = _await(run, "sync_committed", replica=_DONOR, outer_step=commit["outer_step"] + 1)
+        began = _await(run, "procs_started", replica=_JOINER, incarnation=incarnation)
+        returns["overtaken"].append(overtaken | {"commit_s": commit["t"] - began["t"]})
+    return returns
 
 
 def _return(run: LaunchedRun, incarnation: int) -> dict[str, float]:
@@ -133,11 +143,16 @@ def _return(run: LaunchedRun, incarnation: int) -> dict[str, float]:
     }
 
 
-def _kill(run: LaunchedRun) -> None:
-    """An injected kill would wait for the next inner step."""
-    process = process_of_rank(run.events(), _JOINER, 0)
-    assert process is not None
-    os.kill(process[0], signal.SIGKILL)
+def _kill(run: LaunchedRun, *, with_memory: bool) -> int:
+    """Kill the joiner, and return its next incarnation. An injected kill would wait for the next inner step."""
+    started = [event for event in run.events() if event["event"] == "procs_started" and event["replica"] == _JOINER]
+    (pid,) = started[-1]["pids"]
+    if with_memory:
+        os.kill(pid, signal.SIGSTOP)
+        files = [file for file in Path(f"/proc/{pid}/fd").iterdir() if str(file.readlink()).startswith("/memfd:")]
+        os.truncate(max(files, key=os.path.getsize), 0)
+    os.kill(pid, signal.SIGKILL)
+    return int(started[-1]["incarnation"]) + 1
 
 
 def _await(run: LaunchedRun, name: str, **fields: int) -> Record:

@@ -38,12 +38,12 @@ class Kill:
 @click.command(context_settings=CONTEXT)
 @CONFIG
 @click.option("--setup_s", default=3.0, show_default=True, type=_SECONDS, metavar="S", help="Added to each set-up.")
-@click.option("--step_s", default=0.1, show_default=True, type=_SECONDS, metavar="S", help="An inner step.")
+@click.option("--step_s", default=0.9, show_default=True, type=_SECONDS, metavar="S", help="An inner step.")
 @click.option("--interval_s", default=9.0, show_default=True, type=_SECONDS, metavar="S", help="Between two syncs.")
 @click.option(
     "--lead_s",
     "leads",
-    default=(3.6, 8.0),
+    default=(3.3, 3.6, 4.0, 4.4, 6.0, 8.0),
     multiple=True,
     show_default=True,
     type=_SECONDS,

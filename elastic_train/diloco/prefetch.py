@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 _MISSES = 2
 """Transfers in vain after which it stops. An outer state that takes longer than an interval would never be current."""
+_PREPARED_AT_ONCE = 256 << 20
+"""Bytes of pages between two signs of life."""
 
 
 class PrefetchListener(SyncListener, Protocol):
@@ -50,6 +52,7 @@ class Prefetcher:
         built: threading.Event,
         alive: Callable[[], None],
         moments_last: int,
+        has_second_state: bool,
         timeout_s: float,
     ) -> None:
         """
@@ -57,6 +60,7 @@ class Prefetcher:
             built: set once the rank waits for its state. The transfer under way is then the last one.
             alive: called several times a second, unless a transfer has taken longer than ``timeout_s``.
             moments_last: for how many further outer steps moments stay usable.
+            has_second_state: whether the rank will keep another outer state in this memory.
         """
         self._memory = memory
         self._control = control
@@ -65,6 +69,9 @@ class Prefetcher:
         self._built = built
         self._alive = alive
         self._moments_last = moments_last
+        self._has_second_state = has_second_state
+        self._next_bytes = 0
+        """At least this much is allocated after the running transfer. Its pages are made meanwhile."""
         self._fetcher = Fetcher(control, peers, sync_events, alive=self._polled, timeout_s=timeout_s, hurry=built)
         self._kept = memory.remains
         self._remains: Remains | None = None
@@ -126,7 +133,7 @@ class Prefetcher:
         if offer.outer_step != self._announced:
             self._announced = offer.outer_step
             self._sync_events.prefetch_started(offer.slots, offer.outer_step)
-        began, self._under_way = time.monotonic(), offer
+        began, self._under_way, self._next_bytes = time.monotonic(), offer, 0
         # The bytes are hashed where they are loaded. Until then the chunks' checksums and the headers vouch for them.
         fetched = self._fetcher.fetch(
             offer, [section], self._place, rank_hash=lambda snapshot: snapshot.header["rank_hash"], is_wanted=is_wanted
@@ -138,6 +145,9 @@ class Prefetcher:
         tensor = self._tensors.get((spec.section, spec.name))
         if tensor is None or (tensor.shape, tensor.dtype) != (spec.shape, spec.dtype):
             tensor = self._tensors[spec.section, spec.name] = self._memory.allocate(spec.shape, spec.dtype)
+            # An outer state is at least as large as the moments.
+            if spec.section == INNER or self._has_second_state:
+                self._next_bytes += spec.size
         if spec.size and self._memory.locate(tensor) is None:
             raise RuntimeError("the shared memory is full")
         return tensor
@@ -151,6 +161,7 @@ class Prefetcher:
 
     def _polled(self) -> None:
         self._alive()
+        self._memory.prepare(self._next_bytes, _PREPARED_AT_ONCE)
         if self._under_way is not None and self._built.is_set():
             self._sync_events.heal_started(self._under_way.slots, self._under_way.outer_step)
             self._under_way = None

@@ -21,9 +21,11 @@ import math
 import mmap
 import os
 import platform
+import threading
 import weakref
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any
@@ -95,6 +97,7 @@ class SharedMemory:
         self._pin = pin
         self._accelerator = current_accelerator() if pin else None
         self._end = self._made = HEAD_BYTES
+        self._growing = threading.Lock()
         self._allocations: list[int] = []
         """The sizes of all allocations up to ``_end``, in the file's order."""
         self._free: dict[int, list[int]] = {}
@@ -122,13 +125,21 @@ class SharedMemory:
         """Return an uninitialized contiguous host tensor. Fall back to ordinary memory if the file is full."""
         size = math.prod(shape) * dtype.itemsize
         try:
-            start = self._take(size) if size else 0
+            with self._growing:
+                start = self._take(size) if size else 0
         except OSError as error:
             if not self._full:
                 logger.warning("no room for %d bytes in shared memory, so it is ordinary memory: %s", size, error)
             self._full = True
             return torch.empty(shape, dtype=dtype, pin_memory=self._pin)
         return self._tensor_at(start, shape, dtype)
+
+    def prepare(self, size: int, most: int) -> None:
+        """Make pages for the next ``size`` bytes of allocations, up to ``most`` in this call; from any thread."""
+        # The allocation reports a lack of memory.
+        with self._growing, suppress(OSError):
+            free = sum(each * len(starts) for each, starts in self._free.items())
+            self._make_pages(min(self._end + size - free, self._made + most))
 
     def locate(self, tensor: torch.Tensor) -> FilePlace | None:
         """Return a contiguous tensor's position in the file; None if it lies elsewhere."""

@@ -159,5 +159,6 @@ def _prefetch(
         built=built,
         alive=alive,
         moments_last=config.diloco.fragments,
+        has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,
     ).run()

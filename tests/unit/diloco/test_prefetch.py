@@ -93,7 +93,9 @@ class Joiner(Market):
     def memory(self, room: int = ROOM) -> SharedMemory:
         return SharedMemory(f"/proc/self/fd/{self.file}", room=room)
 
-    def prefetch(self, alive: Callable[[], None] = lambda: None, room: int = ROOM) -> list[tuple[Any, ...]]:
+    def prefetch(
+        self, alive: Callable[[], None] = lambda: None, room: int = ROOM, has_second_state: bool = True
+    ) -> list[tuple[Any, ...]]:
         """Return its transfers."""
         self.built.clear()
         self.transfers = []
@@ -107,6 +109,7 @@ class Joiner(Market):
             built=self.built,
             alive=alive,
             moments_last=1,
+            has_second_state=has_second_state,
             timeout_s=TIMEOUT_S,
         ).run()
         return self.transfers
@@ -233,6 +236,20 @@ def test_the_next_incarnation_keeps_its_own_moments_for_an_interval_and_needs_no
     assert joiner.replica.sync_events.told[-1][1] == primary
     assert joiner.replica.sync_events.sources == [source]
     assert os.fstat(joiner.file).st_blocks == pages
+
+
+@pytest.mark.parametrize(("has_second_state", "states"), [(True, 2), (False, 1)])
+def test_the_pages_of_the_engines_second_state_are_made_in_advance(
+    joiner: Joiner, has_second_state: bool, states: int
+) -> None:
+    size = 16 << 20
+    (offer,) = joiner.offers
+    outer = {"0.anchor": torch.zeros(size, dtype=torch.uint8)}
+    joiner.offers[offer] = Snapshot(joiner.state.header, {**joiner.state.sections, OUTER: outer})
+
+    for _ in range(2):
+        joiner.prefetch(has_second_state=has_second_state)
+        assert os.fstat(joiner.file).st_blocks * 512 // size == states
 
 
 def test_without_a_prefetch_older_moments_are_not_used(joiner: Joiner) -> None:
