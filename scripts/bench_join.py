@@ -123,7 +123,7 @@ def _overlapped(run: LaunchedRun, interval_s: float, rounds: int) -> dict[str, l
         time.sleep(left_s)
         incarnation = _kill(run, with_memory=False)
         overtaken = _return(run, incarnation)
-        if not overtaken["gb"]:
+        if _await(run, "heal_finished", replica=_JOINER, incarnation=incarnation)["outer_step"] == commit["outer_step"]:
             raise click.ClickException("the donor has committed only after the build: raise --layers")
         commit = _await(run, "sync_committed", replica=_DONOR, outer_step=commit["outer_step"] + 1)
         began = _await(run, "procs_started", replica=_JOINER, incarnation=incarnation)

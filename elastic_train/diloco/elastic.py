@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.arrival import Arrival, EmptyInterval
+from elastic_train.diloco.arrival import Arrival
 from elastic_train.diloco.attempt import AttemptResult
 from elastic_train.diloco.commit import (
     CommitOutcome,
@@ -25,7 +25,7 @@ from elastic_train.diloco.commit import (
 )
 from elastic_train.diloco.engine import NoPeerState, OuterSync, Sync, SyncFailed, SyncKind, SyncListener, TrainerHooks
 from elastic_train.diloco.fences import Fences
-from elastic_train.diloco.grace import Pacer
+from elastic_train.diloco.grace import EmptyInterval, Pacer
 from elastic_train.diloco.healing import Healer
 from elastic_train.diloco.in_doubt import AttemptLog
 from elastic_train.diloco.interval import Interval, Trained
@@ -152,6 +152,8 @@ class ElasticEngine(OuterSync):
         )
         self._early = False
         """A quorum request is pending in mid-interval. The interval ends with the last step before the quorum."""
+        self._trains_first = False
+        """This joiner becomes a member only after its first inner step, which would end after its peers' arrival."""
         self._arrival = Arrival(self._interval, control, self._peers)
         self._ahead: PeerState | None = None
         self._fences = Fences(
@@ -207,6 +209,9 @@ class ElasticEngine(OuterSync):
         if self.outer_step < self._interval.schedule.outer_steps:
             # A quorum that included this replica now would set up its group inside the sync.
             self._next_groups.await_group(self._control, self._config.timeout_s, self._hooks.alive)
+            self._trains_first = self._pacer is None and not self._interval.full and self._arrival.is_near()
+            if self._trains_first:
+                return healed
             self.open_membership()
         return self._rejoin(healed)
 
@@ -217,6 +222,10 @@ class ElasticEngine(OuterSync):
     def step_ended(self, trained: Trained) -> None:
         interval, phases = self._interval, self._phases
         interval.add(trained)
+        if self._trains_first:
+            self._trains_first = False
+            self.open_membership()
+            self._announce()
         self._show_arrival()
         if self._pacer is not None and not phases.in_background:
             self._ahead = self._pacer.step_ended(has_quorum=phases.request.fired)
@@ -447,22 +456,22 @@ class ElasticEngine(OuterSync):
         return caught_up
 
     def _rejoin(self, sync: Sync) -> Sync:
-        """Request a quorum right after loading a peer's state. Training goes on until the quorum arrives.
+        if self.outer_step < self._interval.schedule.outer_steps:
+            self._announce()
+        return sync
+
+    def _announce(self) -> None:
+        """Request a quorum after loading a peer's state. Training goes on until the quorum arrives.
 
         With a grace window it requests one only at its sync, since a quorum would wait for its inner step.
         """
-        if self.outer_step < self._interval.schedule.outer_steps:
-            # The donors may have formed groups without this replica.
-            self._phases.request.rebuild_group(broken=True)
-            self._next_groups.enter(JoinStage.ANNOUNCED)
-            if self._pacer is not None:
-                self._phases.set_voters(0)
-                self._pacer.rejoined(has_requested=self._phases.request.pending)
-                return sync
-            # Before the request, so that no quorum waits for a peer's answer.
-            if self._arrival.leaves_no_step(self._identity.min_replicas):
-                self._interval.hurry(0)
-            self._phases.request_quorum()
-            self._early = True
-            self._waiter.start(SLOW_POLL_S)
-        return sync
+        # The donors may have formed groups without this replica.
+        self._phases.request.rebuild_group(broken=True)
+        self._next_groups.enter(JoinStage.ANNOUNCED)
+        if self._pacer is not None:
+            self._phases.set_voters(0)
+            self._pacer.rejoined(has_requested=self._phases.request.pending)
+            return
+        self._phases.request_quorum()
+        self._early = True
+        self._waiter.start(SLOW_POLL_S)

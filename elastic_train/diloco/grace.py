@@ -18,6 +18,10 @@ _MARGIN = 0.25
 """Of an inner step: how much earlier than its peers a joiner plans to arrive."""
 
 
+class EmptyInterval(RuntimeError):
+    """No participant has trained. A commit would skip the interval's steps, and move the model by its momentum."""
+
+
 def has_majority(rows: Sequence[MemberReport], voters: int) -> bool:
     """Return whether a quorum's participants include a strict majority of the last commit's ``voters``.
 
@@ -26,6 +30,12 @@ def has_majority(rows: Sequence[MemberReport], voters: int) -> bool:
     statuses = classify(rows)
     present = sum(row.is_voter for row, status in zip(rows, statuses, strict=True) if status is MemberStatus.OK)
     return 0 < voters < 2 * present
+
+
+def is_idle(rows: Sequence[MemberReport], slot: int) -> bool:
+    """Return whether ``slot`` is a participant, and no participant has trained since the last commit."""
+    counted = [row for row, status in zip(rows, classify(rows), strict=True) if status is MemberStatus.OK]
+    return any(row.slot == slot for row in counted) and not any(row.tokens for row in counted)
 
 
 def steps_in_time(
@@ -78,6 +88,12 @@ class Pacer:
             # A step that outlasts an interval misses syncs, which could be those of the same fragment every time.
             owes = any(map(interval.unsettled_of, range(interval.schedule.fragments)))
             interval.hurry(steps or int(not owes))
+
+    def check_trained(self, rows: Sequence[MemberReport], slot: int) -> None:
+        """Raise ``EmptyInterval`` if all participants have hurried to a sync with peers that did not come."""
+        interval = self._interval
+        if interval.is_hurried and interval.schedule.quota(interval.outer_step) and is_idle(rows, slot):
+            raise EmptyInterval("no participant has trained since the last commit")
 
     def step_ended(self, *, has_quorum: bool) -> PeerState | None:
         """Return a peer that has gone on without this replica, if one has reported so.

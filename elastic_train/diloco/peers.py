@@ -131,8 +131,6 @@ class EngineSettings:
     tls: Tls | None = None
     quorums_before: int = 0
     """The highest quorum number displayed before this run attempt."""
-    min_replicas: int = 1
-    """Of a quorum."""
     largest_step: float
     """About the most that an inner step moves one number of the model, in learning rates."""
 
@@ -240,20 +238,13 @@ class Peers:
         own = [reports[self.slot]._replace(voters=0)] if self.slot in reports else []
         return not newest_voters([*own, *(report for slot, report in reports.items() if slot != self.slot)])
 
-    def level_with(self, outer_step: int) -> dict[int, ReplicaProgress]:
-        """Return the reports of the other replicas that train on from ``outer_step``."""
-        return {
-            slot: report
-            for slot, report in self.reports().items()
-            if slot != self.slot and report.outer_step == outer_step and not report.left
-        }
-
     def time_to_sync(self, outer_step: int) -> tuple[float, float]:
         """Return the seconds until a peer at ``outer_step`` reaches its sync, and of its inner step; 0 if unknown."""
-        level, known = self.level_with(outer_step), self._registry.known.peers
+        reports, known = self.reports(), self._registry.known.peers
+        level = [slot for slot, report in reports.items() if report.outer_step == outer_step and not report.left]
+        others = [slot for slot in level if slot != self.slot and slot in known]
         # Voters open the grace window. Without a window there are none.
-        slots = [slot for slot, report in level.items() if report.voters] or list(level)
-        for slot in _some([slot for slot in slots if slot in known], _ASKED):
+        for slot in _some([slot for slot in others if reports[slot].voters] or others, _ASKED):
             status = self._client.replica_status(known[slot].addresses[0]) or {}
             left_us, step_us = status.get("sync_in_us"), status.get("step_us")
             if status.get("outer_step") == outer_step and type(left_us) is type(step_us) is int and step_us:

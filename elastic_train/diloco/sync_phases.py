@@ -14,7 +14,6 @@ import torch
 import xxhash
 
 from elastic_train.config import DilocoConfig
-from elastic_train.diloco.arrival import check_trained
 from elastic_train.diloco.attempt import (
     AttemptResult,
     AttemptRunner,
@@ -381,7 +380,8 @@ class SyncPhases:
 
     def _check(self, rows: list[MemberReport]) -> None:
         self._guard.check(rows, self._interval.outer_step)
-        check_trained(self._interval, rows, self._identity.slot)
+        if self._pacer is not None:
+            self._pacer.check_trained(rows, self._identity.slot)
 
     def _update_size(self, fragment: FlatFragment) -> tuple[float, float]:
         """Return the norm and the largest magnitude of the replica's pseudo-gradient, the same on all ranks."""

@@ -227,7 +227,6 @@ def make_elastic_engine(trainer: RankTrainer, group: Group, store: dist.TCPStore
             tls=tls_of(config.peer_ckpt),
             watchdog_s=config.recovery.hang_timeout_s + config.recovery.silence_timeout_s,
             quorums_before=incarnation.quorums_before,
-            min_replicas=config.lighthouse.min_replicas,
             largest_step=max([1.0, *(each.largest_step() for each in trainer.optimizers if isinstance(each, Muon))]),
         ),
         config=config.diloco,

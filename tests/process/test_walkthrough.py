@@ -100,18 +100,15 @@ def test_four_replicas_lose_one_and_get_it_back(launch: Launch) -> None:
     assert set(selected) <= {1, 2, 3}
     assert set(heal["donors"]) <= set(selected)
     assert sum(heal["donor_bytes"].values()) == heal["bytes"]
-    # It trains before the quorum that it asked for has come, unless no step fits before that.
+    # It trains before the quorum that it asked for has come, and is a member from the middle of an interval on.
     (first,) = named(events, "first_step", replica=0, incarnation=2)
+    assert 30 < first["inner_step"] <= joined["inner_step"]
     join = next(e for e in named(events, "sync_committed", replica=0, incarnation=2))
     assert join["outer_step"] == joined["outer_step"] + 1
-    if join["tokens"]:
-        assert 30 < first["inner_step"] <= joined["inner_step"]
-    else:
-        assert first["inner_step"] == join["inner_step"] + 1
     # More than an interval's, if its peers committed while it was getting its state.
     together = named(events, "sync_committed", outer_step=join["outer_step"])
     interval = max(event["tokens"] for event in together if event["replica"] != 0)
-    assert join["tokens"] <= (join["outer_step"] - heal["outer_step"]) * interval
+    assert 0 < join["tokens"] <= (join["outer_step"] - heal["outer_step"]) * interval
     assert len(together) == 4
     check_states_were_taken_over(events)
 

@@ -41,17 +41,5 @@ def test_it_follows_peers_that_change_their_estimate(later_s):
     assert train(lambda now: 60.5 if now < 20 else 60.5 + later_s)[0] == 60 + later_s
 
 
-@pytest.mark.parametrize(
-    ("left_s", "min_replicas", "outer_step", "expected"),
-    [(0.9, 2, 1, True), (1.1, 2, 1, False), (0.9, 3, 1, False), (0.9, 2, 0, False), (0.9, 2, 2, False)],
-    ids=["no step fits", "one fits", "the quorum needs it", "the first interval", "the last interval"],
-)
-def test_whether_a_joiner_goes_to_the_sync_without_a_step(left_s, min_replicas, outer_step, expected):
-    interval = Interval(OuterSchedule(steps=3 * STEPS, sync_every=STEPS))
-    interval.begin(outer_step)
-    peers = SimpleNamespace(time_to_sync=lambda _: (left_s, 1.0), level_with=lambda _: [0, 1])
-    assert Arrival(interval, Alone(), peers).leaves_no_step(min_replicas) == expected
-
-
 def test_it_trains_on_if_no_peer_knows():
     assert train(lambda now: 0.0, peer_step_s=0.0)[0] == STEPS

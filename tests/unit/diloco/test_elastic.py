@@ -743,36 +743,52 @@ def test_a_joiner_takes_a_peers_state_and_is_in_the_next_sync() -> None:
         assert {of_one[-1].participants for of_one in syncs} == {(0, 1, 2)}
         assert len({replica.anchor_hash() for replica in run.replicas}) == 1
         # With the steps that it had done when the quorum was there.
-        assert syncs[2][-1].tokens in (0, TOKENS[2], 2 * TOKENS[2])
+        assert syncs[2][-1].tokens in (TOKENS[2], 2 * TOKENS[2])
         assert len(late.sync_events.of("heal_finished")) == 1
 
 
-@pytest.mark.parametrize(
-    ("peers_steps", "overlap_steps", "is_due"),
-    [(0, 0, False), (3, 0, False), (4, 0, True), (2, 1, False), (3, 1, True)],
-)
-def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(
-    peers_steps: int, overlap_steps: int, is_due: bool
-) -> None:
-    config = replace(CONFIG, sync_every=5, overlap_steps=overlap_steps)
-    with world(1, config) as run:
-        peer, joiner = run.replicas[0], run.add()
-        peer.train(1.0, steps=config.sync_every, seconds=1e3)
-        peer.sync()
-        peer.train(1.0, steps=peers_steps, seconds=1e3)
-        # A snapshot is published in the background. With the one before, the joiner would be behind.
-        peers = joiner.engine._peers
-        wait_until(lambda: (offer := peers.offer(0)) is not None and offer.outer_step == 1)
-        wait_until(lambda: peers.time_to_sync(1)[1] > 0)
-        run.lighthouse.expect(0, 1)
-        joiner.engine.join()
-        joiner.engine.settled()
+def join_after(run: World, peers_steps: int) -> tuple[Replica, Replica]:
+    """Return the only replica, that many slow steps into its second interval, and one that has then joined it."""
+    peer, joiner = run.replicas[0], run.add()
+    peer.train(1.0, steps=run.config.sync_every, seconds=1e3)
+    peer.sync()
+    peer.train(1.0, steps=peers_steps, seconds=1e3)
+    # A snapshot is published in the background. With the one before, the joiner would be behind.
+    peers = joiner.engine._peers
+    wait_until(lambda: (offer := peers.offer(0)) is not None and offer.outer_step == 1)
+    wait_until(lambda: peers.time_to_sync(1)[1] > 0)
+    run.lighthouse.expect(0, 1)
+    joiner.engine.join()
+    joiner.engine.settled()
+    return peer, joiner
+
+
+@pytest.mark.parametrize(("peers_steps", "is_due"), [(0, False), (3, False), (4, True)])
+def test_a_joiner_begins_no_step_that_its_peers_would_wait_for(peers_steps: int, is_due: bool) -> None:
+    with world(1, replace(CONFIG, sync_every=5)) as run:
+        _, joiner = join_after(run, peers_steps)
+        assert joiner.seat.pending != is_due
+        joiner.train(1.0, steps=1)
         assert joiner.engine.due == is_due
-        (theirs,), (its,) = run.each(Replica.until_committed)
-        assert theirs.participants == its.participants == (0, 1)
-        assert (its.tokens == 0) == is_due
-        assert peer.anchor_hash() == joiner.anchor_hash()
-        assert joiner.engine.steps_to_sync == config.sync_every
+        assert {syncs[-1].participants for syncs in run.each(Replica.until_committed)} == {(0, 1)}
+
+
+@pytest.mark.parametrize("overlap_steps", [0, 1])
+def test_a_joiner_whose_first_step_does_not_fit_brings_it_to_the_sync_after(overlap_steps: int) -> None:
+    with world(1, replace(CONFIG, sync_every=5, overlap_steps=overlap_steps)) as run:
+        peer, joiner = join_after(run, 4 - overlap_steps)
+        assert not joiner.seat.pending
+        run.lighthouse.expect(0)
+        assert peer.until_committed()[-1].participants == (0,)
+
+        run.lighthouse.expect(0, 1)
+        while not joiner.engine.due:
+            joiner.train(1.0, steps=1)
+        caught_up = joiner.sync()
+        assert (caught_up.kind, caught_up.carried) == (SyncKind.CAUGHT_UP, joiner.engine.tokens)
+        committed = run.each(Replica.until_committed)[1][-1]
+        assert committed.participants == (0, 1)
+        assert committed.tokens > caught_up.carried > 0
 
 
 def test_a_joiner_is_no_member_before_its_group_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1113,23 +1129,20 @@ def test_the_wait_for_absent_members_ends_when_a_majority_has_arrived() -> None:
         assert first.sync_events.of("retried", "quorum") == [("quorum", 3, [0, 1])]
 
 
-@pytest.mark.parametrize("config", [CONFIG, GRACE], ids=["no window", "window"])
-def test_a_joiner_that_is_left_alone_trains_before_it_commits(config: DilocoConfig) -> None:
-    with world(1, config) as run:
+def test_a_joiner_that_is_left_alone_trains_before_it_commits() -> None:
+    with world(1, GRACE) as run:
         run.interval()
         # No inner step fits before this replica's sync.
         run.replicas[0].train(1.0, steps=1)
         joiner = run.add()
-        wait_until(lambda: (offer := joiner.engine._peers.offer(0)) is not None and offer.outer_step == 1)
         joiner.engine.join()
         joiner.engine.settled()
-        assert joiner.engine.due
         run.replicas[0].engine.leave()
         run.lighthouse.expect(joiner.slot)
 
         committed = joiner.until_committed()[-1]
 
-        assert (committed.outer_step, committed.tokens) == (2, config.sync_every * joiner.tokens)
+        assert (committed.outer_step, committed.tokens) == (2, GRACE.sync_every * joiner.tokens)
         assert joiner.sync_events.of("retried") == []
 
 
