@@ -49,7 +49,8 @@ def test_replicas_with_unequal_tokens_average_as_the_oracle_does(run_dir: Path) 
 
 def test_all_ranks_take_the_group_that_a_joiner_has_prepared(run_dir: Path) -> None:
     diloco = brisk(timeout_s=30.0, fragments=2, overlap_steps=2)
-    calm = WorldSpec(heartbeat_timeout_ms=10_000, stall_s=40.0, diloco=diloco, step_s=(0.03,) * 3)
+    # Six ranks take ten times as long on busy cores, and an idle machine needs all steps for the joiner to arrive.
+    calm = WorldSpec(heartbeat_timeout_ms=10_000, stall_s=40.0, bound_s=240.0, diloco=diloco, step_s=(0.03,) * 3)
     account = run(replace(calm, ranks=2, steps=150, late={0: 2}, setup_s=0.3, nccl_like=True), run_dir)
     first = told(account, "group_made", 0)[0]["key"]
     assert [made["prepared"] for made in told(account, "group_made") if made["key"] == first] == [True] * 6
