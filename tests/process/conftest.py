@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -69,6 +69,7 @@ def launch(
     A ``machine`` of the fixture ``simulated`` gives the ranks accelerators.
     """
     runs: list[LaunchedRun] = []
+    servers: dict[LaunchedRun, psutil.Process] = {}
 
     def start(
         config: str,
@@ -79,8 +80,8 @@ def launch(
         machine: SimulatedMachine | None = None,
     ) -> LaunchedRun:
         prefix = machine.prefix if machine else ()
-        if not own_server:
-            server = fork_servers(machine) if machine else fork_server
+        server = None if own_server else fork_servers(machine) if machine else fork_server
+        if server:
             socket = next(word for word in server.cmdline() if word.endswith(".sock"))
             prefix += ("env", f"{SERVER_VARIABLE}={socket}")
         run = LaunchedRun(
@@ -90,8 +91,15 @@ def launch(
             prefix=prefix,
         )
         runs.append(run)
+        if server:
+            servers[run] = server
         return run
 
     yield start
+    cut_short = {server for run, server in servers.items() if run.process.poll() is None}
     leaks = [process for run in runs for process in run.end()]
+    # Forks of the tests' server are no descendants of their run. As orphans they would first write its last commit.
+    for fork in [fork for server in cut_short for fork in server.children(recursive=True)]:
+        with suppress(psutil.NoSuchProcess):
+            fork.kill()
     assert not leaks, f"runs that had ended left processes: {leaks}"
