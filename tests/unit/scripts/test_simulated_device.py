@@ -42,6 +42,14 @@ def compute_with_integers():
         numbers.cuda() @ numbers.cuda()
 
 
+def divide_by_the_reciprocal_of_a_host_number():
+    numbers = torch.arange(1000.0)
+    assert not torch.equal(numbers / 127, numbers * (1 / 127))
+    assert torch.equal((numbers.cuda() / 127).cpu(), numbers * (1 / 127))
+    assert torch.equal(numbers.cuda().div_(127).cpu(), numbers * (1 / 127))
+    assert torch.equal((numbers.cuda() / torch.full((1,), 127.0).cuda()).cpu(), numbers / 127)
+
+
 def copy_late_and_count():
     ones, side = torch.ones(1024, device="cuda"), torch.cuda.Stream()
     pages = torch.frombuffer(mmap.mmap(-1, 2 * mmap.PAGESIZE), dtype=torch.float32)
@@ -99,6 +107,7 @@ def attend_as_torch_does():
 def behave():
     keep_the_host_out()
     compute_with_integers()
+    divide_by_the_reciprocal_of_a_host_number()
     copy_late_and_count()
     run_out_of_memory()
     draw_at_the_launch()

@@ -206,6 +206,11 @@ inline void multiply_in_float32(const c10::OperatorHandle& op, const torch::jit:
   out.copy_(wide[0].toTensor());
 }
 
+// CUDA multiplies by the reciprocal of a divisor on the host, which rounds differently.
+inline void divide_by_product(const torch::jit::Stack& arguments) {
+  arguments.back().toTensor().copy_(arguments[0].toTensor().mul(1 / arguments[1].toTensor().item().toDouble()));
+}
+
 inline void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& schema = op.schema();
   const auto& returns = schema.returns();
@@ -224,7 +229,10 @@ inline void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   if (!in_place || !call.unsized.empty()) return run_now(op, call, queue, *stack);
   bool widens = kMatrixProducts.contains(schema.name()) && schema.overload_name() == "out" &&
                 given.back().toTensor().scalar_type() == at::kBFloat16;
-  call.launch.submit_to(queue, [op, widens, arguments = call.arguments]() mutable {
+  bool inverts = schema.name() == "aten::div" && schema.overload_name() == "out" && given[1].toTensor().is_cpu() &&
+                 given[0].toTensor().is_floating_point();
+  call.launch.submit_to(queue, [op, widens, inverts, arguments = call.arguments]() mutable {
+    if (inverts) return divide_by_product(arguments);
     widens ? multiply_in_float32(op, arguments) : op.redispatchBoxed(kCpuKeys, &arguments);
   });
   if (!returns.empty()) stack->insert(stack->end(), call.written.begin(), call.written.end());
