@@ -91,8 +91,9 @@ def bench_next_group(
     for name in ["prepared"] if only_prepared else ["prepared", "unprepared"]:
         with ExitStack() as stack:
             folder, site = (Path(stack.enter_context(tempfile.TemporaryDirectory())) for _ in range(2))
-            prefix = slow_setup.prefix(site, setup_s, nccl=backend == "nccl", prepares=name == "prepared")
-            run = stack.enter_context(LaunchedRun(config, folder / "run", words, prefix=prefix))
+            prefix = slow_setup.prefix(site, setup_s, nccl=backend == "nccl")
+            own = ["--diloco.prepare_groups", json.dumps(name == "prepared")]
+            run = stack.enter_context(LaunchedRun(config, folder / "run", [*words, *own], prefix=prefix))
             kills = _disturb(run, leads)
             figures[name] = figures_of(run.events(), kills)
     click.echo(json.dumps(figures, indent=None if as_json else 2))

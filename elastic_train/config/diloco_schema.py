@@ -72,6 +72,10 @@ class DilocoConfig:
     """Collective backend between replicas: gloo through host memory, or nccl (RCCL on AMD). auto means gloo on every
     device. nccl on CUDA needs torch 2.14 or newer."""
 
+    prepare_groups: bool = True
+    """Connect the group for the next sync in the background when a replica dies or joins. Turn it off if NCCL or RCCL
+    hangs or runs out of memory beside training; each change of members then delays a sync."""
+
     timeout_s: Positive = 60.0
     """Timeout of one collective between replicas. The first one of a new group includes the set-up of NCCL or RCCL."""
 

@@ -238,6 +238,7 @@ TABLE: Mapping[str, KeyRule] = MappingProxyType(
         "diloco.outer_warmup": KeyRule(when=above("diloco.outer_momentum", 0)),
         "diloco.merge_alpha": KeyRule(when=above("diloco.overlap_steps", 0), is_error=True),
         "diloco.bucket_mb": KeyRule(when=_ELASTIC),
+        "diloco.prepare_groups": KeyRule(when=_ELASTIC),
         "diloco.anchor_device": KeyRule(when=ACCELERATOR),
         "diloco.quorum_retries": KeyRule(when=_TORCHFT),
         "peer_ckpt.idle_timeout_s": KeyRule(when=_ELASTIC),

@@ -96,6 +96,7 @@ class ElasticEngine(OuterSync):
             member=(identity.slot, identity.incarnation),
             rank=control.rank,
             host=identity.host,
+            is_enabled=config.prepare_groups,
         )
         attempt_log = AttemptLog()
         self._peers = Peers(

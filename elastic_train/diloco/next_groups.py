@@ -68,13 +68,22 @@ class NextGroups:
     """One rank's part in that, until ``close``. Rank 0 reports and plans for its replica."""
 
     def __init__(
-        self, prepared: PreparedGroups, registry: RegistryClient, *, member: Member, rank: int, host: str
+        self,
+        prepared: PreparedGroups,
+        registry: RegistryClient,
+        *,
+        member: Member,
+        rank: int,
+        host: str,
+        is_enabled: bool = True,
     ) -> None:
         """
         Args:
             member: this replica's slot and incarnation.
             host: the name under which peers reach this rank.
+            is_enabled: False: the replica stays absent, so it makes no plan and is in none.
         """
+        self._is_enabled = is_enabled
         self._prepared = prepared
         self._registry = registry
         self._member = member
@@ -148,7 +157,8 @@ class NextGroups:
         """Return the replicas' reports. This replica's stage may not have come back from the registry yet."""
         reports, (slot, incarnation) = dict(self._registry.bulletin.readiness), self._member
         plans = reports[slot].plans if slot in reports else ()
-        return {**reports, slot: Readiness(incarnation=incarnation, number=0, stage=self._stage, plans=plans)}
+        stage = self._stage if self._is_enabled else JoinStage.ABSENT
+        return {**reports, slot: Readiness(incarnation=incarnation, number=0, stage=stage, plans=plans)}
 
     def _part_of(self, plan: GroupPlan) -> str:
         """Return the address of this rank's group."""

@@ -30,18 +30,17 @@ def slow_down(communicator: Any, seconds: float) -> None:
     communicator.connect = slowly
 
 
-def prefix(folder: Path, seconds: float, *, nccl: bool, prepares: bool = True) -> list[str]:
+def prefix(folder: Path, seconds: float, *, nccl: bool) -> list[str]:
     """Return the words that run a command with slow set-ups.
 
     Args:
         folder: an empty one, which must stay while the command runs.
         nccl: delay NCCL or RCCL instead of gloo.
-        prepares: False: no replica plans a group, so all set-ups happen inside syncs.
     """
     (folder / "sitecustomize.py").symlink_to(__file__)
     # Last, so that the simulated device's module comes first. It runs this one.
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(folder)]))
-    return ["env", f"PYTHONPATH={path}", f"{_SETTINGS}={json.dumps([seconds, nccl, prepares])}"]
+    return ["env", f"PYTHONPATH={path}", f"{_SETTINGS}={json.dumps([seconds, nccl])}"]
 
 
 class _AfterImport:
@@ -62,16 +61,10 @@ class _AfterImport:
         self._change(module)
 
 
-def _install(seconds: float, nccl: bool, prepares: bool) -> None:
+def _install(seconds: float, nccl: bool) -> None:
     module, name = ("nccl", "NcclCommunicator") if nccl else ("communicator", "GlooCommunicator")
-    hooks = [_AfterImport(f"elastic_train.exchange.{module}", lambda it: slow_down(getattr(it, name), seconds))]
-    if not prepares:
-        hooks.append(_AfterImport("elastic_train.diloco.next_groups", _without_planner))
-    sys.meta_path[:0] = hooks
-
-
-def _without_planner(next_groups: Any) -> None:
-    next_groups.planner_of = lambda reports: None
+    hook = _AfterImport(f"elastic_train.exchange.{module}", lambda it: slow_down(getattr(it, name), seconds))
+    sys.meta_path.insert(0, hook)
 
 
 if __name__ == "sitecustomize":

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import load_config
+from elastic_train.replica.incarnation_spec import rank_log_path
 from scripts.testbed.launched_run import ROOT, LaunchedRun, config_path
 from scripts.testbed.simulated_device.machine import SimulatedMachine
 from tests.process.conftest import Launch
@@ -119,6 +120,8 @@ def test_a_replica_returns_from_a_kill(launch: Launch, simulated: Simulated, cas
 
     check_the_end(run, failures=1)
     assert [heal["replica"] for heal in named(run, "heal_finished")] == [1]
+    if settings.get("diloco.engine") != "torchft":
+        assert "takes the group that was prepared" in rank_log_path(run.run_dir, 1, 0).read_text()
 
 
 @pytest.mark.timeout(2 * END_S)

@@ -36,7 +36,9 @@ class Rank:
         self.group = Group(connect_s=run.connect_s, timeout_s=NEVER_S, library=run.library)
         self.client = RegistryClient(run.registry.url, TOKEN)
         assert self.client.refresh(60.0)
-        self.next = NextGroups(self.group.prepared, self.client, member=member, rank=rank, host=HOST)
+        self.next = NextGroups(
+            self.group.prepared, self.client, member=member, rank=rank, host=HOST, is_enabled=run.is_enabled
+        )
 
     def holds(self, *states):
         """Wait until its prepared groups are in these states, and return their addresses."""
@@ -58,6 +60,7 @@ class Run:
         self.pool, self.registry, self.store = pool, RegistryServer(HOST, 0, TOKEN), open_store(HOST)
         self.controller = RegistryClient(self.registry.url, TOKEN)
         self.library, self.connect_s, self.ranks = None, 60.0, []
+        self.is_enabled = True
         self._keys = itertools.count(1)
         self.gate = threading.Event()
         """Prepared groups connect only while it is set."""
@@ -178,6 +181,18 @@ def test_neither_a_death_nor_a_join_sets_up_a_group_in_a_sync(run, library, vict
 
     for rank in run.ranks:
         rank.holds()
+
+
+def test_without_prepared_groups_a_joiner_waits_for_none(run):
+    run.is_enabled = False
+    run.gate.clear()
+    run.sync([run.start(slot) for slot in range(2)])
+
+    await_group(run.start(2, stage=JoinStage.BUILDING))
+
+    assert not run.sync(run.ranks)
+    assert not any(rank.group.prepared.states for rank in run.ranks)
+    assert planner_of(run.controller.bulletin.readiness) is None
 
 
 def test_a_joiner_waits_for_its_group_and_the_others_sync_meanwhile(run):
