@@ -49,8 +49,12 @@ _RUNTIME_BYTES = 2_000_000_000
 """Assumed: the context on an accelerator with the buffers of its collective library."""
 _CONTEXT_BYTES = 560_000_000
 """Assumed: a bare context on an H100."""
-_LIBRARY_PROCESSES = 5
-"""With NCCL or RCCL in a process of its own: the one in use, a spare, and up to three for likely next quorums."""
+_PREPARED_GROUPS = 3
+"""At most, for the likely next quorums (``diloco/next_groups.py``)."""
+_COMMUNICATOR_BYTES = 250_000_000
+"""Assumed: the buffers of one such group inside the rank, before its first operation."""
+_LIBRARY_PROCESSES = 2
+"""With NCCL or RCCL in a process of its own: the one in use and a spare. Each prepared group has another."""
 _LIBRARY_PROCESS_BYTES = 1_000_000_000
 """Assumed for each of them, on the accelerator and again on the host."""
 _PROCESS_BYTES = 2_000_000_000
@@ -149,7 +153,7 @@ def memory_of(config: RunConfig, *, accelerated: bool = True) -> Memory:
     share = share_of(config)
     if not accelerated:
         config = replace(config, training=replace(config.training, mixed_precision_param="float32"))
-    trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share))
+    trained, outer = tuple(_trained(config, share, accelerated)), tuple(_outer_sync(config, share, accelerated))
     offloads, at_wire = config.training.enable_cpu_offload, config.diloco.backend == "nccl"
     states, work = trained[:3], trained[3:]
     device = (
@@ -282,7 +286,7 @@ def _outer_state(config: RunConfig, share: Share, place: str) -> Iterator[Item]:
         yield Item(what="snapshots for peers", size=shown * config.peer_ckpt.snapshots)
 
 
-def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
+def _outer_sync(config: RunConfig, share: Share, accelerated: bool) -> Iterator[Item]:
     """Yield the exchange's buffers, which live on the process group's device."""
     diloco, replicas = config.diloco, config.orchestrator.replicas
     if diloco.engine == "torchft":
@@ -292,8 +296,12 @@ def _outer_sync(config: RunConfig, share: Share) -> Iterator[Item]:
     if diloco.overlap_steps:
         yield Item(what="stored pseudo-gradient", size=_OUTER_BYTES * share.numel // diloco.fragments)
     if diloco.compression != "none" and replicas > 1:
-        summed = 2 * _OUTER_BYTES * share.numel // replicas if replicas > 2 else 0
-        yield Item(what="error feedback", size=2 * _OUTER_BYTES * share.numel + summed)
+        bucket = _bucket(config, share)
+        pieces = [bucket, -(-bucket // replicas)] if replicas > 2 else [bucket]
+        if accelerated and diloco.backend != "nccl":
+            # torch rounds each page-locked allocation up to a power of two.
+            pieces = [1 << (size - 1).bit_length() for size in pieces]
+        yield Item(what="error feedback", size=2 * _OUTER_BYTES * share.numel * sum(pieces) // bucket)
 
 
 def _sync_on_device(config: RunConfig, share: Share) -> Iterator[Item]:
@@ -318,16 +326,25 @@ def _bucket(config: RunConfig, share: Share) -> int:
     return min(config.diloco.bucket_mb << 20, _OUTER_BYTES * share.numel)
 
 
+def has_library_processes(config: RunConfig) -> bool:
+    """Return whether NCCL or RCCL would run in processes of its own, with this environment's torch."""
+    return config.diloco.overlap_steps > 0 or "rocm" in version("torch")
+
+
 def beside_the_rank(config: RunConfig, place: str) -> Iterator[Item]:
     """Yield what other processes take in ``place`` because of ``backend = "nccl"`` (``exchange/libraries.py``)."""
     if config.diloco.backend != "nccl":
         return
-    if config.diloco.overlap_steps or "rocm" in version("torch"):
-        yield Item(what="processes of NCCL or RCCL (assumed)", size=_LIBRARY_PROCESSES * _LIBRARY_PROCESS_BYTES)
+    prepared = _PREPARED_GROUPS if config.diloco.prepare_groups and config.diloco.engine == "elastic" else 0
+    if has_library_processes(config):
+        size = (_LIBRARY_PROCESSES + prepared) * _LIBRARY_PROCESS_BYTES
+        yield Item(what="processes of NCCL or RCCL (assumed)", size=size)
     elif place == "device":
         # The watchdog thread of torch's nccl2 selects no device, so each rank makes a context on the first one.
         size = (_ranks_on_host(config) - 1) * _CONTEXT_BYTES
         yield Item(what="contexts of the host's other ranks, with CUDA (assumed)", size=size)
+        if prepared:
+            yield Item(what="prepared groups of NCCL (assumed)", size=prepared * _COMMUNICATOR_BYTES)
 
 
 def _ranks_on_host(config: RunConfig) -> int:

@@ -270,8 +270,9 @@ def _late_state(config: RunConfig, size: int) -> Iterator[str]:
     needed_gbit_s = seconds(size, 1) / (2 * interval_s)
     if needed_gbit_s > _COMMON_GBIT_S:
         yield (
-            f"  warning: below {needed_gbit_s:.0f} Gbit/s it cannot arrive within two intervals (each "
-            f"{messages.seconds(interval_s)} at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): raise diloco.sync_every there"
+            f"  warning: below {needed_gbit_s:.0f} Gbit/s the state takes longer than two intervals (each "
+            f"{messages.seconds(interval_s)} at an assumed {ACCELERATOR_TFLOPS} TFLOP/s): "
+            "with such a link, raise diloco.sync_every"
         )
 
 

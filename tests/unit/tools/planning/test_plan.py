@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from elastic_train.config import DilocoConfig, RunConfig, load_config
+from elastic_train.tools.planning.machine_fit import torch_notes
 from elastic_train.tools.planning.plan import plan_lines, plan_of
 from elastic_train.tools.planning.traffic import Rates, accelerated_sync_seconds, sync_seconds
 
@@ -139,9 +140,22 @@ def test_with_an_accelerator_only_gloo_and_copies_take_time(settings, cores, sec
     assert estimate == pytest.approx(seconds)
 
 
+@pytest.mark.parametrize(
+    ("build", "said"),
+    [("2.13.0+cpu", ["a run would", "the memory is"]), ("2.14.1+cu130", ["the memory is"]), ("2.14.1+rocm7.0", [])],
+)
+def test_it_says_what_follows_from_the_installed_torch(monkeypatch, build, said):
+    for module in ("machine_fit", "memory"):
+        monkeypatch.setattr(f"elastic_train.tools.planning.{module}.version", lambda _: build)
+
+    notes = torch_notes(load_config(CONFIGS / "llama3_8b_slurm_h100.toml", {}, {}).config)
+
+    assert [" ".join(note.split()[:3]) for note in notes] == said
+
+
 def test_it_warns_when_a_state_cannot_arrive_within_two_intervals():
     def plan(sync_every):
         return shown(config(**{"scheduler.kind": "slurm", "diloco.sync_every": str(sync_every)}))
 
-    assert "warning: below 26 Gbit/s it cannot arrive within two intervals (each 19.7 s" in plan(20)
+    assert "warning: below 26 Gbit/s the state takes longer than two intervals (each 19.7 s" in plan(20)
     assert "warning" not in plan(100)

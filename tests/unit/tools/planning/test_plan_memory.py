@@ -119,10 +119,18 @@ def test_overlap_and_compression_take_memory_where_the_group_has_its_tensors():
     assert size(on_host, "stored pseudo-gradient", "host") == shard
 
 
+def test_page_locked_error_feedback_is_rounded_up_as_torch_allocates_it():
+    replicas = {"replicas": 3, "procs_per_replica": 8}
+    three = config(diloco={"compression": "int8", "bucket_mb": 24}, orchestrator=replicas)
+    assert size(three, "error feedback", "host") == 8 * share_of(three).numel * (32 + 8) // 24
+
+
 @pytest.mark.parametrize(
     ("torch_version", "keys", "on_device", "on_host"),
     [
-        ("2.14.1+cu130", {}, 7 * 560_000_000, 0),
+        ("2.14.1+cu130", {}, 7 * 560_000_000 + 3 * 250_000_000, 0),
+        ("2.14.1+cu130", {"prepare_groups": False}, 7 * 560_000_000, 0),
+        ("2.14.1+rocm7.0", {"prepare_groups": False}, 2_000_000_000, 2_000_000_000),
         ("2.14.1+cu130", {"overlap_steps": 2}, 5_000_000_000, 5_000_000_000),
         ("2.14.1+rocm7.0", {}, 5_000_000_000, 5_000_000_000),
     ],
