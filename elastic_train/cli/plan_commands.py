@@ -67,6 +67,7 @@ def _check_device(
     """Train, sync and recover on all accelerators of this machine, or on its CPU, and write a report that you can send.
 
     \b
+    machine      doctor finds no error in libraries, accelerators and limits; it always runs
     codecs       codecs, outer step and the state's hash give the same bits as on the CPU
     reduce_gloo  the accelerators average parameters through host memory
     reduce_nccl  the same by NCCL or RCCL
@@ -78,14 +79,15 @@ def _check_device(
 
     A check that fails, crashes or hangs stops no other. Exit code 1: one has failed.
     """
-    if out.exists() and not out.is_file():
-        raise click.UsageError(f"--out {out} is not a regular file: name one for the report")
     loaded = _optional_config(config, flags)
 
     import json
 
+    from elastic_train.tools.doctor.device_check.report import is_replaceable
     from elastic_train.tools.doctor.device_check.sequence import DeviceCheckOptions, check_device
 
+    if not is_replaceable(out):
+        raise click.UsageError(f"--out {out} exists, and is no earlier report: name another file")
     ignore_write_errors()
     say = partial(click.echo, err=as_json)
     options = DeviceCheckOptions(out=out, only=only, mib=mib, hold_s=hold_s, timeout_s=timeout_s)
@@ -204,11 +206,11 @@ COMMANDS = (
                 default="check-device.json",
                 show_default=True,
                 metavar="FILE",
-                help="The report.",
+                help="The report. It replaces an earlier report, and no other file.",
             ),
             click.Option(
                 ["--only"],
-                type=click.Choice(CHECKS),
+                type=click.Choice(("machine", *CHECKS)),
                 multiple=True,
                 metavar="CHECK",
                 help="Run only this check; repeatable. [default: all]",
@@ -229,7 +231,7 @@ COMMANDS = (
             ),
             click.Option(
                 ["--timeout_s"],
-                type=FiniteFloat(min=0, min_open=True),
+                type=FiniteFloat(min=0, min_open=True, max=1_000_000),
                 metavar="S",
                 help="Time limit of each check. [default: 1800 for model and survival, else 300]",
             ),

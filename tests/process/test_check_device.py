@@ -62,7 +62,8 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
     assert {rank["library"] for rank in report["checks"]["channel"]["ranks"]} == {"nccl"}
     model = report["checks"]["model"]
     assert model["settings"]["parallelism.expert_parallel_degree"] == 2
-    assert 0 < model["peak_bytes"] < model["estimate_bytes"]
+    assert model["peak_bytes"] > 0
+    assert not model["warnings"]
     assert "nothing was exchanged" in done.stdout
     assert report["environment"]["PYTORCH_ALLOC_CONF"] == "expandable_segments:True"
     assert not list(own_temporary_folder.glob("check-*"))
@@ -81,11 +82,14 @@ def test_a_model_that_does_not_fit_is_reported_with_its_log(tmp_path: Path, simu
     assert any("out of memory" in line for line in model["logs"]["run/logs/replica_0/rank_0.log"])
 
 
-def test_the_survivors_of_three_kills_keep_their_processes(tmp_path: Path) -> None:
-    done, report = checked(tmp_path, *only("survival"), "--json", program=["scripts.check_device"])
+def test_the_survivors_of_three_kills_keep_their_processes(tmp_path: Path, simulated) -> None:
+    prefix = simulated(devices=2).prefix
+
+    done, report = checked(tmp_path, *only("survival"), "--json", prefix=prefix, program=["scripts.check_device"])
 
     assert (done.returncode, report["survivors_kept"]) == (0, True), json.dumps(report["checks"], indent=1)
     assert min(report["sync_s"], report["recovery_s"]) > 0
+    assert report["checks"]["survival"]["backend"] == "nccl"
     assert json.loads(done.stdout) == report
 
 

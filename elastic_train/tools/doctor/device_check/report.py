@@ -12,6 +12,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from packaging.utils import canonicalize_name
+
 from elastic_train import __version__
 from elastic_train.atomic_file import write_atomically
 from elastic_train.line_file import plain
@@ -23,6 +25,8 @@ from elastic_train.tools.doctor.probe import Probe
 
 HIDDEN = "(hidden)"
 
+_HEAD = b'{\n  "elastic_train": '
+"""The first bytes of every report."""
 _TAIL_LINES = 60
 _TAIL_BYTES = 12_000
 _MOST_LOGS = 9
@@ -42,6 +46,15 @@ _LABELLED_SECRET = re.compile(
     r"""(?:(?<=')[^'\n]+|(?<=")[^"\n]+|[^\s'",]+)""",
     re.IGNORECASE,
 )
+
+
+def is_replaceable(file: Path) -> bool:
+    """Return whether writing a report to this path loses nothing but an earlier report."""
+    if not file.is_file():
+        return not file.exists()
+    with file.open("rb") as opened:
+        head = opened.read(len(_HEAD))
+    return head in (b"", _HEAD)
 
 
 class DeviceReport:
@@ -66,16 +79,16 @@ class DeviceReport:
         needs = versions.wanted()
         self.content: Figures = {
             "elastic_train": __version__,
+            "failed": [],
+            "complete": False,
+            "checks": {},
             "python": platform.python_version(),
-            "packages": versions.installed([each.name for each in needs[1]] if needs else []),
+            "packages": versions.installed([canonicalize_name(each.name) for each in needs[1]] if needs else []),
             "system": platform.platform(),
             "cores": usable_cores(),
             "host_memory_bytes": usable_memory().total,
             "driver": next(filter(None, (_tail(path).partition("\n")[0] for path in _DRIVERS)), ""),
             "environment": {name: environment[name] for name in sorted(shown)},
-            "checks": {},
-            "failed": [],
-            "complete": False,
         }
         self._write()
 

@@ -45,6 +45,7 @@ class _WatchedRun:
         self.folder = trial.folder / "run"
         self.state = RunState()
         self.commits: list[Record] = []
+        self.compilations: list[Record] = []
         self.steps: list[Record] = []
         self.kills = 0
         """So many failures of the victim are no failure of the check."""
@@ -90,6 +91,8 @@ class _WatchedRun:
         self.state.apply(event)
         if event["event"] == "sync_committed":
             self.commits.append(event)
+        elif event["event"] == "compiled" and event["rank"] == 0:
+            self.compilations.append(event)
 
 
 @contextmanager
@@ -203,6 +206,11 @@ def check_survival(trial: DeviceTrial, backend: Literal["gloo", "nccl"], found: 
             trial.figures["survivors_kept"] = all(each.replica == _VICTIM for each in run.state.recoveries)
     milestones = _medians([recovery.phases() for recovery in run.state.recoveries])
     trial.figures |= {**run.sync_figures(), "recovery_s": milestones["first step"], "milestones_s": milestones}
+    trial.figures["compilations"] = [
+        {key: each[key] for key in ("incarnation", "cached", "duration_s")}
+        for each in run.compilations
+        if each["replica"] == _VICTIM
+    ]
 
 
 def _kill(run: _WatchedRun, point: str) -> None:

@@ -67,6 +67,8 @@ def check_device(config: RunConfig | None, options: DeviceCheckOptions, say: Cal
     probing = diagnosis.Probing()
 
     def attempt(name: str, check: Callable[[DeviceTrial], None], timeout_s: float) -> None:
+        if timeout_s == _RUN_S:
+            say(f"{'running':<8} {name:<{_NAME_WIDTH}} {'':8}  a real run, which can take minutes")
         (folder / name).mkdir()
         trial = DeviceTrial(
             folder=folder / name, environment=environment, timeout_s=options.timeout_s or timeout_s, clock=SystemClock()

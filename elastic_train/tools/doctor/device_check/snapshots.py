@@ -10,6 +10,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from elastic_train.device import numa_node_of
 from elastic_train.diloco.engine import TrainerHooks
 from elastic_train.diloco.outer_state import flatten
 from elastic_train.diloco.publisher import INNER, OUTER, SnapshotPublisher, whole_hash
@@ -17,7 +18,9 @@ from elastic_train.peer_ckpt.channel import Channels, library_of
 from elastic_train.peer_ckpt.client import Donor, PeerClient
 from elastic_train.peer_ckpt.server import PeerServer
 from elastic_train.peer_ckpt.shards import load_tensors
+from elastic_train.peer_ckpt.shared_memory import SharedMemory
 from elastic_train.peer_ckpt.snapshot import Snapshot
+from elastic_train.replica.memory_files import MemoryFiles
 from elastic_train.tools.doctor.device_check.ranks import CheckedRank
 from elastic_train.tools.doctor.device_check.stages import CPU, LOOPBACK, TIMEOUT_S, library_for, require_same
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped, Figures
@@ -27,12 +30,14 @@ _TOKEN = "check-device"
 
 def check_publication(rank: CheckedRank) -> Figures:
     """A snapshot that is published while the main stream is busy has the values of that time, in page-locked memory."""
-    device = rank.device
+    device, pin = rank.device, rank.device.type == "cuda"
+    # As in a run: the driver must lock huge pages of a file, which torch's own allocator never asks of it.
+    memory = SharedMemory(*MemoryFiles(for_states=True).paths(1), pin=pin, node=numa_node_of(device))
     for outer_device in dict.fromkeys((CPU, device)):
         trainer = _Trainer(device, rank.numel)
-        fragments = flatten([trainer.model], device=outer_device, pin_memory=device.type == "cuda")
+        fragments = flatten([trainer.model], device=outer_device, pin_memory=pin, allocate=memory.allocate)
         with _served() as server:
-            publisher = SnapshotPublisher(server, fragments, cast(TrainerHooks, trainer))
+            publisher = SnapshotPublisher(server, fragments, cast(TrainerHooks, trainer), memory=memory)
             for turn in range(1, 4):
                 trainer.keep_busy()
                 trainer.compute(turn)
@@ -47,7 +52,7 @@ def check_publication(rank: CheckedRank) -> Figures:
                 for shown in server.shown[-2:]:
                     _check_moments(shown)
                 _check_outer(server.shown[-1])
-                if device.type == "cuda":
+                if pin:
                     _check_pinned(server.shown[-1])
     return {"anchors_on": ["cpu"] if device.type == "cpu" else ["cpu", device.type]}
 
@@ -215,4 +220,4 @@ def _check_pinned(snapshot: Snapshot) -> None:
     for section, tensors in snapshot.sections.items():
         for name, tensor in tensors.items():
             if not tensor.is_pinned():
-                raise CheckFailed(f"{section}/{name} is not in page-locked memory")
+                raise CheckFailed(f"{section}/{name} is not in page-locked memory: try peer_ckpt.shared_memory = false")

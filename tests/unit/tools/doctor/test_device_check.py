@@ -8,14 +8,16 @@ from typing import Any
 
 import pytest
 import torch
+from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elastic_train.cli import cli
 from elastic_train.config import RunConfig, load_config, to_toml
 from elastic_train.config.derived import tokens_of_step
 from elastic_train.config.model_schema import shape_of
 from elastic_train.tools.doctor.device_check import runs, stages
-from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport
+from elastic_train.tools.doctor.device_check.report import HIDDEN, DeviceReport, is_replaceable
 from elastic_train.tools.doctor.device_check.trial import CheckFailed, CheckSkipped
 from elastic_train.tools.doctor.device_check.trial_configs import model_config, survival_config, with_replicas
 from elastic_train.tools.planning.memory import memory_of, needed_on_host, share_of
@@ -132,6 +134,18 @@ def reported(folder: Path, log: str, environment: dict[str, str], private: tuple
     report.add("model", {"ok": False, "error": log}, {"log": folder / "log", "missing": folder / "missing"})
     content: dict[str, Any] = json.loads((folder / "report.json").read_text())
     return content
+
+
+def test_a_report_replaces_only_a_report(tmp_path: Path) -> None:
+    report, empty, config = tmp_path / "report.json", tmp_path / "empty", tmp_path / "run.toml"
+    DeviceReport(report, {}, ())
+    empty.touch()
+    config.write_text("[training]\nsteps = 5\n")
+
+    assert all(map(is_replaceable, [report, empty, tmp_path / "new"]))
+    assert not is_replaceable(tmp_path)
+    assert CliRunner().invoke(cli, ["check-device", "--out", str(config)]).exit_code == 2
+    assert config.read_text() == "[training]\nsteps = 5\n"
 
 
 def test_a_report_has_the_libraries_variables_and_no_secret(tmp_path: Path) -> None:
