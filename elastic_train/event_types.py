@@ -130,7 +130,9 @@ _REPLICA = {
             "serial": "of two archives of one name, the one with the higher number is kept",
         },
     ),
-    "first_step": EventType("an incarnation has done its first inner step", {"inner_step": ""}),
+    "first_step": EventType(
+        "an incarnation has done its first inner step", {"inner_step": "", "device": "`cpu`, `cuda` or `rocm`"}
+    ),
     "failure_detected": EventType(
         "an incarnation failed, before anything is done about it",
         {
@@ -268,7 +270,8 @@ _JOINER = {
         {"donors": "slots", "outer_step": ""},
     ),
     "donor_selected": EventType(
-        "the joiner is built, and fetches what it still lacks; again if it switches to another state",
+        "the joiner is built, and fetches what it still lacks; again if it switches to another state, "
+        "and after a transfer of its prefetch that has outlasted the build",
         {"donors": "slots", "outer_step": ""},
     ),
     "heal_started": EventType("together with `donor_selected`"),

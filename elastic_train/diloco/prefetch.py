@@ -1,7 +1,7 @@
 """Keeps the state in a joiner's memory file current while its model is built. ``healing`` then verifies and loads it.
 
 It needs no model, as the donors' manifests describe the tensors. The moments come first, since they outlast a commit.
-The outer state follows, and again after each commit. Every transfer overwrites the memory of what it replaces.
+The outer state follows, and again after a commit. Every transfer overwrites the memory of what it replaces.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 _MISSES = 2
 """Transfers in vain after which it stops. An outer state that takes longer than an interval would never be current."""
+_OUTER_STATES = 3
+"""It stops when it has had this many. Otherwise the donors would send one for each commit of a long compilation."""
 _PREPARED_AT_ONCE = 256 << 20
 """Bytes of pages between two signs of life."""
 
@@ -82,17 +84,17 @@ class Prefetcher:
         self._announced = -1
 
     def run(self) -> None:
-        """Follow the donors until the model is built, or until that has proved to be in vain."""
+        """Follow the donors until the model is built, or until that has cost them too much."""
         self._keep(self._inherited())
-        at_least, misses = 0, 0
-        while misses < _MISSES and not self._control.any(self._built.is_set()):
+        at_least, misses, outer_states = 0, 0, 0
+        while misses < _MISSES and outer_states < _OUTER_STATES and not self._control.any(self._built.is_set()):
             # Until a commit's snapshot is published, the registry offers the one before, which would be a miss.
             if (offer := self._fetcher.find_donors(max(at_least, self._newest_commit()), None)) is None:
                 continue
             if not have_moments(self._remains, offer, self._control):
                 misses += not self._fetch_moments(offer)
             elif self._fetch_outer(offer):
-                at_least, misses = offer.outer_step + 1, 0
+                at_least, misses, outer_states = offer.outer_step + 1, 0, outer_states + 1
             else:
                 misses += 1
             self._peers.released()

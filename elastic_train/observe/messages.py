@@ -328,6 +328,13 @@ def _standby_ready(event: Record, run_state: RunState) -> str:
     return f"replica {event['replica']} has a standby{took}"
 
 
+def _compiled(event: Record, run_state: RunState) -> str | None:
+    if event.get("rank"):
+        return None
+    cache = "with" if event["cached"] else "without"
+    return f"replica {event['replica']} has compiled for {seconds(event['duration_s'])}, {cache} a cache"
+
+
 def _prefetch_started(event: Record, run_state: RunState) -> str:
     return f"{_donor_selected(event, run_state)}, while it builds its model"
 
@@ -449,6 +456,7 @@ _FORMATTERS: Mapping[str, Callable[[Record, RunState], str | None]] = {
     "replica_retired": lambda e, _: f"replica {e['replica']} is given up: {cause(e['cause'])}",
     "procs_started": _procs_started,
     "standby_ready": _standby_ready,
+    "compiled": _compiled,
     "prefetch_started": _prefetch_started,
     "donor_selected": _donor_selected,
     "transfer_progress": _transfer_progress,

@@ -13,6 +13,7 @@ import os
 import signal
 import time
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -58,10 +59,15 @@ class ReplicaActor(Actor):
         """
         redirect_output(supervisor_log_path(run_dir, slot))
         self._ranks = RankSupervisor(slot, Segment(run_dir, slot, place))
-        self._archives = HostArchives(compile_folder(run_dir, slot))
+        self._compile_folder = compile_folder(run_dir, slot)
         self._fence = None if isolation_s is None else Fence(isolation_s, kill_host_processes)
         self._answers: Port[int] | None = None
         self._starting: asyncio.Task[Any] | None = None
+
+    @cached_property
+    def _archives(self) -> HostArchives:
+        assert self._compile_folder is not None, "without a folder no rank names an archive"
+        return HostArchives(self._compile_folder)
 
     async def __supervise__(self, failure: MeshFailure) -> bool:
         """Record how a process ended. The failure detector notices the end itself, and sooner."""

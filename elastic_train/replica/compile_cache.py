@@ -20,8 +20,6 @@ from pathlib import Path
 from elastic_train import titan_fixes  # isort: skip
 
 import torch
-from torch._dynamo.utils import calculate_time_spent
-from torch._inductor.runtime.cache_dir_utils import default_cache_dir
 
 from elastic_train.atomic_file import write_atomically
 from elastic_train.config import RunConfig
@@ -44,6 +42,9 @@ def compiles(config: RunConfig) -> bool:
 
 def has_own_cache(environ: Mapping[str, str] = os.environ) -> bool:
     """Return whether the user has named Inductor's folder. torch itself sets the variable to its default."""
+    # Private names are imported where they are used, so that a run that compiles nothing does not depend on them.
+    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+
     named = environ.get(INDUCTOR_VARIABLE, "")
     return bool(named) and os.path.abspath(named) != os.path.abspath(default_cache_dir())
 
@@ -101,6 +102,8 @@ class CompileCache:
 
     def step_ended(self) -> None:
         """If torch has compiled since the last call, pack the cache in the background. Nothing may be compiling."""
+        from torch._dynamo.utils import calculate_time_spent
+
         compiled_s = calculate_time_spent()["total_wall_time"]
         if compiled_s == self._compiled_s:
             return

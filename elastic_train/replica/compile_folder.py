@@ -22,10 +22,10 @@ logger = logging.getLogger(__name__)
 PIECE_BYTES = 1 << 20
 
 
-def compile_folder(run_dir: Path, slot: int) -> Path:
-    """Return a replica's folder on this host."""
-    server = server_socket()
-    assert server is not None, "every host of ranks has started a fork server"
+def compile_folder(run_dir: Path, slot: int) -> Path | None:
+    """Return a replica's folder on this host; None if its scheduler has started no fork server here."""
+    if (server := server_socket()) is None:
+        return None
     # One server may serve several runs.
     run = hashlib.sha256(os.fsencode(run_dir)).hexdigest()[:8]
     return server.with_name(f"compile_{run}_{slot}")

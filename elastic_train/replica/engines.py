@@ -102,7 +102,14 @@ def _next_groups_of(trainer: RankTrainer, group: Group) -> NextGroups:
     """Return this process's one preparer of groups."""
     incarnation = trainer.incarnation
     member = incarnation.slot, incarnation.number
-    return _next_groups(group.prepared, _registry_of(trainer), member=member, rank=trainer.rank, host=incarnation.host)
+    return _next_groups(
+        group.prepared,
+        _registry_of(trainer),
+        member=member,
+        rank=trainer.rank,
+        host=incarnation.host,
+        is_enabled=trainer.run_config.diloco.prepare_groups,
+    )
 
 
 def _registry_of(trainer: RankTrainer) -> RegistryClient:
@@ -169,11 +176,12 @@ class ElasticAdapter:
 
     def follow(self, snapshot: Snapshot, *, included: bool) -> None:
         dataloader = self._trainer.dataloader
-        dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
-        # Peers committed only this replica's own progress on its shards, so its read position stays. But a joiner
-        # has that of its moments, and its predecessor may have counted in a later commit.
-        if not self._trainer.has_state:
-            dataloader.restore(dataloader.committed)
+        if self._trainer.has_state:
+            # Peers committed only this replica's own progress on its shards, so its read position stays.
+            dataloader.commit(PositionTable.from_list(snapshot.header["extra"]["positions"]))
+        else:
+            # A joiner has the counters of its moments, and its predecessor may have counted in a later commit.
+            load_counters(self._trainer, snapshot.header["extra"])
         dataloader.retire(snapshot.header["retired"])
 
     def checkpoint_until(self, outer_step: int) -> str | None:

@@ -21,6 +21,7 @@ from elastic_train.diloco.engine import Sync
 from elastic_train.diloco.model_tensors import synced_tensors
 from elastic_train.diloco.votes_and_weights import float_bits, float_of
 from elastic_train.peer_ckpt.shards import local
+from elastic_train.replica.compile_cache import compiles
 from elastic_train.replica.evaluation_turns import evaluator, is_due
 from elastic_train.replica.health.heartbeat import Phase, PhaseTimeouts
 from elastic_train.replica.held_out import GivenUp, HeldOutData
@@ -38,6 +39,7 @@ class Evaluation:
         self._trainer = trainer
         self._give_up_at = 0.0
         self._made_up = 0
+        self._has_run = False
         self._trains = False
         """Whether the running evaluation interrupts training."""
         validator = trainer.validator
@@ -106,7 +108,10 @@ class Evaluation:
         """Log the held-out loss of the parameters that ``model`` puts in place, or why there is none."""
         trainer = self._trainer
         began, step = time.monotonic(), trainer.schedule.start(outer_step)
-        phase = Phase.EVALUATE if trainer.first_step_done else Phase.FIRST_EVALUATE
+        # A pass without gradients has kernels of its own.
+        is_warm = trainer.first_step_done and (self._has_run or not compiles(trainer.run_config))
+        phase = Phase.EVALUATE if is_warm else Phase.FIRST_EVALUATE
+        self._has_run = True
         timeout_s = PhaseTimeouts.of(trainer.run_config).of_phase(phase)
         assert timeout_s is not None, "only an idle rank has none"
         self._give_up_at = began + _TIMEOUT_FRACTION * timeout_s

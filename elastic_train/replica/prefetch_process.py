@@ -46,6 +46,9 @@ logger = logging.getLogger(__name__)
 NAME = "prefetch"
 """The process name, as ``ps`` shows it."""
 
+_MOMENT_INTERVALS = 4
+"""How long moments stay usable. They outlast the outer states that a prefetch brings, so it fetches them once."""
+
 Work = Callable[[threading.Event, Callable[[], None]], None]
 """Runs in the process. Its event is set once the rank waits, and its function tells the rank that it makes progress."""
 
@@ -158,7 +161,7 @@ def _prefetch(
         sync_events=SyncEvents(events, control),
         built=built,
         alive=alive,
-        moments_last=config.diloco.fragments,
+        moments_last=_MOMENT_INTERVALS * config.diloco.fragments,
         has_second_state=config.diloco.anchor_device != "device" or config.peer_ckpt.snapshots > 1,
         timeout_s=config.peer_ckpt.timeout_s,
     ).run()

@@ -8,6 +8,7 @@ from elastic_train import titan_fixes
 from elastic_train.config import ConfigError
 from elastic_train.process_setup import raise_open_file_limit
 from elastic_train.replica.checkpoint.writer import warn_of_little_room
+from elastic_train.replica.compile_cache import compiles
 from elastic_train.replica.incarnation_spec import Incarnation
 from elastic_train.replica.trainer_state import RankTrainer
 
@@ -15,6 +16,7 @@ _ON_CPU = (
     "on a CPU the model trains in float32 and attends across the borders of packed documents: "
     "there is no fast bfloat16 and no attention kernel with a document mask"
 )
+_COMPILES = "the ranks compile in their first step and their first evaluation, which can take minutes without a cache"
 _AUTO_IS_GLOO = (
     'diloco.backend = "auto" means gloo between replicas, through host memory, on accelerators too: '
     'set it to "nccl" for NCCL or RCCL'
@@ -51,4 +53,6 @@ def note_start(trainer: RankTrainer) -> None:
         trainer.sync_events.note(_ON_CPU)
     elif trainer.run_config.diloco.backend == "auto":
         trainer.sync_events.note(_AUTO_IS_GLOO)
+    if compiles(trainer.run_config):
+        trainer.sync_events.note(_COMPILES)
     warn_of_little_room(trainer)

@@ -193,9 +193,9 @@ class SyncEvents:
             **({"sources": list(sources)} if sources else {}),
         )
 
-    def first_step(self, step: int) -> None:
-        """Log that this incarnation completed its first inner step."""
-        self.emit("first_step", inner_step=step)
+    def first_step(self, step: int, device: str) -> None:
+        """Log that this incarnation completed its first inner step, on that kind of device."""
+        self.emit("first_step", inner_step=step, device=device)
 
     def note(self, text: str) -> None:
         """Log a note for the user."""

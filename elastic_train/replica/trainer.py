@@ -393,7 +393,7 @@ class ElasticTrainer(Trainer):
             set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
             if titan_fixes.DEVICE.kind != "cpu":
                 self._memory_need.record(torch.cuda.memory_reserved(self.device))
-            self.sync_events.first_step(self.step)
+            self.sync_events.first_step(self.step, titan_fixes.DEVICE.kind)
         # A rank's loss is only its share of the replica's mean, so scale it by the number of data ranks.
         loss = torch.stack(self._losses).sum() * self._data_ranks if self._losses else None
         self.engine.step_ended(

@@ -189,7 +189,7 @@ class TrainerActor(Actor):
         fault_injection.install(plan)
         read_monitor.install(RankMonitor(heartbeat, events, SystemClock(), incarnation.skipped, incarnation.suspects))
 
-        from elastic_train.replica.compile_cache import CompileCache
+        from elastic_train.replica.compile_cache import CompileCache, compiles
         from elastic_train.replica.compiler_fixes import adapt_compiler
         from elastic_train.replica.trainer import ElasticTrainer
 
@@ -206,8 +206,9 @@ class TrainerActor(Actor):
             drain_request=drain_request.current_request(),
         )
         adapt_compiler(self._trainer.model_parts, incarnation.config)
-        for optimizer in self._trainer.optimizers:
-            optimizer.register_step_post_hook(lambda *_: cache.step_ended())
+        if compiles(incarnation.config):
+            for optimizer in self._trainer.optimizers:
+                optimizer.register_step_post_hook(lambda *_: cache.step_ended())
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:

@@ -1,5 +1,7 @@
 """What one rank has compiled serves all later ones, with a real torch.compile."""
 
+import re
+
 import pytest
 
 from elastic_train.events import Record
@@ -40,6 +42,9 @@ def test_a_resumed_run_and_its_joiner_compile_nothing_anew(launch: Launch, monke
     warm = compilations(second, 1)
 
     assert not cold["cached"]
+    assert re.search(
+        "the ranks compile in .* replica 0 has compiled for .* without a cache", first.tail(1000), re.DOTALL
+    )
     # One each: the joiner's real steps found what its throw-away step had compiled. None has added a file.
     assert [(event["incarnation"], event["cached"], event["serial"]) for event in warm] == [
         (incarnation, True, cold["serial"]) for incarnation in (0, 0, 1)

@@ -31,6 +31,11 @@ def test_unlike_replicas_commit_the_same_anchors_and_heal_each_other(launch, sim
     check_the_states(run)
     logs = [(run.run_dir / "logs" / f"replica_{slot}" / "rank_0.log").read_text() for slot in range(3)]
     assert ["computes the outer step on cuda" in log for log in logs] == [False, False, True]
+    assert {(each["replica"], each["device"]) for each in named(run, "first_step")} == {
+        (0, "cpu"),
+        (1, "cpu"),
+        (2, "cuda"),
+    }
     assert len(named(run, "failure_detected")) == len(kills)
     assert not named(run, "fenced")
     commits = named(run, "sync_committed")

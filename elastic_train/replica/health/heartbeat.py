@@ -58,7 +58,7 @@ class Phase(IntEnum):
     DATA = 8
     """Reading from a data hub, inside any other phase."""
     FIRST_EVALUATE = 9
-    """Evaluating before the first inner step, which may have to compile the model and connect the ranks."""
+    """An evaluation that may have to compile the model, or to connect the ranks."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -94,7 +94,11 @@ class Joiner(Market):
         return SharedMemory(f"/proc/self/fd/{self.file}", room=room)
 
     def prefetch(
-        self, alive: Callable[[], None] = lambda: None, room: int = ROOM, has_second_state: bool = True
+        self,
+        alive: Callable[[], None] = lambda: None,
+        room: int = ROOM,
+        has_second_state: bool = True,
+        moments_last: int = 1,
     ) -> list[tuple[Any, ...]]:
         """Return its transfers."""
         self.built.clear()
@@ -108,7 +112,7 @@ class Joiner(Market):
             sync_events=events,
             built=self.built,
             alive=alive,
-            moments_last=1,
+            moments_last=moments_last,
             has_second_state=has_second_state,
             timeout_s=TIMEOUT_S,
         ).run()
@@ -250,6 +254,17 @@ def test_the_pages_of_the_engines_second_state_are_made_in_advance(
     for _ in range(2):
         joiner.prefetch(has_second_state=has_second_state)
         assert os.fstat(joiner.file).st_blocks * 512 // size == states
+
+
+@pytest.mark.parametrize(("later", "after_build"), [(2, [(6, OUTER)]), (3, [(7, INNER, OUTER)])])
+def test_a_long_build_costs_the_donors_three_outer_states(joiner: Joiner, later: int, after_build: list[Any]) -> None:
+    joiner.when_idle = [commit] * 8
+
+    assert joiner.prefetch(moments_last=4) == [(2, INNER), (2, OUTER), (3, OUTER), (4, OUTER)]
+
+    for _ in range(later):
+        joiner.commit()
+    assert joiner.heal() == after_build
 
 
 def test_without_a_prefetch_older_moments_are_not_used(joiner: Joiner) -> None:

@@ -286,6 +286,7 @@ def test_every_event_can_be_told() -> None:
         "wait_ended": {"what": "the data hub"},
         "restart_scheduled": {"level": "reallocate", "delay_s": 1.5},
         "replica_retired": {"cause": "hang"},
+        "compiled": {"duration_s": 2.0, "cached": True},
         "prefetch_started": {"donors": [1], "outer_step": 1},
         "donor_selected": {"donors": [1], "outer_step": 1},
         "transfer_progress": {"bytes": 1, "total_bytes": 3},

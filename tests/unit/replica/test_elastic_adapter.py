@@ -1,13 +1,16 @@
 """A trainer as the elastic engine sees it; the trainer's state itself is the matter of ``test_trainer_state``."""
 
+import base64
 import threading
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
+import torch
 from torch import nn
 
 from elastic_train.data.position import PositionTable, ShardPosition
@@ -127,17 +130,21 @@ def test_a_replica_that_catches_up_goes_on_counting_what_the_peers_have_not(
     assert loader.positions().delta(loader.committed).tolist() == [[0] * 7, read, [0] * 7]
 
 
-def test_a_joiner_with_older_moments_reads_on_from_the_newer_positions() -> None:
-    trainer = Trainer(dataloader=Loader())
+def test_a_joiner_with_older_moments_has_the_newer_positions_and_counters() -> None:
+    schedulers = MagicMock()
+    trainer = Trainer(dataloader=Loader(), lr_schedulers=schedulers, ntokens_seen=70)
     trainer.has_state = False
     restored: list[PositionTable] = []
     trainer.dataloader.restore = restored.append
     peers = START.replace({1: ShardPosition(document=3, samples=7)})
-    snapshot = Snapshot({"extra": {"positions": peers.to_list()}, "retired": []}, {})
+    rng = base64.b64encode(torch.get_rng_state().numpy()).decode()
+    extra = {"step": 9, "lr": 9, "tokens": 90, "rng": rng, "positions": peers.to_list()}
 
-    ElasticAdapter(trainer).follow(snapshot, included=False)  # type: ignore[arg-type]
+    ElasticAdapter(trainer).follow(Snapshot({"extra": extra, "retired": []}, {}), included=False)
 
-    assert restored == [peers]
+    assert (restored, trainer.dataloader.committed) == ([peers], peers)
+    assert (trainer.step, trainer.ntokens_seen) == (9, 90)
+    schedulers.load_state_dict.assert_called_once_with({"last_epoch": 9})
 
 
 def test_the_last_good_checkpoint_is_resumable_and_not_later(tmp_path: Path) -> None:

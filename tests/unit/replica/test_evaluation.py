@@ -295,3 +295,17 @@ def test_before_the_first_step_it_has_the_time_of_that_step(
 
     assert phases == [phase]
     assert ("was not evaluated: it takes longer" in str(rank.told.pop())) == has_trained
+
+
+def test_a_rank_that_compiles_has_that_time_for_its_first_evaluation(
+    rank: Rank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    phases: list[Phase] = []
+    monkeypatch.setattr("elastic_train.replica.evaluation.compiles", lambda config: True)
+    monkeypatch.setattr(rank.heartbeat, "during", lambda each: contextlib.nullcontext(phases.append(each)))
+    monkeypatch.setattr(rank.evaluation, "_has_run", False)
+
+    for _ in range(2):
+        rank.evaluation.at_rest()
+
+    assert phases == [Phase.FIRST_EVALUATE, Phase.EVALUATE]

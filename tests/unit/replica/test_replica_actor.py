@@ -1,8 +1,9 @@
-"""Requests to a rank that dies before it answers. Monarch's call then waits for ever."""
+"""The ReplicaActor's endpoints, without Monarch."""
 
 import asyncio
 import inspect
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 from elastic_train.config.fault_spec import FaultSpec
 from elastic_train.replica.actor import ReplicaActor
+from elastic_train.replica.rank_proxy import SERVER_VARIABLE
 from tests.support.programs import running
 
 END_S = 20
@@ -20,7 +22,7 @@ END_S = 20
 @pytest.mark.parametrize(
     ("name", "argument"), [("leave", 60.0), ("make_up", 3), ("inject", FaultSpec.parse("0.0@0/step:kill"))]
 )
-def test_they_end_with_the_rank(name: str, argument: object, answers: bool) -> None:
+def test_requests_end_with_a_rank_that_dies_before_it_answers(name: str, argument: object, answers: bool) -> None:
     with running("input()") as rank:
 
         async def call(_: object) -> bool:
@@ -43,3 +45,11 @@ def test_they_end_with_the_rank(name: str, argument: object, answers: bool) -> N
         reply = asyncio.run(asyncio.wait_for(request(actor, argument), END_S))
 
     assert reply is (None if name == "make_up" else answers)
+
+
+def test_a_host_without_a_fork_server_has_no_compile_archives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(SERVER_VARIABLE, raising=False)
+    monkeypatch.setattr("elastic_train.replica.actor.redirect_output", lambda path: None)
+    request = inspect.unwrap(ReplicaActor.compile_archives._method)
+
+    assert asyncio.run(request(ReplicaActor(0, tmp_path), False)) == {}

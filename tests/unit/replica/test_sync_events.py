@@ -148,7 +148,10 @@ WRITTEN: dict[str, tuple[Act, list[dict[str, Any]]]] = {
             }
         ],
     ),
-    "first step": (lambda sync_events: sync_events.first_step(41), [{"event": "first_step", "inner_step": 41}]),
+    "first step": (
+        lambda sync_events: sync_events.first_step(41, "rocm"),
+        [{"event": "first_step", "inner_step": 41, "device": "rocm"}],
+    ),
     "note": (lambda sync_events: sync_events.note("a hint"), [{"event": "note", "text": "a hint"}]),
     "finished": (
         lambda sync_events: sync_events.finished(80, 10, 5120),
