@@ -23,8 +23,6 @@ from scripts.testbed.namespaces import HostNetwork, NoNamespaces, command_in, ho
 _WAIT_S = 600.0
 _SETTLE_S = 3.0
 """Before a kill. Both replicas publish a snapshot and compute a step meanwhile. The rest of that step is sleep."""
-_LEAD_S = 3.0
-"""From the last kill to the end of the donor's interval."""
 _DONOR, _JOINER = 0, 1
 _RUN = (
     *("--orchestrator.replicas", "2", "--training.steps", "1000000", "--diloco.sync_every", "1"),
@@ -60,7 +58,7 @@ def bench_join(layers: int, mbit: int, interval_s: float, rounds: int, flags: tu
       serial     without shared memory, so the fetch follows the build; once
       in_memory  the state is still on the host
       no_state   it is not, and neither are its pages
-      overtaken  it is, but the donor commits during the build, after commit_s
+      overtaken  it is, but the donor commits during the build, later in each round: after commits_s
     ratio      return_s to the longer of fetch_s and build_s; ratios: that of each round. The other figures are medians
 
     The hosts are network namespaces, so it needs root. FLAGS go to the runs. Nothing else should use the machine.
@@ -92,6 +90,7 @@ def bench_join(layers: int, mbit: int, interval_s: float, rounds: int, flags: tu
     for kind, figures in medians.items():
         figures["ratio"] = round(figures["return_s"] / max(fetch_s, build_s), 2)
         figures["ratios"] = [round(each["return_s"] / max(fetch_s, build_s), 2) for each in returns[kind]]
+    medians["overtaken"]["commits_s"] = [round(each["commit_s"], 2) for each in returns["overtaken"]]
     click.echo(json.dumps({"mbit": mbit, "fetch_s": fetch_s, "build_s": build_s, **medians}))
     return PASSED
 
@@ -113,11 +112,12 @@ def _overlapped(run: LaunchedRun, interval_s: float, rounds: int) -> dict[str, l
     """Measure one return of each kind in each interval."""
     returns: dict[str, list[dict[str, float]]] = {"in_memory": [], "no_state": [], "overtaken": []}
     commit = _await(run, "sync_committed", replica=_DONOR)
-    for _ in range(rounds):
+    for number in range(rounds):
         for kind in ("no_state", "in_memory"):
             time.sleep(_SETTLE_S)
             returns[kind].append(_return(run, _kill(run, with_memory=kind == "no_state")))
-        left_s = commit["t"] + interval_s - _LEAD_S - time.time()
+        lead_s = min(each["built_s"] for each in returns["in_memory"]) * (number + 0.5) / rounds
+        left_s = commit["t"] + interval_s - lead_s - time.time()
         if returns["in_memory"][-1]["gb"] or left_s < _SETTLE_S:
             raise click.ClickException(f"the returns took too long, raise --interval_s: {returns}")
         time.sleep(left_s)
