@@ -58,12 +58,15 @@ struct Launch {
 inline Tensor empty_strided(c10::IntArrayRef size, c10::IntArrayRef stride, std::optional<at::ScalarType> dtype,
                             std::optional<at::Layout>, std::optional<Device> device, std::optional<bool>) {
   c10::OptionalDeviceGuard guard(device);
+  at::globalContext().lazyInitDevice(c10::kCUDA);
   return at::detail::empty_strided_generic(size, stride, &device_allocator, kCudaKeys, c10::dtype_or_default(dtype));
 }
 
 inline Tensor empty(c10::IntArrayRef size, std::optional<at::ScalarType> dtype, std::optional<at::Layout>,
                     std::optional<Device> device, std::optional<bool>, std::optional<at::MemoryFormat> format) {
   c10::OptionalDeviceGuard guard(device);
+  // As on CUDA. Before this, is_pinned is false for every tensor.
+  at::globalContext().lazyInitDevice(c10::kCUDA);
   return at::detail::empty_generic(size, &device_allocator, kCudaKeys, c10::dtype_or_default(dtype), format);
 }
 
