@@ -63,7 +63,10 @@ def test_a_joiner_follows_its_donor_while_it_builds_and_comes_back_without_that_
     run = launch("llama3_tiny.toml", *FLAGS, machine=simulated(), standby=True)
 
     with long_build(run, 1):
-        run.wait_until(lambda: len(of(run, 1, "prefetch_started")) >= 3, END_S)
+        run.wait_until(lambda: len(of(run, 1, "prefetch_started")) >= 2, END_S)
+        # Its own moments last for four intervals, and its last commit may be missing in the log.
+        too_late = of(run, 0, "sync_committed")[-1]["outer_step"] + 6
+        run.wait_for_event("sync_committed", END_S, lambda event: event["outer_step"] > too_late)
     with long_build(run, 2) as prefetch:
         run.wait_until(lambda: bool(of(run, 2, "prefetch_started")), END_S)
         prefetch.kill()
