@@ -33,7 +33,8 @@ def named(events: list[Record], name: str, **fields: object) -> list[Record]:
 
 def final_loss(run: LaunchedRun, replicas: int, last: int = 20) -> float:
     """Mean loss over all replicas in the last steps of the run."""
-    losses: list[float] = [r["loss"] for r in run.metrics() if r["step"] > run.metrics()[-1]["step"] - last]
+    metrics = run.metrics()
+    losses: list[float] = [r["loss"] for r in metrics if r["step"] > metrics[-1]["step"] - last]
     assert len(losses) >= replicas * last // 2
     return sum(losses) / len(losses)
 
