@@ -44,7 +44,7 @@ _BYTES_OF_A_LAYER = 1.6e9
 @click.option("--layers", default=9, show_default=True, type=click.IntRange(min=1), help="0.22 GB of state each.")
 @click.option("--mbit", default=2000, show_default=True, type=click.IntRange(min=1), help="The joiner's link.")
 @click.option(
-    "--interval_s", default=45.0, show_default=True, type=click.FloatRange(min=1), help="Must hold three returns."
+    "--interval_s", default=50.0, show_default=True, type=click.FloatRange(min=1), help="Must hold three returns."
 )
 @click.option("--rounds", default=5, show_default=True, type=click.IntRange(1, 30), help="Returns of each kind.")
 @FLAGS
