@@ -62,7 +62,7 @@ def test_every_accelerator_syncs_and_trains_the_configs_model(tmp_path: Path, si
     assert {rank["library"] for rank in report["checks"]["channel"]["ranks"]} == {"nccl"}
     model = report["checks"]["model"]
     assert model["settings"]["parallelism.expert_parallel_degree"] == 2
-    assert model["peak_bytes"] > 0
+    assert 0 < model["peak_bytes"] < model["estimate_bytes"]
     assert not model["warnings"]
     assert "nothing was exchanged" in done.stdout
     assert report["environment"]["PYTORCH_ALLOC_CONF"] == "expandable_segments:True"
