@@ -80,7 +80,7 @@ def launch(
         machine: SimulatedMachine | None = None,
     ) -> LaunchedRun:
         prefix = machine.prefix if machine else ()
-        server = None if own_server else fork_servers(machine) if machine else fork_server
+        server = None if own_server else fork_servers(machine)
         if server:
             socket = next(word for word in server.cmdline() if word.endswith(".sock"))
             prefix += ("env", f"{SERVER_VARIABLE}={socket}")
